@@ -22,6 +22,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .btree_map(".mortar.data.UsageTable.projects")
         .btree_map(".mortar.registry.Quotas")
         .boxed(".mortar.data.ListUsage.own")
+        .boxed(".mortar.data.Op.op.snapshot_order")
+        .btree_map(".mortar.control.BrickState.snapshot_bytes")
         // Registry messages are also serialized for `--json` output and for the Raft log.
         .type_attribute(
             ".mortar.registry",

@@ -110,8 +110,8 @@ def compare() -> None:
                 [[work, f"{row['Mortar']:,g}", *(f"{row[it]:,g} ({row[it] / row['Mortar']:.2f})" for it in variants)] for work, row in rows.items()])
 
 
-if sys.argv[1:] == ["--sandboxed"]:
+if __name__ == "__main__" and sys.argv[1:] == ["--sandboxed"]:
     compare()
-else:
+elif __name__ == "__main__":
     subprocess.run([TESTS / "sandbox.sh", Path(__file__).resolve(), "--sandboxed"], check=True)
     subprocess.run("cargo test --workspace --bench fleet --bench recovery".split(), cwd=TESTS.parent, check=True)

@@ -322,6 +322,7 @@ fn serve_control(
         local,
     );
     control.spawn(service.clone().run_quota_jobs(registry.subscribe()));
+    control.spawn(service.clone().run_snapshot_jobs(registry.subscribe()));
     control.spawn(brickd_pool::history::run(host.clone()));
     let admin = service.server();
     control.spawn(service.clone().finish_replacements());

@@ -354,6 +354,7 @@ impl BrickHost {
                     self.set_options(volume, replica);
                     self.store_before_layout(volume, brick, distributor.layout_version());
                     distributor.set_generations(&volume.sets);
+                    distributor.set_snapshots(volume);
                     distributor.set_layout(layout_of(volume), volume.layout_version);
                     let epochs = volume.sets.iter().flat_map(|set| &set.epoch);
                     distributor.set_epochs_of_volume(epochs.map(|epoch| epoch.number).sum());
@@ -460,6 +461,7 @@ impl BrickHost {
         self.set_options(volume, &replica);
         let distributor = Distributor::new(replica, ports);
         distributor.set_generations(&volume.sets);
+        distributor.set_snapshots(volume);
         distributor.set_layout(layout_of(volume), volume.layout_version);
         distributor.set_default_placement(Options::of(volume).placement);
         distributor.set_access(Options::of(volume).access);

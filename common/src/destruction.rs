@@ -49,6 +49,8 @@ sites! {
     BadBlock: "an unreadable block",
     PartlyCoveredBlock: "an unreadable block that a change partly covers",
     ClaimDirectory: "the directory of a Kubernetes claim",
+    DeletedSnapshot: "the history of a deleted snapshot",
+    RestoredEntry: "what a restore replaces",
     UnusedBrick: "`.mortar` of a partly initialized brick",
 }
 

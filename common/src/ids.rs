@@ -95,7 +95,8 @@ impl Gfid {
     }
 
     /// Returns whether the gfid identifies a cross-set pointer (a directory entry for an object in
-    /// another replica set) or a directory of such pointers. Only a primary generates such ids.
+    /// another replica set) or a directory of such pointers. The files and directories of
+    /// [`crate::history`] have the same kind of gfid. Only a primary generates such ids.
     pub fn is_pointer(self) -> bool {
         self.hi != 0 && self.lo & KIND_MASK == KIND_POINTER
     }

@@ -13,6 +13,7 @@ pub mod destruction;
 pub mod directory_move;
 pub mod errors;
 pub mod events;
+pub mod history;
 pub mod ids;
 pub mod labels;
 pub mod latency;

@@ -26,4 +26,14 @@ pub struct NodeId(pub u64);
 impl NodeId {
     /// The root directory of the mount.
     pub const ROOT: NodeId = NodeId(1);
+
+    /// Returns the ID with the hash `bits` of an inode in `.snaps`. No live object has its two low bits.
+    pub fn in_snapshots(bits: u64) -> NodeId {
+        NodeId(bits.max(4) & !3 | 1)
+    }
+
+    /// Returns whether this is a `.snaps` directory, or an inode below one.
+    pub fn is_in_snapshots(self) -> bool {
+        self == NodeId::in_snapshots(self.0)
+    }
 }

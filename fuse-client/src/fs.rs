@@ -14,6 +14,7 @@ mod locking;
 mod metadata;
 mod page_cache;
 mod restart;
+mod snapshots;
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
@@ -130,6 +131,8 @@ pub struct Fs {
     set_space: distribution::placement::SetSpaceCache,
     statfs_cache: metadata::statfs::StatfsCache,
     root_fallback: distribution::root_fallback::RootFallback,
+    snapshot_inodes: snapshots::SnapshotInodes,
+    snapshot_root: OnceLock<NodeId>,
 }
 
 impl Fs {
@@ -206,6 +209,8 @@ impl Fs {
             set_space: distribution::placement::SetSpaceCache::default(),
             statfs_cache: metadata::statfs::StatfsCache::default(),
             root_fallback: root_names,
+            snapshot_inodes: snapshots::SnapshotInodes::inherit(store),
+            snapshot_root: OnceLock::new(),
         })
     }
 

@@ -27,6 +27,10 @@ spec:
           image: resizer
           args: [--csi-address=/csi/controller.sock, --leader-election, --timeout=90s, --handle-volume-inuse-error=false]
           volumeMounts: [{ name: state, mountPath: /csi }]
+        - name: snapshotter
+          image: snapshotter
+          args: [--csi-address=/csi/controller.sock, --leader-election, --timeout=90s, --worker-threads=1]
+          volumeMounts: [{ name: state, mountPath: /csi }]
       volumes: [{ name: state, emptyDir: { medium: Memory } }]
 ---
 apiVersion: v1
@@ -43,6 +47,9 @@ rules:
   - { apiGroups: [""], resources: [events], verbs: [list, watch, create, update, patch] }
   - { apiGroups: [""], resources: [nodes], verbs: [get, list, watch] }
   - { apiGroups: [storage.k8s.io], resources: [storageclasses, csinodes], verbs: [get, list, watch] }
+  - { apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotclasses, volumesnapshots], verbs: [get, list, watch] }
+  - { apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents], verbs: [get, list, watch, update, patch] }
+  - { apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents/status], verbs: [update, patch] }
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

@@ -8,4 +8,5 @@ images:
   - { name: mortar, newName: localhost/mortar, newTag: 0.4.0 }
   - { name: provisioner, newName: registry.k8s.io/sig-storage/csi-provisioner, newTag: v5.2.0 }
   - { name: resizer, newName: registry.k8s.io/sig-storage/csi-resizer, newTag: v1.13.2 }
+  - { name: snapshotter, newName: registry.k8s.io/sig-storage/csi-snapshotter, newTag: v8.2.0 }
   - { name: registrar, newName: registry.k8s.io/sig-storage/csi-node-driver-registrar, newTag: v2.13.0 }

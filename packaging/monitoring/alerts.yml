@@ -90,3 +90,35 @@ groups:
         annotations:
           summary: "A quota of volume {{ $labels.volume }} limits nothing, because its directory was removed"
           description: "'mortar doctor' names it. Set its limit again, or remove it."
+
+      - alert: MortarSnapshotScheduleFails
+        expr: max by (volume) (mortar_snapshot_schedules_failing) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "A snapshot schedule of volume {{ $labels.volume }} fails"
+          description: "'mortar snapshot schedule list {{ $labels.volume }}' gives the cause and the cure."
+
+      - alert: MortarSnapshotsFillDisk
+        expr: min by (volume) (mortar_brick_disk_free_bytes / (mortar_brick_disk_size_bytes > 0)) < 0.15 and sum by (volume) (mortar_snapshot_bytes) > 0.01 * min by (volume) (mortar_brick_disk_size_bytes > 0)
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Snapshots are filling a disk of volume {{ $labels.volume }}"
+          description: "Removing files frees nothing. See 'mortar snapshot status volume {{ $labels.volume }}', and delete the oldest snapshots."
+
+      - alert: MortarSnapshotDamaged
+        expr: max by (volume) (mortar_snapshots_damaged) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Volume {{ $labels.volume }} has damaged snapshots"
+          description: "'mortar snapshot list {{ $labels.volume }}' names them. Copy what you need, delete them, and take a new one."
+
+      - alert: MortarRestoreStalled
+        expr: max by (volume) (mortar_snapshot_jobs_stalled) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "A restore or clone in volume {{ $labels.volume }} is stalled"
+          description: "'mortar snapshot jobs' gives the cause. To give up, run 'mortar snapshot abort {{ $labels.volume }}'."

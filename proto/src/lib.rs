@@ -9,12 +9,14 @@ mod latency;
 pub mod layout;
 pub mod lease;
 mod listing;
+mod mirrors;
 mod op_class;
 mod op_target;
 pub mod quota;
 mod rebalance;
 mod results;
 pub mod security;
+pub mod snapshots;
 pub mod wire;
 
 pub use client::Client;
@@ -30,6 +32,8 @@ pub enum Requester {
     Client,
     /// Another replica set of the volume, which may access objects that are hidden from clients.
     ReplicaSet,
+    /// A restore or clone with this token. It has the rights of a replica set.
+    Mirror(u64),
 }
 
 /// Handshake messages shared by both planes.

@@ -35,7 +35,8 @@ impl OpClass {
             | Op::Getxattr(_)
             | Op::Listxattr(_)
             | Op::Seek(_)
-            | Op::Getlock(_) => OpClass::Read,
+            | Op::Getlock(_)
+            | Op::SnapshotRead(_) => OpClass::Read,
             Op::Fsync(_)
             | Op::SessionOpen(_)
             | Op::SessionClose(_)
@@ -71,6 +72,7 @@ impl OpClass {
             | Op::Repoint(_)
             | Op::SetProject(_)
             | Op::SyncBricks(_)
+            | Op::SnapshotOrder(_)
             | Op::Migrate(_) => OpClass::Peer,
         }
     }

@@ -39,6 +39,7 @@ pub fn routing_target(op: &Op) -> Option<Gfid> {
         Op::Setlock(op) => op.gfid,
         Op::ReleaseOwner(op) => op.gfid,
         Op::GetQuota(op) => op.gfid,
+        Op::SnapshotRead(op) => op.gfid,
         Op::SetProject(op) => op.gfid,
         Op::Statfs(_)
         | Op::ListUsage(_)
@@ -51,6 +52,7 @@ pub fn routing_target(op: &Op) -> Option<Gfid> {
         | Op::SessionClose(_)
         | Op::Keepalive(_)
         | Op::Migrate(_)
+        | Op::SnapshotOrder(_)
         | Op::MergeEnd(_) => None,
         Op::Arrive(op) => op.parent,
         Op::EndMove(op) => op.gfid,

@@ -26,7 +26,7 @@ pub const NEWEST: u32 = 1;
 pub const OLDEST: u32 = 1;
 /// The highest pool level that this release supports. Level 0 is release 0.1.0, and level 1 adds
 /// reporting the level. The later ones follow.
-pub const LEVEL: u32 = LEVEL_SILENT_SESSIONS;
+pub const LEVEL: u32 = LEVEL_SNAPSHOTS;
 /// New directories inherit their parent's placement policy: `CreateStep.placement`.
 pub const LEVEL_PLACEMENT: u32 = 2;
 /// A volume's replica count can change: the registry command `ChangeCopies`.
@@ -81,6 +81,8 @@ pub const LEVEL_NESTED_QUOTAS: u32 = 22;
 pub const LEVEL_ENROLLMENT: u32 = 23;
 /// A session that has timed out keeps its state: `SilenceStep`.
 pub const LEVEL_SILENT_SESSIONS: u32 = 24;
+/// Snapshots: `ChangeSnapshots`, `SnapshotOrder`, `KeepStep` and brick format 4.
+pub const LEVEL_SNAPSHOTS: u32 = 25;
 /// The release that sends no [`Program`].
 const FIRST_RELEASE: &str = "0.1.0";
 

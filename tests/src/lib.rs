@@ -23,6 +23,7 @@ pub mod report;
 pub mod runner;
 pub mod scale;
 pub mod simulator;
+pub mod snapshots;
 pub mod sqlite;
 pub mod stall;
 pub mod tools;

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use tests::trees::repository;
 
 /// The modules and crates that get the time and all other events as arguments.
-const PURE: [&str; 5] = [
+const PURE: [&str; 6] = [
+    "brickd/history/src",
     "brickd/namespace/src",
     "brickd/replica/src/core",
     "brickd/replica/src/primary/times",

@@ -11,7 +11,8 @@ use mortar_proto::registry::{Security, VolumeStatus};
 
 use crate::format::escape_controls;
 use crate::grammar::{
-    BrickCommand, ClientCommand, Command, PeerCommand, PoolCommand, RegistryCommand, TokenCommand,
+    BrickCommand, ClientCommand, Command, PeerCommand, PoolCommand, RegistryCommand,
+    SnapshotCommand, TokenCommand,
 };
 use crate::prompt::Prompter;
 use crate::query::query_status;
@@ -103,6 +104,10 @@ async fn of(command: &Command, session: &Session<'_>) -> Option<Consequence> {
                 ),
             )
         }
+        Command::Snapshot(SnapshotCommand::Deactivate { name }) => ask(
+            "snapshot deactivate",
+            format!("Programs that are reading {name} get errors."),
+        ),
         Command::Lock(lock) if lock.free => ask(
             "lock",
             format!(

@@ -2,6 +2,7 @@
 //! 2 transport tcp … force`), the arguments are collected as is and parsed by `keywords`.
 
 mod pool;
+mod snapshot;
 mod volume;
 
 use std::ffi::OsString;
@@ -13,6 +14,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use mortar_net::KeyDir;
 
 pub use pool::{ClientCommand, Enroll, PeerCommand, PoolCommand, TokenCommand};
+pub use snapshot::{ScheduleCommand, SnapshotCommand};
 pub use volume::VolumeCommand;
 
 /// The group used when none is given.
@@ -109,6 +111,9 @@ pub enum Command {
     /// Create, configure and inspect volumes
     #[command(subcommand, infer_subcommands = true)]
     Volume(VolumeCommand),
+    /// Take, list and delete snapshots, and schedule them
+    #[command(subcommand, infer_subcommands = true)]
+    Snapshot(SnapshotCommand),
     /// Stop and start individual bricks
     #[command(subcommand, infer_subcommands = true)]
     Brick(BrickCommand),
@@ -164,6 +169,9 @@ pub enum Command {
         /// A new or empty directory
         #[arg(value_name = "DEST")]
         destination: PathBuf,
+        /// Copy this snapshot instead of the current files
+        #[arg(long, value_name = "NAME")]
+        snapshot: Option<String>,
     },
     /// Run a command on only one of several hosts, under a pool-wide lock; without a command, show
     /// the lock's holder
@@ -200,15 +208,7 @@ pub enum Command {
         #[arg(last = true)]
         command: Vec<OsString>,
     },
-    /// GlusterFS's queries for snapshots, which Mortar lacks
-    #[command(hide = true)]
-    Snapshot {
-        /// The query
-        #[arg(value_parser = ["info", "list", "status"])]
-        query: String,
-        /// The volume
-        words: Vec<String>,
-    },
+
     /// GlusterFS's 'system:: uuid get'
     #[command(hide = true, name = "system::")]
     System {

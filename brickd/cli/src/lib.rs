@@ -37,6 +37,7 @@ mod salvage;
 mod security;
 mod session;
 mod set_headings;
+mod snapshot;
 mod states;
 mod status;
 mod top;
@@ -322,7 +323,8 @@ fn run(cli: Cli) -> Result<Report, Failure> {
         Command::Salvage {
             bricks,
             destination,
-        } => salvage::run(&bricks, &destination),
+            snapshot,
+        } => salvage::run(&bricks, snapshot.as_deref(), &destination),
         command => {
             let runtime = mortar_sys::runtime("cli", 0)
                 .map_err(|error| Failure(format!("cannot start the async runtime: {error}")))?;
@@ -348,7 +350,7 @@ async fn run_admin_command(command: Command, global: &Global) -> Result<Report, 
         Command::Csi(args) => mortar_csi::run(args).await.map(|exited| match exited {}),
         Command::Enroll(args) => enrollment::enroll(&args, global).await,
         Command::Status => status::run(&session).await,
-        Command::Snapshot { query, .. } => Ok(gluster::calls::no_snapshots(&query)),
+        Command::Snapshot(command) => snapshot::run(command, &session).await,
         Command::System { .. } => gluster::calls::own_uuid(&session).await,
         Command::Doctor => doctor::run(&session).await,
         Command::Bench {

@@ -11,10 +11,22 @@ use super::{Failure, Report, print_status};
 ///
 /// JSON: `files`, `directories`, `bytes`, `unnamed` (objects without a directory entry),
 /// `lost_and_found` (their directory, or null) and `problems` (a count).
-pub fn run(bricks: &[PathBuf], destination: &Path) -> Result<Report, Failure> {
+pub fn run(
+    bricks: &[PathBuf],
+    snapshot: Option<&str>,
+    destination: &Path,
+) -> Result<Report, Failure> {
     let mut report = |problem: &str| print_status(&format!("salvage: {problem}"));
-    let done = brickd_store::salvage::salvage(bricks, destination, &mut report)
-        .map_err(|error| Failure(format!("salvage: failed: {error}")))?;
+    let done = match snapshot {
+        Some(name) => brickd_store::salvage::salvage_snapshot::<brickd_history::Offline>(
+            bricks,
+            name,
+            destination,
+            &mut report,
+        ),
+        None => brickd_store::salvage::salvage(bricks, destination, &mut report),
+    }
+    .map_err(|error| Failure(format!("salvage: failed: {error}")))?;
     let verdict = match done.problems {
         0 => "success".to_owned(),
         count => format!("incomplete (problems listed above: {count})"),

@@ -320,7 +320,6 @@ fn unsupported_glusterfs_command_suggests_an_alternative() {
             "no command 'volume statedump'",
         ),
         ("volume log v rotate", "SIGHUP"),
-        ("snapshot create s v", "no command 'snapshot'"),
     ] {
         assert!(
             Cli::try_parse_from(["mortar"].into_iter().chain(line.split_whitespace())).is_err(),

@@ -195,11 +195,12 @@ fn info_text(view: &View, volume: &Volume) -> String {
     };
     let id = VolumeId::from_slice(&volume.id).map_or(String::new(), |id| id.to_string());
     let mut text = format!(
-        " \nVolume Name: {}\nType: {}\nVolume ID: {id}\nStatus: {}\nSnapshot Count: 0\n\
+        " \nVolume Name: {}\nType: {}\nVolume ID: {id}\nStatus: {}\nSnapshot Count: {}\n\
          Number of Bricks: {shape}\nTransport-type: tcp\nBricks:\n",
         volume.name,
         type_word(volume),
         status_word(volume),
+        volume.ready_snapshots().count()
     );
     let mut sets = SetHeadings::new(volume.bricks.iter().map(|brick| volume.set_of(brick.id)));
     for (at, brick) in volume.bricks.iter().enumerate() {

@@ -61,7 +61,7 @@ pub fn other_sets<'a>(
 }
 
 /// Calls `query` with the planner's inputs for an internal operation that holds the keys `held`.
-fn inspect<T>(set: &Distributor, held: &Keys, query: impl FnOnce(&Context<'_>) -> T) -> T {
+pub fn inspect<T>(set: &Distributor, held: &Keys, query: impl FnOnce(&Context<'_>) -> T) -> T {
     let layout = set.layout();
     let (op, request) = (Op::default(), Request::default());
     let operation = Operation::internal(&op, &request);
@@ -217,7 +217,7 @@ fn each_entry(
 }
 
 /// Calls `each` with the name and the attributes of every entry of the local `directory`.
-fn each_object(
+pub fn each_object(
     set: &Distributor,
     directory: Gfid,
     mut each: impl FnMut(Bytes, Object),

@@ -9,6 +9,7 @@
 
 mod alias_schedule;
 mod core;
+mod fence;
 mod layout;
 mod link_count;
 mod local_set;
@@ -19,6 +20,7 @@ mod quota_usage;
 mod read_only;
 mod rebalance;
 mod serve;
+mod snapshots;
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Once, Weak};
@@ -63,6 +65,8 @@ pub struct Distributor {
     aliases: AliasSchedule,
     quarantine: Quarantine,
     rebalancer: Rebalancer,
+    reclaimer: snapshots::Reclaimer,
+    gate: fence::Gate,
     usage_polls: quota_usage::UsagePolls,
     is_read_only: AtomicBool,
     timer: Once,
@@ -85,6 +89,8 @@ impl Distributor {
             aliases: AliasSchedule::default(),
             quarantine: Quarantine::default(),
             rebalancer: Rebalancer::default(),
+            reclaimer: Default::default(),
+            gate: Default::default(),
             usage_polls: Default::default(),
             is_read_only: AtomicBool::new(false),
             timer: Once::new(),

@@ -10,10 +10,11 @@ use brickd_namespace::session_state::SessionTable;
 use brickd_namespace::write_tracker::WriteTracker;
 use brickd_replica::core::Role;
 use brickd_replica::primary::conflict_scheduler::KeyGuard;
-use brickd_replica::{Attempt, NotServed, Operation};
+use brickd_replica::{Attempt, HistoryFailure, NotServed, Operation};
 use brickd_store::brick::HealSource;
+use mortar_common::history::HistoryName;
 use mortar_common::placement::{Layout, SetIndex};
-use mortar_common::{Gfid, SessionId};
+use mortar_common::{Gfid, ProjectId, SessionId};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{self, Op};
 
@@ -164,6 +165,25 @@ impl Distributor {
     /// Has the registry record this set's `generation`, and returns whether it has.
     pub(crate) fn raise_generation(&self, generation: u64) -> bool {
         self.ports.raise_generation(generation).is_ok()
+    }
+
+    /// Returns the folders of the snapshots. The caller must hold no conflict key.
+    pub(crate) fn catalog(&self) -> Result<Arc<brickd_history::Catalog>, HistoryFailure> {
+        self.replica.catalog()
+    }
+
+    /// Returns the files that the snapshots have of the object `owner`.
+    pub(crate) fn history_of(
+        &self,
+        owner: Gfid,
+    ) -> Result<Vec<(HistoryName, data::Object)>, HistoryFailure> {
+        self.replica
+            .read_history(None, ProjectId::NONE, |it| it.files_of(owner))
+    }
+
+    /// Marks all snapshots as damaged in this set.
+    pub(crate) fn damage_snapshots(&self) -> Result<(), HistoryFailure> {
+        self.replica.damage_folders(u32::MAX)
     }
 
     /// Waits for `duration`.

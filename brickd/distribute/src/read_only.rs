@@ -18,25 +18,27 @@ impl Distributor {
         self.is_read_only.store(is_read_only, Ordering::SeqCst);
     }
 
+    /// Returns whether the reply cache has the outcome of `operation`.
+    pub(super) fn was_executed(&self, operation: &Operation<'_>) -> bool {
+        let (state, origin) = (self.replica.lock_session_state(), operation.origin);
+        let cached = |it| state.cached_result(it, origin.slot, origin.seq, origin.index);
+        matches!(
+            operation.requester().map(cached),
+            Some(CacheLookup::Done(_))
+        )
+    }
+
     /// Returns whether `operation` fails with EROFS. Other replica sets and split-brain merges
     /// complete changes that began earlier, and a retransmission gets its first outcome. One that may
     /// have changed another set already is completed, because EROFS must mean "no effect".
     pub(super) fn is_write_protected(&self, operation: &Operation<'_>) -> bool {
-        let (request, origin) = (operation.request, operation.origin);
-        let was_executed = || {
-            let state = self.replica.lock_session_state();
-            let cached = |it| state.cached_result(it, origin.slot, origin.seq, origin.index);
-            matches!(
-                operation.requester().map(cached),
-                Some(CacheLookup::Done(_))
-            )
-        };
+        let request = operation.request;
         self.is_read_only.load(Ordering::SeqCst)
             && !request.for_set
             && request.split_work() == SplitWork::SplitNone
             // Buffered changes were acknowledged under a write lease, which the option revokes.
             && operation.op.op.as_ref().map(OpClass::of) == Some(OpClass::Change)
-            && !was_executed()
+            && !self.was_executed(operation)
             && !(request.again && self.layout.get().is_some() && changes_names(operation))
     }
 }

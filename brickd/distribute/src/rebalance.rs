@@ -258,6 +258,15 @@ impl Distributor {
         demand.targets.iter().for_each(|it| room.add(it.room));
         let fits = survey.total.fits_in(room);
         let has_objects = survey.total != Amount::default();
+        if let Some(target) = demand
+            .targets
+            .iter()
+            .max_by_key(|it| it.room.bytes)
+            .filter(|_| !has_objects)
+            && let Some(round) = self.drain_history(target.set)
+        {
+            return Ok(Err(round));
+        }
         let selection = survey.select(Goal::Drain, demand, &HashSet::new());
         if fits && !selection.is_empty() {
             return Ok(Ok(selection));
@@ -266,6 +275,29 @@ impl Distributor {
             true => "waiting for free space in the other replica sets: add bricks, or remove files",
             false => "waiting for operations between replica sets to finish, and for any split-brain to be resolved",
         })))
+    }
+
+    /// Migrates what snapshots have of removed objects. Returns `None` if there is nothing.
+    fn drain_history(&self, to: SetIndex) -> Option<Round> {
+        let (verifier, mut last) = (Default::default(), Vec::new());
+        loop {
+            let units = migration::removed_objects(self)
+                .ok()
+                .filter(|it| *it != last)?;
+            if units.is_empty() {
+                return Some(Round::Moved);
+            }
+            if let Some(obstacle) = self.migration_obstacle(to) {
+                return Some(self.report_rebalance_blocked(obstacle));
+            }
+            self.set_rebalance_detail("migrating the removed files that snapshots keep");
+            if let Err(reason) = self.migrate_batch(&units, to, &verifier) {
+                return Some(self.report_rebalance_blocked(&format!(
+                    "waiting for the files of snapshots, unless those are deleted: {reason}"
+                )));
+            }
+            last = self.may_rebalance().then_some(units)?;
+        }
     }
 
     fn migrate_selection(&self, selection: Selection, settings: Rebalance) -> Round {

@@ -68,9 +68,8 @@ impl RequestHandler for Distributor {
         output: &mut Vec<u8>,
     ) -> Result<Vec<data::Result>, NotServed> {
         let layout = self.layout.at_least(request.layout_version);
-        let is_distributed = layout.map_err(NotServed::without_effect)?.is_some();
-        let is_internal =
-            |op| plan::is_inter_set_op(op) || is_distributed && plan::addresses_internal_object(op);
+        layout.map_err(NotServed::without_effect)?;
+        let is_internal = |op| plan::is_inter_set_op(op) || plan::addresses_internal_object(op);
         if !request.for_set && request.ops.iter().any(is_internal) {
             return Ok(vec![plan::error_reply(FsError::NotPermitted)]);
         }
@@ -96,6 +95,13 @@ impl Distributor {
         if self.is_write_protected(operation) {
             return Ok(Executed::unconfirmed(plan::error_reply(FsError::ReadOnly)));
         }
+        let _passage = self.gate.enter(operation);
+        if let Some(error) = self
+            .fence_refusal(operation)
+            .map_err(NotServed::without_effect)?
+        {
+            return Ok(Executed::unconfirmed(plan::error_reply(error)));
+        }
         let executed = self.execute_once(operation, output);
         let Some(id) = executed.as_ref().err().and_then(|it| it.frozen) else {
             return executed;
@@ -114,8 +120,15 @@ impl Distributor {
             migration::load_table(self)?;
         }
         generation::admit(self, operation.op)?;
+        if let Some(served) = self.serve_snapshots(operation, output) {
+            return served;
+        }
         if !plan::is_read(operation.op) {
             let layout = self.layout.for_change(operation.op)?;
+            let is_compound = layout.is_some()
+                && !operation.request.for_set
+                && matches!(operation.op.op, Some(OpKind::Rename(_) | OpKind::Rmdir(_)));
+            let _pass = is_compound.then(|| self.replica.begin_compound_change());
             return operation::execute(self, layout.as_deref(), operation);
         }
         invalidation::receive(self, operation.op)?;

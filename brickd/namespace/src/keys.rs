@@ -296,6 +296,8 @@ pub fn keys_of_op(op: &Op, session: Option<SessionId>, previous: Option<Gfid>) -
         | OpKind::GetQuota(_)
         | OpKind::ListUsage(_)
         | OpKind::SyncBricks(_)
+        | OpKind::SnapshotRead(_)
+        | OpKind::SnapshotOrder(_)
         | OpKind::Getxattr(_)
         | OpKind::Listxattr(_)
         | OpKind::Seek(_)

@@ -283,6 +283,15 @@ impl Planned {
         self.step().into_iter().chain(&self.next_steps)
     }
 
+    /// Like [`Planned::steps`], for amending them.
+    pub fn steps_mut(&mut self) -> impl Iterator<Item = &mut Step> {
+        let first = match &mut self.work {
+            Work::Disk(step) | Work::MemoryOnly(step) => Some(step),
+            Work::Nothing => None,
+        };
+        first.into_iter().chain(&mut self.next_steps)
+    }
+
     /// Returns the origin with which to order step number `at` of the operation `origin`. Only the
     /// deciding step has one, so that duplicates are served from its result. A refusal stays out of
     /// the reply cache.
@@ -451,6 +460,8 @@ fn plan_op(op: &Op, context: &Context<'_>) -> Result<Plan, PlanError> {
         | OpKind::AloneMarks(_)
         | OpKind::LeaveAway(_)
         | OpKind::Migrate(_)
+        | OpKind::SnapshotRead(_)
+        | OpKind::SnapshotOrder(_)
         | OpKind::MergeEnd(_) => Err(FsError::Invalid.into()),
     }?;
     Ok(check_keys(planned, context))

@@ -24,7 +24,7 @@ use mortar_common::placement::SetIndex;
 use mortar_common::{Gfid, SessionId};
 use mortar_proto::INTER_SET_MOUNT_POINT;
 use mortar_proto::data::change::Step;
-use mortar_proto::data::{Change, Lock, Recorded, SessionOpen, SessionState};
+use mortar_proto::data::{Change, FreeStep, KeepStep, Lock, Recorded, SessionOpen, SessionState};
 use mortar_sys::Mutex;
 
 use super::lease_table::LeaseTable;
@@ -124,8 +124,8 @@ impl SessionTable {
             }
             Some(Step::Unlink(step)) if step.orphan => self.orphans.extend(step.gfid),
             Some(Step::Rename(step)) if step.replaced_orphan => self.orphans.extend(step.replaced),
-            Some(Step::Free(step)) => {
-                if let Some(gfid) = step.gfid {
+            Some(Step::Free(FreeStep { gfid }) | Step::Keep(KeepStep { gfid, .. })) => {
+                if let Some(gfid) = *gfid {
                     self.orphans.remove(&gfid);
                     self.locks.forget(gfid);
                 }

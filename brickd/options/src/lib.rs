@@ -53,6 +53,14 @@ const SILENCE_TIMEOUT: Spec = Spec {
     description: "How long an unreachable mount keeps the locks and open files that nobody else \
                   needs. With 0, it is evicted as soon as its session times out.",
 };
+const USS: Spec = Spec {
+    key: "features.uss",
+    kind: Kind::Switch,
+    min: 0,
+    max: 1,
+    default: "on",
+    description: "Whether users can read the active snapshots through `.snaps` in each directory.",
+};
 const RESERVE: Spec = Spec {
     key: "storage.reserve",
     kind: Kind::Percent,
@@ -242,6 +250,7 @@ pub const TABLE: &[Spec] = &[
     PING_TIMEOUT,
     STALL_TIMEOUT,
     SILENCE_TIMEOUT,
+    USS,
     RESERVE,
     SELF_HEAL,
     FAVORITE_CHILD,

@@ -32,6 +32,7 @@ mod serve;
 mod service;
 mod sessions;
 mod shrink;
+pub mod snapshots;
 mod state_reason;
 mod status;
 mod volume_options;

@@ -2,6 +2,8 @@
 //! plane changes files. All calls block.
 
 pub mod claims;
+pub mod mirror;
+pub mod snapshot;
 mod tagging;
 
 use std::sync::Arc;
@@ -25,7 +27,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// Maximum number of components in a path that is reconstructed.
 const DEPTH_MAX: usize = 2_048;
-/// How many placements a new directory tries.
+/// How many placements a new object tries.
 const PLACEMENTS_MAX: usize = 8;
 
 /// An object, and the replica set that has last stored it.
@@ -55,7 +57,10 @@ impl Node {
     }
 }
 
+#[derive(Clone)]
 pub struct Tree {
+    /// The token of the restore or clone for which it works.
+    token: Option<u64>,
     registry: Arc<dyn Registry>,
     local: Arc<dyn LocalBricks>,
     id: VolumeId,
@@ -65,6 +70,7 @@ pub struct Tree {
 impl Tree {
     pub fn new(registry: Arc<dyn Registry>, local: Arc<dyn LocalBricks>, volume: &Volume) -> Self {
         Tree {
+            token: None,
             registry,
             local,
             id: VolumeId::from_slice(&volume.id).unwrap_or(VolumeId([0; 16])),
@@ -111,14 +117,29 @@ impl Tree {
     }
 
     pub fn call_set(&self, set: SetIndex, op: &Op) -> Result<data::Result, FsError> {
+        Ok(self.exchange_with(set, op, &[])?.0)
+    }
+
+    fn exchange_with(
+        &self,
+        set: SetIndex,
+        op: &Op,
+        payload: &[u8],
+    ) -> Result<(data::Result, Bytes), FsError> {
         let began = mortar_sys::now();
         loop {
-            let result = self
+            let (result, output) = self
                 .local
-                .call_set((self.id, &self.name), set, op.clone().into(), TIMEOUT)
+                .call_set(
+                    (self.id, &self.name),
+                    set,
+                    (op.clone().into(), payload),
+                    self.token,
+                    TIMEOUT,
+                )
                 .ok_or(FsError::TimedOut)?;
             match result.errno {
-                0 => return Ok(result),
+                0 => return Ok((result, output)),
                 libc::EAGAIN if began.elapsed() < TIMEOUT => mortar_sys::sleep(RETRY_PAUSE),
                 errno => return Err(FsError::from_errno(errno)),
             }
@@ -127,6 +148,16 @@ impl Tree {
 
     /// Sends `op` to the set that stores `node`. Fails with ESTALE if no set does.
     pub fn call(&self, node: Node, op: &Op) -> Result<data::Result, FsError> {
+        Ok(self.exchange(node, op, &[])?.0)
+    }
+
+    /// Like [`Tree::call`], with payloads.
+    fn exchange(
+        &self,
+        node: Node,
+        op: &Op,
+        payload: &[u8],
+    ) -> Result<(data::Result, Bytes), FsError> {
         let layout = self.layout()?;
         let others = Vec::from_iter(
             layout
@@ -140,7 +171,7 @@ impl Tree {
             .chain(&others)
             .chain(&others)
         {
-            match self.call_set(*set, op) {
+            match self.exchange_with(*set, op, payload) {
                 Err(FsError::Stale) => {}
                 Err(FsError::TimedOut) if error == FsError::Stale => error = FsError::TimedOut,
                 outcome => return outcome,
@@ -160,6 +191,14 @@ impl Tree {
 
     pub fn fsync(&self, node: Node) -> Result<(), FsError> {
         self.at(node).fsync(node.gfid)
+    }
+
+    /// Makes all earlier changes of the volume durable.
+    pub fn sync(&self) -> Result<(), FsError> {
+        self.layout()?.sets().try_for_each(|it| {
+            self.call_set(it, &Op::SyncBricks(data::SyncBricks {}))
+                .map(drop)
+        })
     }
 
     /// Returns the directory at `path`. Does not follow symlinks.
@@ -184,34 +223,47 @@ impl Tree {
         name: &str,
         permissions: u32,
     ) -> Result<Node, FsError> {
-        let (gfids, mut slot) = (
+        let create = Create {
+            name: name.to_owned().into(),
+            mode: libc::S_IFDIR | permissions,
+            ..Create::default()
+        };
+        match self.create(parent, create, None) {
+            Ok(_) | Err(FsError::Exists) => self
+                .fsync(parent)
+                .and_then(|()| self.subdirectory(parent, name)),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Creates an object, if possible in the replica set of `near`.
+    fn create(&self, parent: Node, wanted: Create, near: Option<Gfid>) -> Result<Object, FsError> {
+        let (gfids, by_name) = (
             GfidGenerator::default(),
-            name_slot(parent.gfid, name.as_bytes()),
+            name_slot(parent.gfid, &wanted.name),
         );
-        for _ in 0..PLACEMENTS_MAX {
-            let gfid = match self.with_volume(Volume::is_distributed)? {
+        let (mut slot, mut attempts) = (near.map_or(by_name, Gfid::slot), 1..PLACEMENTS_MAX);
+        loop {
+            let is_distributed = self.with_volume(Volume::is_distributed)?;
+            let gfid = match is_distributed {
                 true => gfids.generate_in(&self.layout()?, slot),
-                false => gfids.generate(slot),
+                false => gfids.generate(by_name),
             };
             let create = Create {
                 parent: Some(parent.gfid),
-                name: name.to_owned().into(),
                 gfid: Some(gfid),
-                mode: libc::S_IFDIR | permissions,
                 exclusive: true,
-                ..Create::default()
+                ..wanted.clone()
             };
             match self.call(parent, &Op::Create(create)) {
-                Ok(_) | Err(FsError::Exists) => {
-                    return self
-                        .fsync(parent)
-                        .and_then(|()| self.subdirectory(parent, name));
+                Err(FsError::SetDown | FsError::NoSpace)
+                    if is_distributed && attempts.next().is_some() =>
+                {
+                    slot = name_slot(parent.gfid, &random_id().to_le_bytes())
                 }
-                Err(FsError::SetDown) => slot = name_slot(parent.gfid, &random_id().to_le_bytes()),
-                Err(error) => return Err(error),
+                created => return created?.object(),
             }
         }
-        Err(FsError::SetDown)
     }
 
     /// Calls `visit` with each entry of `directory`, until it fails.

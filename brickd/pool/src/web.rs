@@ -6,6 +6,7 @@ mod latencies;
 mod metrics;
 mod pool;
 mod quotas;
+mod snapshots;
 pub mod token;
 
 use std::sync::Arc;
@@ -149,6 +150,7 @@ impl MetricsSource {
     fn collect(&self, members: &[RegistryMember]) -> HostMetrics {
         let view = self.registry.view();
         let (mut bricks, mut quotas) = (Vec::new(), quotas::QuotaMetrics::default());
+        let mut snapshots = snapshots::SnapshotMetrics::default();
         for volume in view.volumes.values() {
             let request = VolumeHealRequest {
                 volume: volume.name.clone(),
@@ -158,6 +160,7 @@ impl MetricsSource {
             let heals = self.local.heal(&request).bricks;
             let states = self.local.states(&volume.name);
             quotas.add(volume, &states);
+            snapshots.add(volume, &states);
             for state in states {
                 let heal = heals.iter().find(|heal| heal.path == state.path);
                 bricks.push(BrickMetrics {
@@ -179,6 +182,7 @@ impl MetricsSource {
             peers: view.peers.len(),
             clients_max: self.clients_max,
             quotas,
+            snapshots,
             bricks,
         }
     }

@@ -36,6 +36,14 @@ impl Replica {
             *newest = epoch.number;
             let mut state = self.store.stored_state();
             let previous = state.epoch.clone().unwrap_or_default();
+            let me = (self.setting.me.0, self.setting.incarnation.0);
+            let was_in_sync = previous
+                .in_sync
+                .iter()
+                .any(|it| (it.brick, it.incarnation) == me);
+            if (state.copied || state.emptied) && epoch.primary == me.0 && !was_in_sync {
+                self.distrust_history()?;
+            }
             state.history = history.clone();
             state.lost_epochs = self.lock_core().lost_epochs().to_vec();
             state.alone = standalone.then_some(reference);
@@ -90,6 +98,7 @@ impl Replica {
         if in_sync.is_some_and(|it| it.number > stored.number) {
             return Ok(());
         }
+        self.distrust_history()?;
         let count = self.store.set_aside_orphans()?;
         if count > 0 {
             tracing::warn!(

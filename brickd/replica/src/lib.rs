@@ -63,6 +63,7 @@ use crate::link::StopFlag;
 
 pub use self::ports::Ports;
 pub use self::primary::heal_driver::BrickMove;
+pub use self::primary::history::HistoryFailure;
 pub use self::primary::quota::{Freshness, OtherUsage};
 pub use self::primary::serve::{
     Attempt, Executed, Lease, NotServed, Operation, RequestHandler, Summons, error_result,
@@ -110,6 +111,8 @@ pub struct Replica {
     callbacks: CallbackChannels,
     /// `client.silence-timeout`.
     silence_timeout_ms: std::sync::atomic::AtomicU64,
+    /// The newest snapshot from before this replica set was added.
+    preceding_snapshot: std::sync::atomic::AtomicU32,
     leases: primary::leases::LeaseDriver,
     apply_pool: ApplyPool,
     tail: Tail,
@@ -179,6 +182,7 @@ impl Replica {
             invalidated_dentries: InvalidatedDentries::default(),
             callbacks: CallbackChannels::default(),
             silence_timeout_ms: u64::MAX.into(),
+            preceding_snapshot: 0.into(),
             leases: Default::default(),
             connections: Connections::default(),
             apply_pool: ApplyPool::default(),

@@ -22,6 +22,7 @@
 pub(crate) mod ack_reader;
 pub mod conflict_scheduler;
 pub(crate) mod heal_driver;
+pub(crate) mod history;
 pub(crate) mod leases;
 pub(crate) mod order;
 pub(crate) mod pending;

@@ -51,8 +51,14 @@ impl BrickHost {
     ) -> impl Client {
         move |op: data::op::Op| {
             let call = |it| {
-                self.call_replica_set(volume, set, (vec![op.into()], &[]), it)?
-                    .pop()
+                self.call_replica_set(
+                    volume,
+                    set,
+                    (vec![op.into()], &[], Requester::ReplicaSet),
+                    it,
+                )?
+                .results
+                .pop()
             };
             timeout().and_then(call).ok_or(FsError::TimedOut)?.checked()
         }
@@ -66,9 +72,9 @@ impl BrickHost {
         &self,
         (volume, name): (VolumeId, &str),
         set: SetIndex,
-        (ops, payload): (Vec<Op>, &[u8]),
+        (ops, payload, requester): (Vec<Op>, &[u8], Requester),
         timeout: Duration,
-    ) -> Option<Vec<data::Result>> {
+    ) -> Option<mortar_client::session::CallReply> {
         // A client may have named the set, and a session with it would never end.
         let has_set = |it: &Volume| it.set(set.0).is_some() || it.retired_sets.contains(&set.0);
         if !self.registry.view().volumes.get(name).is_some_and(has_set) {
@@ -95,11 +101,11 @@ impl BrickHost {
             // Each operation is idempotent.
             idempotency: Idempotency::Repeatable,
             split_work: SplitWork::SplitNone,
-            requester: Requester::ReplicaSet,
+            requester,
             precondition: None,
             journal: None,
         };
-        Some(session.call_with_policy(call, &waiting).ok()?.results)
+        session.call_with_policy(call, &waiting).ok()
     }
 
     fn router(&self, volume: VolumeId, name: &str) -> Result<Arc<Router>, String> {

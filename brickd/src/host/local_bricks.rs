@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use brickd_pool::registry::{LocalBricks, RefusedConnections};
+use mortar_client::session::Requester;
 use mortar_common::placement::SetIndex;
 use mortar_common::{BrickId, VolumeId};
 use mortar_proto::control::{
@@ -83,10 +84,13 @@ impl LocalBricks for BrickHost {
         &self,
         volume: (VolumeId, &str),
         set: SetIndex,
-        op: Op,
+        (op, payload): (Op, &[u8]),
+        token: Option<u64>,
         timeout: Duration,
-    ) -> Option<data::Result> {
-        self.call_replica_set(volume, set, (vec![op], &[]), timeout)?
-            .pop()
+    ) -> Option<(data::Result, bytes::Bytes)> {
+        let requester = token.map_or(Requester::ReplicaSet, Requester::Mirror);
+        let mut reply =
+            self.call_replica_set(volume, set, (vec![op], payload, requester), timeout)?;
+        Some((reply.results.pop()?, reply.payload))
     }
 }

@@ -325,7 +325,15 @@ impl VolumePorts for SetPorts {
     ) -> Option<Vec<data::Result>> {
         let volume = (self.set.volume, &*self.volume);
         let host = self.host.upgrade()?;
-        host.call_replica_set(volume, set, (ops, payload), timeout)
+        Some(
+            host.call_replica_set(
+                volume,
+                set,
+                (ops, payload, mortar_client::session::Requester::ReplicaSet),
+                timeout,
+            )?
+            .results,
+        )
     }
 }
 

@@ -94,12 +94,14 @@ fn describe_replica(state: &mut BrickState, distributor: &Distributor) {
     state.epoch_number = epoch.number;
     state.incarnation = replica.setting().incarnation.0;
     state.online = true;
+    state.lacks_journal = replica.store().lacks_journal();
     state.quota_version = replica.quota_enforcer().version();
     if role == Role::Primary {
         state.usage = replica.usage_report(distributor).stored;
         state.relocations = Some(distributor.rebalance_progress());
         state.quarantined = distributor.quarantined_count();
         state.is_behind = distributor.is_behind();
+        state.snapshot_bytes = distributor.snapshot_bytes();
     }
     let (shown, detail) = match role {
         Role::Starting => (

@@ -32,6 +32,7 @@ mod link_locks;
 mod lost_ranges;
 mod negative_cache;
 mod newest_gfid;
+mod objects;
 pub mod offline;
 mod parents;
 mod preallocation;
@@ -80,6 +81,7 @@ use volume_file::StateFile;
 use write_behind::WriteBehindQueue;
 
 pub use inner::SharedDisk;
+pub use objects::Objects;
 pub use reserve::{Reserve, SpaceClass, free_space_of};
 pub use store::{
     BrickError, DeletionCheck, ErrorContext, Freshness, HealSource, Store, StoredState,
@@ -344,6 +346,7 @@ fn build_inner(opened: prepare::OpenedBrick, reserve: Reserve) -> Result<Inner, 
         disk: Arc::new(disk),
         crashes: file.crashes.clone(),
         number_at_open: file.last_number,
+        allows_history: Default::default(),
         number_ceiling: AtomicU64::new(0),
         change_times: Mutex::default(),
         last_applied: AtomicU64::new(0),
@@ -451,6 +454,10 @@ impl Store for Brick {
         self.inner
             .list_xattr(gfid)
             .map_err(|error| self.object_error(error, "listxattr", gfid))
+    }
+
+    fn lacks_journal(&self) -> bool {
+        self.inner.ordered_journal && !self.inner.has_journal
     }
 
     fn supports_acls(&self) -> bool {

@@ -3,6 +3,8 @@
 //! The bricks are only read. An error in one object is reported, and the salvage goes on.
 
 mod copy;
+mod indexed;
+mod snapshot;
 mod sources;
 mod walk;
 
@@ -14,6 +16,7 @@ use mortar_common::name::PRIVATE_DIR;
 use rustix::fs::{Mode, OFlags};
 use rustix::process::{Resource, Rlimit};
 
+pub use self::snapshot::{OfflineHistory, salvage_snapshot};
 use self::sources::Sources;
 use self::walk::Walk;
 
@@ -34,6 +37,9 @@ pub enum SalvageError {
         "{0} (epoch {1}) and {2} (epoch {3}) are replicas of one set: name only one, with the highest epoch"
     )]
     TwoReplicas(PathBuf, u64, PathBuf, u64),
+    /// The bricks have only these snapshots.
+    #[error("the bricks have no sound snapshot of that name: choose one of {0:?}")]
+    NoSnapshot(Vec<String>),
     /// The destination is not an empty directory.
     #[error("the destination {0} must be a new or empty directory")]
     DestinationInUse(PathBuf),
@@ -74,14 +80,7 @@ pub fn salvage(
     destination: &Path,
     report: &mut dyn FnMut(&str),
 ) -> Result<Summary, SalvageError> {
-    if !rustix::process::geteuid().is_root() {
-        return Err(SalvageError::NotRoot);
-    }
-    // The walk keeps three descriptors open per level of the tree.
-    let maximum = rustix::process::getrlimit(Resource::Nofile).maximum;
-    let current = maximum;
-    let _ = rustix::process::setrlimit(Resource::Nofile, Rlimit { current, maximum });
-    let sources = Sources::open(bricks)?;
+    let sources = open_sources(bricks)?;
     let top = open_destination(destination)?;
     let mut walk = Walk::new(&sources, top.as_fd(), report);
     for set in sources.expected_sets() {
@@ -98,10 +97,26 @@ pub fn salvage(
             )),
         }
     }
+    if let Some(job) = sources.unfinished_job() {
+        walk.problem(&format!(
+            "{job} was in progress, so the copy may mix two states: choose one with --snapshot"
+        ));
+    }
     let mut summary = walk.run()?;
     summary.lost_and_found = summary.lost_and_found.map(|name| destination.join(name));
     rustix::fs::syncfs(&top).map_err(io::Error::from)?;
     Ok(summary)
+}
+
+fn open_sources(bricks: &[PathBuf]) -> Result<Sources, SalvageError> {
+    if !rustix::process::geteuid().is_root() {
+        return Err(SalvageError::NotRoot);
+    }
+    // The walk keeps three descriptors open per level of the tree.
+    let maximum = rustix::process::getrlimit(Resource::Nofile).maximum;
+    let current = maximum;
+    let _ = rustix::process::setrlimit(Resource::Nofile, Rlimit { current, maximum });
+    Sources::open(bricks)
 }
 
 fn open_destination(path: &Path) -> Result<OwnedFd, SalvageError> {

@@ -203,6 +203,13 @@ fn describe<'a, 'b>(step: &'a Step, info: &'b mut StepInfo<'a>) -> &'b mut StepI
             .called("adopt migrated file")
             .with_outcome(step.object.and_then(|object| object.gfid))
             .with(step.object.and_then(|object| object.gfid), Effect::Changes),
+        Step::Keep(step) => info
+            .called("keep")
+            .with(step.gfid, |it| Effect::Reads(it, 0..END_OF_FILE))
+            .with(step.gfid, Effect::Frees)
+            .with_entry(step.folder, &step.name, None, step.kept)
+            .with(step.kept, Effect::Creates)
+            .with_written_range(step.kept, 0..END_OF_FILE),
         Step::Free(step) => info.called("free").with(step.gfid, Effect::Frees),
         Step::SessionOpen(step) => info
             .called("open session")
@@ -492,9 +499,12 @@ fn span(offset: u64, len: u64) -> Range<u64> {
 /// heal.
 pub fn kind_of(step: &Step) -> StepKind {
     match step {
-        Step::Create(_) | Step::Link(_) | Step::Unlink(_) | Step::Rmdir(_) | Step::Rename(_) => {
-            StepKind::Namespace
-        }
+        Step::Create(_)
+        | Step::Link(_)
+        | Step::Unlink(_)
+        | Step::Rmdir(_)
+        | Step::Keep(_)
+        | Step::Rename(_) => StepKind::Namespace,
         Step::Setattr(_) | Step::Setxattr(_) | Step::Removexattr(_) | Step::TakeOver(_) => {
             StepKind::Attributes
         }

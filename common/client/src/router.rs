@@ -121,6 +121,19 @@ impl Router {
         !self.view.dialer().is_plaintext()
     }
 
+    /// Returns the snapshots that users may read, oldest first.
+    pub fn snapshots(&self) -> Arc<[mortar_proto::registry::Snapshot]> {
+        match self.view.current().0 {
+            Volume::Present(volume) => volume.snapshots.clone(),
+            Volume::Absent => Arc::default(),
+        }
+    }
+
+    /// Returns whether directories have a `.snaps`.
+    pub fn shows_snapshots(&self) -> bool {
+        matches!(self.view.current().0, Volume::Present(it) if it.shows_snapshots && !it.snapshots.is_empty())
+    }
+
     /// Returns whether quotas are enabled.
     pub fn has_quotas(&self) -> bool {
         matches!(self.view.current().0, Volume::Present(volume) if volume.quotas.is_some())

@@ -95,6 +95,10 @@ pub struct VolumeView {
     pub is_read_only: bool,
     /// The quota settings, if quotas are enabled. They list only what a confined client needs.
     pub quotas: Option<mortar_proto::registry::Quotas>,
+    /// Whether directories have a `.snaps`.
+    pub shows_snapshots: bool,
+    /// The active snapshots, oldest first.
+    pub snapshots: Arc<[mortar_proto::registry::Snapshot]>,
 }
 
 /// One replica set as described by a registry view.
@@ -458,6 +462,12 @@ fn read_volume(view: &View, hosts: &HashMap<u64, Host>, name: &str) -> Option<Vo
             .and_then(|it| it.trim().parse().ok())
             .filter(|it| *it != 0),
         quotas: volume.enabled_quotas().cloned(),
+        shows_snapshots: option("features.uss").and_then(values::switch) != Some(false),
+        snapshots: volume
+            .ready_snapshots()
+            .filter(|it| it.is_active)
+            .cloned()
+            .collect(),
         is_read_only: option(READ_ONLY).and_then(values::switch) == Some(true),
     })
 }

@@ -5,6 +5,7 @@
 
 mod admission;
 mod ranges;
+mod snapshots;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -308,10 +309,12 @@ impl RequestHandler for Handler {
         };
         let response = StaleFilter::new(response, self.fs.retries(), &request);
         let (mut acl, mut request) = (Vec::new(), request);
+        request.node = self.fs.mounted_node(request.node);
         let translated = self
             .ids
             .map_or(Ok(()), |it| it.translate(&mut request, &mut acl));
         match translated.and_then(|()| self.admit(&mut request, in_flight.as_deref())) {
+            Ok(()) if request.is_for_snapshots() => self.serve_snapshots(request, response),
             Ok(()) => InFlight::serve(in_flight, || self.dispatch(request, response)),
             Err(error) => response.complete(Reply::Error(error)),
         }

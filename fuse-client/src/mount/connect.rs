@@ -10,7 +10,7 @@ use mortar_client::session::{Lineage, MountInfo};
 use mortar_client::view::{FIRST_VIEW_TIMEOUT, Host, ViewWatch, Volume};
 use mortar_net::{Dialer, KeyDir};
 use mortar_proto::data::SessionOpen;
-use mortar_proto::mount::Identity;
+use mortar_proto::mount::{Identity, MountedSnapshot};
 use mortar_proto::registry::VolumeStatus;
 
 use super::print_notice;
@@ -19,7 +19,16 @@ use crate::options::{FuseLoop, INODE_LIMIT, MountOptions};
 
 /// Opens sessions with the volume, and returns the file system that the kernel's requests go to.
 pub fn connect(options: &MountOptions, store: Store) -> Result<Arc<Fs>, String> {
-    let (name, view) = (&options.volume, watch(options, store)?);
+    // A real volume of that name takes precedence.
+    if let ("snaps", [snapshot, volume, path @ ..]) = (options.volume.as_str(), &options.subdir[..])
+        && let Volume::Absent = wait_for_pool(
+            &*watch(options, &options.volume, Store::default())?,
+            options.mount_timeout,
+        )?
+    {
+        return connect_to_snapshot(options, (snapshot, volume, path), store);
+    }
+    let (name, view) = (&options.volume, watch(options, &options.volume, store)?);
     match wait_for_pool(&view, options.mount_timeout)? {
         Volume::Absent => {
             return Err(format!(
@@ -58,6 +67,32 @@ pub fn connect(options: &MountOptions, store: Store) -> Result<Arc<Fs>, String> 
     Ok(fs)
 }
 
+/// Handles `HOST:/snaps/SNAPSHOT/VOLUME[/PATH]`.
+fn connect_to_snapshot(
+    options: &MountOptions,
+    (name, volume, path): (&[u8], &[u8], &[Vec<u8>]),
+    store: Store,
+) -> Result<Arc<Fs>, String> {
+    let volume = String::from_utf8_lossy(volume).into_owned();
+    let fs = connect(
+        &MountOptions {
+            volume: volume.clone(),
+            subdir: Vec::new(),
+            ..options.clone()
+        },
+        store,
+    )?;
+    let node = fs.pin_snapshot(name, path).map_err(|error| {
+fs.router().close();
+format!("cannot mount the snapshot {} of volume {volume}: {error}; 'mortar snapshot info' must show it as started", name.escape_ascii()) })?;
+    fs.set_snapshot_root(node);
+    std::mem::forget(store.insert(&MountedSnapshot {
+        volume,
+        node: node.0,
+    }));
+    Ok(fs)
+}
+
 /// Loads the file system that a dead process has left in `store`, without the pool's help. `restarts` has
 /// the counts to report. The kernel awaits replies to the requests `unanswered`.
 pub fn inherit(
@@ -72,7 +107,12 @@ pub fn inherit(
             .next()
             .ok_or("the mount's state is missing")?,
     );
-    let view = watch(options, store)?;
+    let snapshot = std::mem::ManuallyDrop::new(store.inherit::<MountedSnapshot>().next());
+    let view = watch(
+        options,
+        snapshot.as_ref().map_or(&options.volume, |it| &it.volume),
+        store,
+    )?;
     let (settings, info) = (
         settings(options, &view),
         mount_info(
@@ -82,24 +122,30 @@ pub fn inherit(
             store,
         ),
     );
-    Ok(Fs::inherit(
+    let succession = Fs::inherit(
         Arc::new(Router::new(view, info)),
         settings,
         identity.root.unwrap_or_default(),
         unanswered,
-    ))
+    );
+    snapshot.iter().for_each(|it| {
+        succession
+            .fs
+            .set_snapshot_root(crate::cache::NodeId(it.node))
+    });
+    Ok(succession)
 }
 
 pub(super) fn dialer(options: &MountOptions) -> Result<Dialer, String> {
     Dialer::for_client(KeyDir::new(&options.key_dir)).map_err(|it| it.to_string())
 }
 
-fn watch(options: &MountOptions, store: Store) -> Result<Arc<ViewWatch>, String> {
+fn watch(options: &MountOptions, volume: &str, store: Store) -> Result<Arc<ViewWatch>, String> {
     let hosts = options.hosts.iter().map(|host| Host {
         name: host.clone(),
         port: options.port,
     });
-    ViewWatch::start_kept(&options.volume, hosts.collect(), dialer(options)?, store)
+    ViewWatch::start_kept(volume, hosts.collect(), dialer(options)?, store)
         .map(Arc::new)
         .map_err(|error| format!("cannot watch the cluster configuration: {error}"))
 }

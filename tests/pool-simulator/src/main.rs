@@ -15,6 +15,8 @@ mod quotas;
 mod random;
 mod scenarios;
 mod search;
+mod snapshot_restores;
+mod snapshots;
 mod split_brain;
 mod workload;
 mod world;

@@ -29,6 +29,8 @@ pub struct Plan {
 pub enum Part {
     VolumeOption(&'static str),
     Quota,
+    Snapshots,
+    SnapshotRestores,
     /// The volume begins with two peers, and a merge.
     SplitBrain,
     /// The last peer gets no bricks.
@@ -84,6 +86,12 @@ impl Plan {
             );
             let fault = Fault::draw(random.pick(&kinds), random);
             parts.push(Part::Fault { at, lasts, fault });
+        }
+        if random.percent(40) {
+            // A snapshot would keep its huge files, and so the disks full.
+            parts.retain(|it| *it != Part::Workload(Workload::Preallocation));
+            parts.push(Part::Snapshots);
+            parts.extend(random.percent(60).then_some(Part::SnapshotRestores));
         }
         let numbered = parts
             .into_iter()

@@ -146,7 +146,7 @@ impl Pool {
             address_of(host)
         );
         Process::new(host).run(|| {
-            let result = mortar::execute(line.split_whitespace()).map_err(|it| it.0);
+            let result = mortar::execute(words_of(&line)).map_err(|it| it.0);
             tracing::debug!("mortar {words}: {result:?}");
             result
         })
@@ -159,13 +159,18 @@ impl Pool {
 
     /// Runs `mortar volume WORDS` on the next running peer in turn.
     pub fn volume(&self, words: &str) -> Result<String, String> {
+        self.mortar(&format!("volume {words}"))
+    }
+
+    /// Runs `mortar WORDS` on the next running peer in turn.
+    pub fn mortar(&self, words: &str) -> Result<String, String> {
         let turn = self.commands.fetch_add(1, Ordering::Relaxed);
         let mut peers = (turn..turn + PEERS.len()).map(|it| PEERS[it % PEERS.len()]);
         let joined = &PEERS[..self.peers.load(Ordering::Relaxed)];
         let is_running =
             |it: &Host| joined.contains(it) && self.servers[it.0].lock().unwrap().is_some();
         let host = peers.find(is_running).ok_or("no peer is running")?;
-        self.mortar_on(host, &format!("volume {words}"))
+        self.mortar_on(host, words)
     }
 
     /// Repeats `mortar volume WORDS` until it succeeds.
@@ -302,4 +307,15 @@ impl Pool {
             is_healed.then_some(()).ok_or(info)
         })
     }
+}
+
+/// Splits a command line at whitespace, except in single quotes.
+fn words_of(line: &str) -> impl Iterator<Item = &str> {
+    line.split('\'').enumerate().flat_map(|(at, part)| {
+        if at % 2 == 0 {
+            Vec::from_iter(part.split_whitespace())
+        } else {
+            vec![part]
+        }
+    })
 }

@@ -26,6 +26,8 @@ mod restored_sets;
 mod restores;
 mod sessions;
 mod silent_sessions;
+mod snapshot_restores;
+mod snapshots;
 mod two_hosts;
 mod write_behind;
 
@@ -131,6 +133,8 @@ pub fn all() -> impl Iterator<Item = &'static Scenario> {
         restores::ALL,
         sessions::ALL,
         silent_sessions::ALL,
+        snapshot_restores::ALL,
+        snapshots::ALL,
         two_hosts::ALL,
         write_behind::ALL,
     ]

@@ -125,6 +125,10 @@ impl World {
                 match part {
                     Part::VolumeOption(_) | Part::SplitBrain | Part::Witness => {}
                     Part::Quota => disturbers.push(scope.spawn(|| quotas::churn(self, random))),
+                    Part::Snapshots => _ = scope.spawn(|| crate::snapshots::run(self, random)),
+                    Part::SnapshotRestores => {
+                        _ = scope.spawn(|| crate::snapshot_restores::run(self, random))
+                    }
                     Part::Archive => _ = scope.spawn(|| self.archive.clone().run(self, random)),
                     Part::Workload(workload) => {
                         scope.spawn(move || workload.run(self, &format!("{TOP}/{number}"), random));
@@ -171,6 +175,17 @@ impl World {
             Some(until_fault) => until_fault + random.millis(0..delay_max),
             None => random.millis(0..8_000),
         });
+    }
+
+    /// Sleeps until the next fault is about to begin, or for some seconds if that comes first.
+    pub fn wait_until_just_before_a_fault(&self, random: &mut Random) {
+        let lead = now() - self.began + random.millis(0..200);
+        sleep(
+            self.plan
+                .fault_times()
+                .filter_map(|[at, _]| at.checked_sub(lead))
+                .fold(Duration::from_secs(6), Duration::min),
+        );
     }
 
     /// Sleeps until just after the next fault has ended, or for some seconds if none is left.
@@ -224,6 +239,7 @@ impl World {
         if !may_dangle {
             check();
         }
+        crate::snapshots::delete_all(self);
         let app = App::new(&self.mounts[0]);
         eventually("all files can be removed", || app.empty(TOP));
         eventually("all unlinked files are freed", || {

@@ -298,7 +298,7 @@ fn mortar(peer: &Host, words: &str) -> Result<String, String> {
 }
 
 /// Waits for `delay`. Returns `false` as soon as the sender of `stopped` is dropped.
-fn is_running_after(stopped: &Receiver<()>, delay: Duration) -> bool {
+pub(super) fn is_running_after(stopped: &Receiver<()>, delay: Duration) -> bool {
     stopped.recv_timeout(delay) == Err(RecvTimeoutError::Timeout)
 }
 

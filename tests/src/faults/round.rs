@@ -21,8 +21,10 @@ use super::workload::{self, Workers};
 use super::{Counts, quota};
 use crate::cluster::{AllowedLogLine, Cluster, VOLUME, brick_differences};
 use crate::simulator::Random;
+use crate::snapshots::SnapshotWatch;
 
 const CLIENTS: usize = 2;
+const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(4);
 /// Timeout for the workloads to exit once all faults are cleared.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for the bricks to become identical. A replica writes timestamps back after one idle
@@ -83,7 +85,7 @@ const ALLOWED_COMBINED: [AllowedLogLine<'static>; 3] = [
 pub enum Features {
     /// Those of a new volume.
     Plain,
-    /// Write-behind, a quota, scrubs and drains, with clients that hold locks and open files through
+    /// Write-behind, a quota, scrubs, snapshots and drains, with clients that hold locks and open files through
     /// evictions.
     Combined,
 }
@@ -165,10 +167,18 @@ impl Rig {
             self.features,
             &mut random,
         );
-        let mut report = self.inject(&plan, &history, &workers, &mut random);
+        let mut snapshots = SnapshotWatch::default();
+        let mut report = self.inject(&plan, &history, (&workers, &mut snapshots), &mut random);
         let mut violations: Vec<Violation> = report.violations.iter().map(violation).collect();
         if join_workers(workers) {
             violations.extend(self.final_checks(&history, &directory, &mut report.counts));
+            if snapshots.taken > 0 {
+                report.counts.add("snapshots", snapshots.taken);
+                snapshots.finish(
+                    self.cluster.any_peer(),
+                    &self.clients[1].root().expect("the client is mounted").path,
+                );
+            }
         } else {
             violations.push(violation(format!(
                 "the workloads did not exit within {EXIT_TIMEOUT:?}"
@@ -221,13 +231,26 @@ impl Rig {
         &self,
         plan: &Plan,
         history: &History,
-        workers: &Workers,
+        (workers, snapshots): (&Workers, &mut SnapshotWatch),
         random: &mut Random,
     ) -> Report {
         let drains = Drains::default();
         std::thread::scope(|scope| {
             let maintenance = (self.features == Features::Combined)
                 .then(|| Maintenance::start(scope, &self.cluster, history, &drains, random));
+            let (_running, stopped) = std::sync::mpsc::channel();
+            scope.spawn(move || {
+                while self.features == Features::Combined
+                    && super::maintenance::is_running_after(&stopped, SNAPSHOT_INTERVAL)
+                {
+                    self.clients[0].root().iter().for_each(|it| {
+                        snapshots.step(
+                            &self.cluster.hosts()[snapshots.taken as usize % 3],
+                            &it.path,
+                        )
+                    });
+                }
+            });
             let nemesis = Nemesis::new(
                 &self.cluster,
                 &self.clients,

@@ -2,6 +2,7 @@
 
 mod deletion;
 pub mod kubelet;
+mod snapshots;
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};

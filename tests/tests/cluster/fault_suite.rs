@@ -81,7 +81,7 @@ fn guarantees_hold_under_host_faults() {
     run_rounds(rounds, Features::Plain);
 }
 
-/// Write-behind, a quota, scrubs and drains are all active, and clients are evicted while their
+/// Write-behind, a quota, scrubs, snapshots and drains are all active, and clients are evicted while their
 /// processes hold locks and open files.
 #[test(long)]
 fn guarantees_hold_with_all_features_combined() {
@@ -92,6 +92,7 @@ fn guarantees_hold_with_all_features_combined() {
         "quota refusals",
         "quota recounts",
         "scrubs",
+        "snapshots",
         "sets added",
         "sets drained",
         "evictions with locks held",

@@ -26,6 +26,7 @@ mod packaging;
 mod posix;
 mod quota;
 mod security;
+mod snapshots;
 mod two_peers;
 
 fn main() -> std::process::ExitCode {

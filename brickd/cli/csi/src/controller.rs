@@ -2,17 +2,20 @@
 //!
 //! The id of a claim is `VOLUME/PROJECT/NAME`. A delayed call cannot reach a later claim of the same name.
 
+mod snapshots;
+
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use mortar_admin::{Admin, BrickdAddress};
+use mortar_admin::{Admin, BrickdAddress, Failure};
 use mortar_common::name::check_entry_name;
 use mortar_proto::control::{QuotaAction, VolumeQuotaRequest};
 use mortar_proto::csi::controller_server::Controller;
 use mortar_proto::csi::{
     Capabilities, Capacity, Confirmed, ControllerFeature, CreateRequest, Created, DeleteRequest,
-    Empty, ExpandRequest, Expanded, ValidateRequest, Validated, Volume,
+    Empty, ExpandRequest, Expanded, SnapshotCreated, SnapshotRequest, ValidateRequest, Validated,
+    Volume,
 };
 use mortar_proto::registry::{Limit, Quota, QuotaState};
 use tonic::{Request, Response, Status};
@@ -38,6 +41,20 @@ impl Provisioner {
         secret: &HashMap<String, String>,
         request: VolumeQuotaRequest,
     ) -> Result<Option<Quota>, Status> {
+        let request = &request;
+        self.call_pool(secret, &request.volume, |admin| async move {
+            admin.quota(request.clone()).await
+        })
+        .await
+    }
+
+    /// Tries a `call` about `volume` with each server of the pool, until one succeeds.
+    async fn call_pool<T, F: Future<Output = Result<T, Failure>>>(
+        &self,
+        secret: &HashMap<String, String>,
+        volume: &str,
+        call: impl Fn(Admin) -> F,
+    ) -> Result<T, Status> {
         let (pool, mut failures) = (Pool::from_secret(secret, &self.state_dir)?, Vec::new());
         for host in &pool.hosts {
             let admin = Admin {
@@ -45,14 +62,14 @@ impl Provisioner {
                 key_dir: pool.key_dir.clone(),
                 timeout: SERVER_TIMEOUT,
             };
-            match admin.quota(request.clone()).await {
-                Ok(quota) => return Ok(quota),
+            match call(admin).await {
+                Ok(reply) => return Ok(reply),
                 Err(failure) => failures.push(failure.0),
             }
         }
         failures.dedup();
         // The provisioner takes UNAVAILABLE for an operation that may still be running.
-        if failures == [format!("Volume {} does not exist", request.volume)] {
+        if failures == [format!("Volume {volume} does not exist")] {
             return Err(Status::invalid_argument(format!(
                 "{}: check the StorageClass",
                 failures[0]
@@ -141,6 +158,8 @@ impl Controller for Provisioner {
         Ok(Response::new(capabilities([
             ControllerFeature::CreateDelete,
             ControllerFeature::Expand,
+            ControllerFeature::Snapshot,
+            ControllerFeature::Clone,
         ])))
     }
 
@@ -166,11 +185,7 @@ impl Controller for Provisioner {
             .collect::<Result<Vec<_>, _>>()?;
         let is_mixed =
             modes.contains(&Protection::ReadOnly) && modes.contains(&Protection::ReadWrite);
-        if content_source.is_some() {
-            return Err(Status::invalid_argument(
-                "Mortar has no snapshots or clones: remove dataSource from the claim",
-            ));
-        }
+
         if let Some(unknown) = parameters
             .keys()
             .find(|it| *it != VOLUME && !it.starts_with("csi.storage.k8s.io/"))
@@ -184,11 +199,24 @@ impl Controller for Provisioner {
             claim_path(&name),
         );
         let capacity = capacity.unwrap_or_default();
+        let filling = content_source
+            .as_ref()
+            .map(|it| snapshots::Filling::new(self, &secrets, (&volume, &path), it))
+            .transpose()?;
+        let mut limit = limit_for(capacity)?;
+        let mut source = None;
+        if let Some(filling) = &filling {
+            source = filling.find_source(capacity).await?;
+        }
+        limit.hard = source
+            .iter()
+            .map(|it| it.bytes_limit)
+            .fold(limit.hard, u64::max);
         let request = VolumeQuotaRequest {
             volume: volume.clone(),
             action: QuotaAction::QuotaProvision.into(),
             path: path.clone(),
-            limit: Some(limit_for(capacity)?),
+            limit: Some(limit),
             project: 0,
         };
         let quota = self
@@ -198,11 +226,18 @@ impl Controller for Provisioner {
         let quota = quota
             .ok_or_else(|| Status::aborted(format!("{path} is still being created or deleted")))?;
         let bytes = size_within(&quota, capacity).filter(|_| quota.is_provisioned);
+        let bytes = bytes
+            .filter(|_| [0, filling.as_ref().map_or(0, |it| it.origin)].contains(&quota.origin))
+            .ok_or_else(|| {
+                Status::already_exists(format!("{path} exists with another quota or source"))
+            })?;
+        if let Some(filling) = filling {
+            filling.complete(source).await?;
+        }
         Ok(Response::new(Created {
             volume: Some(Volume {
-                bytes: bytes.ok_or_else(|| {
-                    Status::already_exists(format!("{path} exists with another quota"))
-                })?,
+                bytes,
+                content_source,
                 id: claim_id(&volume, &quota, &name),
                 context: [(VOLUME.to_owned(), volume), (PATH.to_owned(), path)]
                     .into_iter()
@@ -210,6 +245,21 @@ impl Controller for Provisioner {
                     .collect(),
             }),
         }))
+    }
+
+    async fn create_snapshot(
+        &self,
+        request: Request<SnapshotRequest>,
+    ) -> RpcResult<SnapshotCreated> {
+        Ok(Response::new(SnapshotCreated {
+            snapshot: Some(self.take_snapshot(request.into_inner()).await?),
+        }))
+    }
+
+    async fn delete_snapshot(&self, request: Request<DeleteRequest>) -> RpcResult<Empty> {
+        self.remove_snapshot(request.into_inner())
+            .await
+            .map(|()| Response::new(Empty {}))
     }
 
     async fn delete_volume(&self, request: Request<DeleteRequest>) -> RpcResult<Empty> {

@@ -39,6 +39,9 @@ pub struct DemoArgs {
 const HEAL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the killed brick stays offline after the writes.
 const OFFLINE_TIME: Duration = Duration::from_secs(3);
+const LETTER: &str = "This is the only copy.\n";
+/// How often the demo checks whether the mount has learned of its snapshot.
+const SNAPSHOT_POLLS_MAX: u32 = 200;
 
 /// Maximum time after the last change for both bricks to become identical.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -131,6 +134,7 @@ fn run_scenario(pool: &mut Pool, steps: &mut StepLog) -> Result<(), String> {
         ));
     }
 
+    recover_from_snapshot(pool, steps)?;
     let victim = kill_primary_under_load(pool, &source, steps)?;
     heal(pool, victim, steps)?;
     compare_bricks(pool, steps)
@@ -177,6 +181,35 @@ fn copy_in(pool: &Pool, source: &Path, name: &str) -> Result<TreeSize, String> {
         copied += copy_tree(&dir, &copy, pool.interruption())?;
     }
     Ok(copied)
+}
+
+/// Removes a directory after a snapshot, and copies it back from `.snaps`.
+fn recover_from_snapshot(pool: &Pool, steps: &mut StepLog) -> Result<(), String> {
+    let (root, interruption) = (pool.mount_point(), pool.interruption());
+    let (directory, saved) = (root.join("letters"), root.join(".snaps/before/letters"));
+    let failed = |error| format!("cannot change {}: {error}", directory.display());
+    std::fs::create_dir(&directory)
+        .and_then(|()| std::fs::write(directory.join("only-copy"), LETTER))
+        .map_err(failed)?;
+    pool.mortar(&[
+        "snapshot",
+        "create",
+        "before",
+        "v01",
+        "no-timestamp",
+        "force",
+    ])?;
+    std::fs::remove_dir_all(&directory).map_err(failed)?;
+    steps.report("took a snapshot, and then removed the directory 'letters'");
+    for _ in (0..SNAPSHOT_POLLS_MAX).take_while(|_| !saved.exists()) {
+        interruption.wait(Duration::from_millis(50))?;
+    }
+    copy_tree(&saved, &directory, interruption)?;
+    if std::fs::read_to_string(directory.join("only-copy")).map_err(failed)? != LETTER {
+        return Err("the snapshot has returned other content".to_owned());
+    }
+    steps.report("copied it back from .snaps/before/letters");
+    Ok(())
 }
 
 /// Kills the primary's brickd under write load. Then verifies that the volume still works, by

@@ -7,8 +7,8 @@ use serde_json::json;
 
 use super::xml::Element;
 use crate::grammar::{
-    ClientCommand, Command, MemberCommand, PoolCommand, RegistryCommand, TokenCommand,
-    VolumeCommand,
+    ClientCommand, Command, MemberCommand, PoolCommand, RegistryCommand, ScheduleCommand,
+    SnapshotCommand, TokenCommand, VolumeCommand,
 };
 use crate::session::Session;
 use crate::{Failure, Report};
@@ -55,6 +55,10 @@ pub fn check_has_xml(command: &Command) -> Result<(), Failure> {
             other,
             Command::Status
                 | Command::Doctor
+                | Command::Snapshot(
+                    SnapshotCommand::Schedule(ScheduleCommand::List { .. })
+                        | SnapshotCommand::Jobs { .. }
+                )
                 | Command::Top { .. }
                 | Command::Registry(RegistryCommand::Status)
                 | Command::Member(MemberCommand::List { .. })
@@ -68,18 +72,6 @@ pub fn check_has_xml(command: &Command) -> Result<(), Failure> {
         )),
         false => Ok(()),
     }
-}
-
-/// Answers `snapshot info`, `list` or `status`.
-pub fn no_snapshots(query: &str) -> Report {
-    let xml = match query {
-        "list" => Element::new("snapList").field("count", 0),
-        "status" => Element::new("snapStatus").child(Element::new("snapshots")),
-        _ => Element::new("snapInfo")
-            .field("count", 0)
-            .child(Element::new("snapshots")),
-    };
-    Report::message("No snapshots present").with_xml(xml)
 }
 
 /// Answers `system:: uuid get`.

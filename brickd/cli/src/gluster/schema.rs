@@ -109,7 +109,7 @@ fn info_of(view: &View, volume: &Volume) -> Element {
         .field("id", id)
         .field("status", status)
         .field("statusStr", status_word(volume))
-        .field("snapshotCount", 0)
+        .field("snapshotCount", volume.ready_snapshots().count())
         .field("brickCount", volume.bricks.len())
         .field("distCount", volume.sets.len())
         .field("replicaCount", volume.replica.max(1))

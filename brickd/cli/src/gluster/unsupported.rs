@@ -32,7 +32,7 @@ const fn top_level(command: &'static str, alternative: &'static str) -> Unsuppor
     }
 }
 
-const COMMANDS: [UnsupportedCommand; 14] = [
+const COMMANDS: [UnsupportedCommand; 13] = [
     volume("top", "'mortar top NAME' shows the activity of each client"),
     volume(
         "inode-quota",
@@ -59,7 +59,7 @@ const COMMANDS: [UnsupportedCommand; 14] = [
     ),
     volume(
         "barrier",
-        "to take a backup, copy the files from a mount, or stop the volume and copy a brick",
+        "for a consistent backup, run 'mortar snapshot create' and copy from .snaps",
     ),
     volume(
         "sync",
@@ -69,10 +69,6 @@ const COMMANDS: [UnsupportedCommand; 14] = [
     volume(
         "geo-replication",
         "to copy a volume to another site, run rsync on a mount",
-    ),
-    top_level(
-        "snapshot",
-        "to preserve the current state of a volume, copy its files from a mount",
     ),
     top_level(
         "get-state",
@@ -96,6 +92,7 @@ pub fn explain_unsupported(arguments: &[String]) -> Option<Failure> {
     let words = positional_arguments(arguments);
     let (group, command) = match words[..] {
         [group, command, ..] if is_abbreviation(group, "volume", 1) => (Some("volume"), command),
+
         [command, ..] => (None, command),
         [] => return None,
     };

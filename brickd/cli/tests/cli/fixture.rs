@@ -300,6 +300,27 @@ impl Admin for MockAdmin {
         Err(Status::unimplemented(""))
     }
 
+    async fn volume_snapshot(
+        &self,
+        _: Request<mortar_proto::control::VolumeSnapshotRequest>,
+    ) -> RpcResult<mortar_proto::control::VolumeSnapshotReply> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn snapshot_clone(
+        &self,
+        _: Request<mortar_proto::control::SnapshotCloneRequest>,
+    ) -> RpcResult<Done> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn set_snapshot_settings(
+        &self,
+        _: Request<mortar_proto::registry::SnapshotSettings>,
+    ) -> RpcResult<Done> {
+        Err(Status::unimplemented(""))
+    }
+
     async fn volume_rebalance(&self, request: Request<VolumeRebalanceRequest>) -> RpcResult<Done> {
         let request = request.into_inner();
         let status = request.status();

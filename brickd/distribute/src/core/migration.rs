@@ -23,6 +23,7 @@
 
 mod copy;
 mod cutover;
+mod history;
 mod messages;
 mod prepare;
 mod record;
@@ -30,14 +31,15 @@ mod source;
 mod target;
 
 use std::cell::Cell;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use brickd_namespace::keys::Keys;
 use brickd_namespace::plan::{Context, PlanError};
-use brickd_replica::NotServed;
+use brickd_replica::{HistoryFailure, NotServed};
 use brickd_store::brick::BrickError;
 use bytes::Bytes;
+use mortar_common::history::HistoryName;
 use mortar_common::migration::{Phase, Record};
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid, SessionId};
@@ -52,6 +54,7 @@ use super::{generation, key_of, order_planned, sync_bricks};
 use crate::Distributor;
 
 pub use self::copy::PIECE_BYTES;
+pub use self::history::removed_objects;
 pub use self::messages::receive;
 pub(super) use self::messages::send;
 pub use self::record::list_records;
@@ -73,7 +76,7 @@ pub struct Unit {
     /// The object.
     pub object: Gfid,
     /// The directory and the name of each of its local links. The root directory has none, and
-    /// neither has a file that is unlinked but open.
+    /// neither has a file that is unlinked but open, or of which only history is left.
     pub links: Vec<(Gfid, Bytes)>,
 }
 
@@ -160,6 +163,15 @@ impl From<NotServed> for SkipReason {
     }
 }
 
+impl From<HistoryFailure> for SkipReason {
+    fn from(failure: HistoryFailure) -> Self {
+        match failure {
+            HistoryFailure::Refused(error) => error.into(),
+            HistoryFailure::NotServed(status) => status.into(),
+        }
+    }
+}
+
 /// A detached object of a running migration.
 struct Root {
     gfid: Gfid,
@@ -181,6 +193,9 @@ struct Run<'a> {
     /// The epoch in which it began. Writes are tracked only while this replica is primary.
     epoch: u64,
     roots: Vec<Root>,
+    /// The removed objects whose history migrates.
+    removed: Vec<Gfid>,
+    copied_history: BTreeMap<HistoryName, Gfid>,
     tracked: Vec<Gfid>,
     has_detached: Cell<bool>,
     /// For each local session and file that it has open: the same client's session with the target.
@@ -207,6 +222,8 @@ pub fn migrate(set: &Distributor, batch: &Batch<'_>) -> Result<Migrated, SkipRea
         },
         epoch,
         roots: Vec::new(),
+        removed: Vec::new(),
+        copied_history: BTreeMap::new(),
         tracked: Vec::new(),
         has_detached: Cell::new(false),
         announced: HashMap::new(),
@@ -251,7 +268,7 @@ pub(super) fn recover(set: &Distributor, record: Record) -> Result<bool, SkipRea
 impl Run<'_> {
     fn copy_and_cut_over(&mut self) -> Result<Vec<Object>, SkipReason> {
         self.prepare()?;
-        if self.roots.is_empty() {
+        if self.roots.is_empty() && self.removed.is_empty() {
             return Ok(Vec::new());
         }
         let (set, moves_root) = (self.set, self.roots.iter().any(|it| it.gfid == Gfid::ROOT));
@@ -263,9 +280,12 @@ impl Run<'_> {
         let source = set.index().0;
         let begin = Action::Begin(BeginMigration { source, moves_root });
         copier.send(begin)?;
+        self.precopy_history(&mut copier)?;
         for root in self.roots.iter().filter(|it| it.is_precopied) {
             copier.precopy(root)?;
         }
+        // The history has grown meanwhile.
+        self.precopy_history(&mut copier)?;
         generation::raise(set)?;
         let (_locks, objects) = self.cut_over(&mut copier)?;
         match source::decide(set, self.record.id) {

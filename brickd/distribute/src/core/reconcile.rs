@@ -57,6 +57,8 @@ pub(super) fn run(set: &Distributor) -> Result<(), SkipReason> {
         .layout()
         .filter(|_| set.is_current() && generation::is_behind(set))
         .ok_or(FsError::Again)?;
+    // It lacks the history that has migrated here, and the repairs save nothing.
+    set.damage_snapshots()?;
     // An abandoned set must not wait for another that is lost too.
     if !set.store().is_empty_dir(Gfid::ROOT)? {
         root::settle(set, &layout)?;

@@ -56,7 +56,10 @@ impl Distributor {
         throttle: Throttle<'_>,
     ) -> Result<(), SkipReason> {
         let (replica, store) = (&self.replica, self.replica.store());
-        let check_sound = || match replica.is_in_conflict(file)? || replica.is_damaged(file) {
+        // A file of the history migrates with its lost ranges.
+        let check_sound = || match replica.is_in_conflict(file)?
+            || replica.is_damaged(file) && !file.is_pointer()
+        {
             true => Err(SkipReason::Damaged),
             false => Ok(()),
         };

@@ -29,7 +29,8 @@ pub fn broken_by_migration(objects: &[Gfid]) -> Vec<BrokenKey> {
 
 fn add_keys(step: &Step, keys: &mut Vec<BrokenKey>) {
     let info = step_info(step);
-    let is_hidden = |gfid: Gfid| gfid.is_link_dir() || gfid == Gfid::POINTERS;
+    let is_hidden =
+        |gfid: Gfid| gfid.is_link_dir() || gfid == Gfid::POINTERS || gfid.is_history_dir();
     let is_unseen = matches!(step, Step::Rename(it) if it.unseen)
         || matches!(step, Step::Unlink(it) if it.unseen);
     let shows_pointers = info

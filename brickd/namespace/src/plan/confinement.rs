@@ -56,6 +56,7 @@ impl Context<'_> {
             | Op::Seek(_)
             | Op::Getlock(_)
             | Op::GetQuota(_)
+            | Op::SnapshotRead(_)
             | Op::Unlink(_)
             | Op::Rmdir(_)
             | Op::Setattr(_)
@@ -84,6 +85,7 @@ impl Context<'_> {
             | Op::TakeOver(_)
             | Op::Repoint(_)
             | Op::Migrate(_)
+            | Op::SnapshotOrder(_)
             | Op::SetProject(_)
             | Op::SyncBricks(_)
             | Op::ListUsage(_) => return Err(FsError::Access.into()),

@@ -114,7 +114,11 @@ impl Context<'_> {
     pub(super) fn check_new_name(&self, parent: Gfid, name: &[u8]) -> Result<(), PlanError> {
         check_entry_name(name)?;
         let is_reserved = parent == Gfid::ROOT && self.others.is_some() && is_reserved(name);
+        let is_history = parent == Gfid::ROOT
+            && name.starts_with(mortar_common::history::DIRECTORY.as_bytes())
+            && lookup(self.store, parent, name)?.is_some_and(|it| it.gfid == Some(Gfid::HISTORY));
         if is_private_dir(parent, name)
+            || is_history
             || is_reserved && self.dentry(parent, name)?.object().is_none()
         {
             return Err(FsError::NotPermitted.into());

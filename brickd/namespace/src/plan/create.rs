@@ -107,6 +107,7 @@ pub(super) fn create(op: &Create, context: &Context<'_>) -> Result<Planned, Plan
         acl_default: inherited.default.into(),
         open: op.open,
         opened_by: 0,
+        born: 0,
         project: match parent_gfid == Gfid::SPLIT && context.split != SplitWork::SplitNone {
             true => op.project,
             false => parent.project,

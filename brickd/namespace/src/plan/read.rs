@@ -175,12 +175,16 @@ fn read_dir(op: &ReadDir, context: &Context<'_>) -> Result<Answered, PlanError> 
     };
     let mut listed = context.store.read_dir(&page).map_err(missing_as_stale)?;
     // Only another set can list an internal directory.
-    if context.others.is_some() && !is_internal(gfid) {
-        listed = merge_pointers(listed, &page, gfid, context)?;
+    if context.hides_internal() && !is_internal(gfid) {
+        if context.others.is_some() {
+            listed = merge_pointers(listed, &page, gfid, context)?;
+        }
         let is_shown = |entry: &DirEntry| !entry.gfid.is_some_and(is_internal);
         listed.entries.retain(is_shown);
         // The entries of a migrated directory are being removed.
-        context.object(gfid)?;
+        if context.others.is_some() {
+            context.object(gfid)?;
+        }
     }
     Ok(reply_with(object, Some(result::Ok::Readdir(listed))))
 }

@@ -168,6 +168,15 @@ fn volume_findings(
     };
     let name = &known.name;
     if let Some(problem) = &volume.status.problem {
+        if let Some(job) = known.running_mirrors().next() {
+            return vec![fault(
+                &format!(
+                    "{name}: {} is stalled, because the volume is stopped",
+                    job.title()
+                ),
+                &format!("run 'mortar volume start {name}'"),
+            )];
+        }
         let cure = format!("run 'mortar volume start {name}' if you want to use the volume");
         return vec![hint(&problem.message, &cure)];
     }
@@ -200,7 +209,11 @@ fn volume_findings(
     for (issue, cure) in health::restore_problems(&volume.status) {
         findings.push(fault(&format!("{name}: {issue}"), &cure));
     }
-    findings.extend(health::quota_problems(known).map(|it| fault(&format!("{name}: {it}"), "")));
+    findings.extend(
+        health::quota_problems(known)
+            .chain(health::snapshot_problems(&volume.status))
+            .map(|it| fault(&format!("{name}: {it}"), "")),
+    );
     for issue in volume.heals.iter().flat_map(health::heal_problems) {
         let which = match issue.ends_with("in conflict") {
             true => "info split-brain",

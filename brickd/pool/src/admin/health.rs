@@ -118,6 +118,47 @@ pub fn quota_problems(volume: &Volume) -> impl Iterator<Item = String> {
         })
 }
 
+/// Returns a problem message, with its fix, for each schedule that fails and for damaged snapshots.
+pub fn snapshot_problems(status: &VolumeStatusReply) -> Vec<String> {
+    let Some(volume) = &status.volume else {
+        return Vec::new();
+    };
+    let (name, failing) = (
+        &volume.name,
+        volume
+            .schedules()
+            .iter()
+            .filter(|it| !it.failure.is_empty()),
+    );
+    let mut found = Vec::from_iter(
+        failing.map(|it| format!("the snapshot schedule {} fails: {}", it.name, it.failure)),
+    );
+    found.extend(
+        volume
+            .running_mirrors()
+            .filter(|it| !it.failure.is_empty())
+            .map(|it| {
+                format!(
+                    "{} is stalled: {}; to give up, run 'mortar snapshot abort {name}'",
+                    it.title(),
+                    it.failure
+                )
+            }),
+    );
+    if let count @ 1.. = volume
+        .ready_snapshots()
+        .filter(|it| !it.damaged_sets.is_empty())
+        .count()
+    {
+        found.push(format!("{count} snapshots are damaged: see 'mortar snapshot info volume {name}', copy what you need, and delete them"));
+    }
+    let is_low = |it: &BrickState| bytes_usable(it) < it.bytes_total / 100 * FREE_PERCENT_MIN;
+    if volume.ready_snapshots().next().is_some() && status.bricks.iter().any(is_low) {
+        found.push(format!("a disk is nearly full, and removing files frees nothing that a snapshot contains: see 'mortar snapshot status volume {name}', and delete the oldest"));
+    }
+    found
+}
+
 /// Returns all problem messages for a started volume, each prefixed with the volume name.
 pub fn volume_problems(status: &VolumeStatusReply, heals: &[BrickHeal]) -> Vec<String> {
     let name = status.volume.as_ref().map_or("?", |it| it.name.as_str());
@@ -129,7 +170,9 @@ pub fn volume_problems(status: &VolumeStatusReply, heals: &[BrickHeal]) -> Vec<S
             .map(|(message, _)| message),
     );
     let found = found.chain(heals.iter().flat_map(heal_problems));
-    let found = found.chain(status.volume.iter().flat_map(quota_problems));
+    let found = found
+        .chain(status.volume.iter().flat_map(quota_problems))
+        .chain(snapshot_problems(status));
     found.map(|problem| format!("{name}: {problem}")).collect()
 }
 

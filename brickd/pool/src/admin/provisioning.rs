@@ -209,6 +209,7 @@ impl Provisioning {
     pub fn volume_record(&self, replica: u32, limits: Limits) -> Volume {
         let sets = new_sets(&self.planned);
         Volume {
+            snapshots: None,
             revisions: Vec::new(),
             quotas: Default::default(),
             moves_directories: false,

@@ -4,7 +4,7 @@
 
 mod audit;
 mod deletion;
-mod jobs;
+pub(super) mod jobs;
 
 use std::time::Duration;
 
@@ -275,7 +275,7 @@ impl AdminService {
         .await
     }
 
-    async fn add_quota(
+    pub(super) async fn add_quota(
         &self,
         volume: &Volume,
         root: Node,
@@ -373,7 +373,7 @@ impl AdminService {
         self.refresh_where(name, |_| true).await
     }
 
-    async fn refresh_where(
+    pub(super) async fn refresh_where(
         &self,
         name: &str,
         is_wanted: impl Fn(&Quota) -> bool,
@@ -391,7 +391,8 @@ impl AdminService {
     /// restore or merge.
     async fn refresh(&self, volume: &Volume, old: &Quota) -> Result<Quota, Refusal> {
         let mut new = old.clone();
-        if old.state() == QuotaState::QuotaDeleting {
+        // A restore passes through states that mean nothing.
+        if old.state() == QuotaState::QuotaDeleting || volume.restore_of(old).is_some() {
             return Ok(new);
         }
         let mut new = self
@@ -428,7 +429,7 @@ impl AdminService {
         Ok(new)
     }
 
-    async fn update_quota(
+    pub(super) async fn update_quota(
         &self,
         name: &str,
         old: Quota,
@@ -469,7 +470,7 @@ impl AdminService {
         Ok(self.propose(command::What::ChangeQuotas(change)).await?)
     }
 
-    async fn current_volume(&self, name: &str) -> Result<Volume, Refusal> {
+    pub(super) async fn current_volume(&self, name: &str) -> Result<Volume, Refusal> {
         self.registry_barrier().await?;
         self.volume(name)
     }
@@ -485,7 +486,7 @@ impl AdminService {
     }
 
     /// Runs `work` on a thread that a shutdown does not wait for. `path` names its subject in errors.
-    async fn with_tree<T: Send + 'static>(
+    pub(super) async fn with_tree<T: Send + 'static>(
         &self,
         volume: &Volume,
         path: &str,
@@ -560,7 +561,7 @@ fn enabled(volume: &Volume) -> Result<&Quotas, Refusal> {
         .ok_or_else(|| Refusal(quotas_disabled(&volume.name)))
 }
 
-fn normalize(path: &str) -> Result<String, Refusal> {
+pub(super) fn normalize(path: &str) -> Result<String, Refusal> {
     let names = Vec::from_iter(components(path));
     match path.starts_with('/') && !names.contains(&"..") {
         true => Ok(format!("/{}", names.join("/"))),

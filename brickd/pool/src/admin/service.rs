@@ -9,7 +9,8 @@ use mortar_proto::control::{
     SessionsRequest, VolumeAddBrickRequest, VolumeCreateRequest, VolumeHealReply,
     VolumeHealRequest, VolumeName, VolumeQuotaReply, VolumeQuotaRequest, VolumeRebalanceRequest,
     VolumeRemoveBrickRequest, VolumeReplaceBrickRequest, VolumeResetBrickRequest,
-    VolumeResetRequest, VolumeSetRequest, VolumeStartRequest, VolumeStatusReply,
+    VolumeResetRequest, VolumeSetRequest, VolumeSnapshotReply, VolumeSnapshotRequest,
+    VolumeStartRequest, VolumeStatusReply,
 };
 use mortar_proto::registry::{BrickStatus, View};
 use tonic::{Request, Response, Status};
@@ -183,6 +184,48 @@ impl Admin for AdminService {
         );
         self.run_command(what, |admin| async move { admin.rebalance(request).await })
             .await
+    }
+
+    async fn volume_snapshot(
+        &self,
+        request: Request<VolumeSnapshotRequest>,
+    ) -> RpcResult<VolumeSnapshotReply> {
+        let (send, sets) = tokio::sync::oneshot::channel();
+        // The caller may have disconnected.
+        let done = self
+            .run_to_completion(|admin| async move {
+                admin
+                    .snapshot(request.into_inner(), |it| drop(send.send(it)))
+                    .await
+            })
+            .await?;
+        Ok(Response::new(VolumeSnapshotReply {
+            done: Some(done.into_inner()),
+            sets: sets.await.unwrap_or_default(),
+        }))
+    }
+
+    async fn snapshot_clone(
+        &self,
+        request: Request<mortar_proto::control::SnapshotCloneRequest>,
+    ) -> RpcResult<Done> {
+        self.run_to_completion(|admin| async move {
+            admin
+                .begin_clone(request.into_inner())
+                .await
+                .map(|()| String::new())
+        })
+        .await
+    }
+
+    async fn set_snapshot_settings(
+        &self,
+        request: Request<mortar_proto::registry::SnapshotSettings>,
+    ) -> RpcResult<Done> {
+        self.run_command("snapshot config".to_owned(), |admin| async move {
+            admin.configure_snapshots(request.into_inner()).await
+        })
+        .await
     }
 
     async fn volume_quota(

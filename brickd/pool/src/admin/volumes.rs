@@ -127,7 +127,19 @@ impl AdminService {
         }
         let started = volume.status() == VolumeStatus::VolumeStarted;
         if started && !request.force {
-            return Err(Refusal(format!("Volume {name} already started")));
+            let job = volume
+                .running_mirrors()
+                .find(|it| it.stops_volume)
+                .map(|it| {
+                    format!(
+                        " for {}, and stops at its end: see 'mortar snapshot jobs'",
+                        it.title()
+                    )
+                });
+            return Err(Refusal(format!(
+                "Volume {name} already started{}",
+                job.unwrap_or_default()
+            )));
         }
         for brick in volume
             .bricks
@@ -155,6 +167,13 @@ impl AdminService {
         let failed_bricks = self.describe_failed_bricks(&name).await;
         let mut notes = Vec::from_iter(self.apply_root_owner(&name, &volume.options).await);
         notes.extend(Some(failed_bricks).filter(|it| !it.is_empty()));
+        notes.extend(
+            volume
+                .mirrors()
+                .last()
+                .filter(|it| it.is_aborted && it.source_volume != name)
+                .map(|it| format!("{} was aborted, so files may be missing", it.title())),
+        );
         Ok(notes.join("; "))
     }
 
@@ -168,7 +187,16 @@ impl AdminService {
         self.set_volume_status(name, VolumeStatus::VolumeStopped)
             .await?;
         self.wait_stopped(name, |_| true).await;
-        Ok(String::new())
+        Ok(volume
+            .running_mirrors()
+            .next()
+            .map(|it| {
+                format!(
+                    "{} is incomplete, and continues when the volume is started",
+                    it.title()
+                )
+            })
+            .unwrap_or_default())
     }
 
     /// Waits until the bricks whose ids satisfy `is_selected` have shut down, so that their disks

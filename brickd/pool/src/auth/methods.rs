@@ -52,7 +52,7 @@ impl Requirement {
             (
                 "Admin",
                 "VolumeStatus" | "VolumeHeal" | "VolumeCheck" | "VolumeRebalance"
-                | "VolumeSessions",
+                | "VolumeSessions" | "VolumeSnapshot",
             ) => Requirement::VolumeAdmin,
             ("Admin", _) | ("Security", "GetSettings") => Requirement::PoolAdmin,
             ("Security", "Report" | "GetPolicy") => Requirement::Peer,

@@ -156,6 +156,15 @@ impl Principal {
                 quotas.confined_to = self.confinement(name).0;
                 quotas.projects.retain(|id, _| *id == quotas.confined_to);
             }
+            if let (Some(snapshots), project @ 1..) =
+                (&mut volume.snapshots, self.confinement(name).0)
+            {
+                snapshots
+                    .list
+                    .retain(|it| it.contains(project) || it.outer_projects.contains(&project));
+                snapshots.schedules.clear();
+                snapshots.mirrors.clear();
+            }
             self.right_on(name) != Right::None
         });
         View {

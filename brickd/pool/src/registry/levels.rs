@@ -67,6 +67,7 @@ pub fn level_of(command: &Command) -> u32 {
             | What::NewGeneration(_)
             | What::ReplaceBrick(_),
         ) => 0,
+        Some(What::ChangeSnapshots(_) | What::SetSnapshotSettings(_)) => wire::LEVEL_SNAPSHOTS,
         Some(What::RollForward(_)) => wire::LEVEL_REVISIONS,
         Some(What::ChangeQuotas(ChangeQuotas {
             what: Some(change_quotas::What::Swap(swap)),

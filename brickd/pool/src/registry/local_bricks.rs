@@ -48,13 +48,15 @@ pub trait LocalBricks: Send + Sync {
     /// caller may not mount the volume. `ends` holds the connection's remote and local address.
     fn root_names(&self, request: &RootNamesRequest, ends: Option<(IpAddr, IpAddr)>) -> RootNames;
     /// Sends `op` to the primary of a replica set, on any host. Returns `None` without a reply.
+    /// Both have a payload. `token` is that of a restore or clone.
     fn call_set(
         &self,
         _volume: (VolumeId, &str),
         _set: SetIndex,
-        _op: Op,
+        _op: (Op, &[u8]),
+        _token: Option<u64>,
         _timeout: Duration,
-    ) -> Option<data::Result> {
+    ) -> Option<(data::Result, bytes::Bytes)> {
         None
     }
 }

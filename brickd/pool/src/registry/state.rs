@@ -5,6 +5,7 @@
 mod claims;
 pub mod definition;
 mod drain;
+mod mirrors;
 mod quotas;
 mod replace;
 mod replicas;
@@ -12,6 +13,7 @@ pub mod revisions;
 pub(crate) mod revocations;
 mod security;
 mod sets;
+mod snapshots;
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
@@ -193,6 +195,8 @@ fn apply_command(view: &mut View, command: &Command) -> Result<(), String> {
     {
         What::PutPeer(command) => put_peer(view, command),
         What::ChangeQuotas(command) => quotas::change(view, command),
+        What::ChangeSnapshots(command) => snapshots::change(view, command),
+        What::SetSnapshotSettings(settings) => snapshots::configure(view, *settings),
         What::ChangeSecurity(command) => security::change(view, command),
         What::RemovePeer(RemovePeer { id }) => remove_peer(view, *id),
         What::CreateVolume(CreateVolume { volume }) => create_volume(
@@ -487,6 +491,7 @@ fn delete_volume(view: &mut View, name: &str) -> Result<(), String> {
             "Volume {name} has been started.Volume needs to be stopped before deletion."
         ));
     }
+    snapshots::check_none(volume_mut(view, name)?)?;
     view.volumes.remove(name);
     security::forget_volume(view, name);
     Ok(())

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures::{Stream, stream};
 use mortar_proto::control::WatchViewRequest;
-use mortar_proto::registry::{ReplicaSet, View, Volume};
+use mortar_proto::registry::{ReplicaSet, Snapshot, Snapshots, View, Volume};
 use mortar_sys::ProcessLocal;
 use tokio::sync::watch::Receiver;
 
@@ -118,6 +118,16 @@ fn for_mount(view: &View, name: &str) -> View {
             .quotas
             .iter_mut()
             .for_each(|it| it.projects.retain(|id, _| confining.contains(id)));
+        let list = Vec::from_iter(
+            volume
+                .ready_snapshots()
+                .filter(|it| it.is_active)
+                .map(Snapshot::abridged),
+        );
+        volume.snapshots = (!list.is_empty()).then(|| Snapshots {
+            list,
+            ..Snapshots::default()
+        });
         (name.to_owned(), volume)
     };
     View {

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::op::Op;
-use mortar_proto::data::{Object, SetProject, SyncBricks};
+use mortar_proto::data::{Object, SetProject};
 use mortar_proto::registry::{Quota, VolumeStatus};
 
 use super::{Node, Tree, is_set_aside};
@@ -50,9 +50,7 @@ impl Tree {
             }
             match unless_removed(self.is_empty(root))? {
                 true => self.fsync(root)?,
-                false => self.layout()?.sets().try_for_each(|it| {
-                    self.call_set(it, &Op::SyncBricks(SyncBricks {})).map(drop)
-                })?,
+                false => self.sync()?,
             }
             return Ok(inner);
         }

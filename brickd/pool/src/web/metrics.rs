@@ -31,6 +31,7 @@ pub struct HostMetrics {
     /// The bricks of this host.
     pub bricks: Vec<BrickMetrics>,
     pub quotas: super::quotas::QuotaMetrics,
+    pub snapshots: super::snapshots::SnapshotMetrics,
 }
 
 /// The metric values of one brick.
@@ -278,6 +279,7 @@ pub fn encode_metrics(host: &HostMetrics) -> Result<String, fmt::Error> {
         host.clients_max,
     )));
     registry.register_collector(Box::new(host.quotas.clone()));
+    registry.register_collector(Box::new(host.snapshots.clone()));
     let mut text = String::new();
     encode(&mut text, &registry)?;
     Ok(text)
@@ -342,6 +344,7 @@ mod tests {
         state.set_role(CopyRole::CopyBackup);
         let host = HostMetrics {
             quotas: Default::default(),
+            snapshots: Default::default(),
             name: "gfs01".to_owned(),
             peers: 2,
             peers_up: 1,

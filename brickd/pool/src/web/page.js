@@ -155,7 +155,8 @@ function volumePart(volume, now) {
     make("div", { class: "parts" },
       make("div", {}, sets.map((set) => setPart(volume, set, sets.length > 1, now)), rebalancePart(volume),
         isStarted && clientsPart(volume, now),
-        isStarted && quotasPart(volume)),
+        isStarted && quotasPart(volume),
+        snapshotsPart(volume)),
       make("div", { class: "operations" },
         operationsPart("Client operations", [volume.name, "clients"], volume.clients, now),
         operationsPart("Brick operations", [volume.name, "bricks"], volume.bricks, now))));
@@ -260,6 +261,17 @@ function quotasPart({ quotas }) {
     make("h3", {}, "Quotas"),
     longList(["Directory", "Used", "Limit"], rows),
   ];
+}
+
+function snapshotsPart({ snapshots = [] }) {
+  if (snapshots.length === 0) return null;
+  const rows = snapshots.map((snapshot) => [
+    [state(snapshot.damaged ? WRONG : WELL, name(snapshot.name)), snapshot.damaged && note("damaged")],
+    name(snapshot.directory || "/"),
+    new Date(1000 * snapshot.created_secs).toLocaleString(),
+    snapshot.bytes === null ? "not measured" : bytes(snapshot.bytes),
+  ]);
+  return [make("h3", {}, "Snapshots"), longList(["Snapshot", "Directory", "Taken", "Space"], rows)];
 }
 
 const allBytes = (client) => client.bytes_read + client.bytes_written;

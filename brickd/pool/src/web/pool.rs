@@ -104,6 +104,7 @@ fn volume(volume_overview: &VolumeOverview) -> Option<Value> {
         "bytes_free": bytes_free,
         "rebalance": rebalance,
         "quotas": volume.quota_reports(bricks).iter().flat_map(limits).collect::<Vec<Value>>(),
+        "snapshots": super::snapshots::for_page(volume, bricks),
         "bricks": bricks.iter().map(of).collect::<Vec<Value>>(),
         "clients": clients(volume, bricks).map(client).collect::<Vec<Value>>(),
     }))

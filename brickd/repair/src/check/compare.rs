@@ -163,6 +163,11 @@ fn differences(a: &CheckedObject, b: &CheckedObject) -> Vec<Difference> {
         one.project.to_string(),
         other.project.to_string(),
     );
+    values(
+        "preceding snapshot",
+        one.born.to_string(),
+        other.born.to_string(),
+    );
     values("size", one.size.to_string(), other.size.to_string());
     if !(is_untouched_root(a) && is_untouched_root(b)) {
         values("mtime", time(one.mtime), time(other.mtime));

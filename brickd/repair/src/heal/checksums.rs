@@ -5,7 +5,7 @@
 //! differ later. They never prove identical replicas corrupt: after a power failure, data can be
 //! newer than its counter. The timestamp of each record serves as the cursor of scheduled scrubs.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mortar_common::Gfid;
@@ -87,8 +87,8 @@ impl Checksums {
 
 /// Assembles each file's checksums from its on-disk records. `records` must be in stored order,
 /// because the records of a later scrub replace those of an earlier one.
-pub fn by_object(records: Vec<FileSums>) -> HashMap<Gfid, Checksums> {
-    let mut objects: HashMap<Gfid, Checksums> = HashMap::new();
+pub fn by_object(records: Vec<FileSums>) -> BTreeMap<Gfid, Checksums> {
+    let mut objects: BTreeMap<Gfid, Checksums> = BTreeMap::new();
     for record in records {
         let version = Version {
             data_counter: record.data_counter,
@@ -105,6 +105,22 @@ pub fn by_object(records: Vec<FileSums>) -> HashMap<Gfid, Checksums> {
             .extend(record.pieces.into_iter().zip(record.sums));
     }
     objects
+}
+
+/// Returns the checksums that the file `gfid` had before a snapshot kept it under that gfid, as due.
+/// Both gfids have the same upper half. For any other file, the version does not match.
+pub fn before_keep(objects: &BTreeMap<Gfid, Checksums>, gfid: Gfid) -> Option<Checksums> {
+    let mut related = objects.range(
+        Gfid { lo: 0, ..gfid }..=Gfid {
+            lo: u64::MAX,
+            ..gfid
+        },
+    );
+    let (_, original) = related.find(|it| gfid.is_pointer() && !it.0.is_pointer())?;
+    Some(Checksums {
+        scrubbed_secs: 0,
+        ..original.clone()
+    })
 }
 
 /// Splits checksum records into request-sized batches. Always returns at least one batch, possibly

@@ -198,7 +198,7 @@ impl<'a> Merger<'a> {
     /// split-brain, so that the merge can replay those renames. An old name is a directory entry
     /// that the fenced replica removed or reused, but that the surviving replica still has.
     fn find_old_dentries(&mut self) -> Result<(), MergeError> {
-        for (parent, name) in self.standalone_changes.dirty_entries() {
+        for (parent, name) in self.changed_entries() {
             let dentry = Dentry::new(parent, name);
             let survivor_object = self
                 .survivor
@@ -216,6 +216,17 @@ impl<'a> Merger<'a> {
         Ok(())
     }
 
+    /// Returns the entries that applications have changed on the fenced replica. The surviving replica saves
+    /// for its snapshots what the merge changes, so the fenced one's history is not needed.
+    fn changed_entries(&self) -> Vec<(Gfid, Bytes)> {
+        self.standalone_changes
+            .dirty_entries()
+            .into_iter()
+            .filter(|it| !it.0.is_history_dir())
+            .map(|it| (it.0, it.1.into()))
+            .collect()
+    }
+
     fn walk_from(&mut self, top: Gfid) -> Result<(), MergeError> {
         let mut directories = vec![top];
         while let Some(directory) = directories.pop() {
@@ -228,7 +239,10 @@ impl<'a> Merger<'a> {
         let source = self.source;
         for entry in ReadDir::first(directory).entries(|page| source.read_dir(page)) {
             let entry = entry?;
-            let Some(gfid) = entry.gfid.filter(|gfid| *gfid != Gfid::SPLIT) else {
+            let Some(gfid) = entry
+                .gfid
+                .filter(|gfid| ![Gfid::SPLIT, Gfid::HISTORY].contains(gfid))
+            else {
                 continue;
             };
             if !entry.is_dir() {

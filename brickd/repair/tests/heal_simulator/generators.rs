@@ -8,7 +8,7 @@ use bytes::Bytes;
 use mortar_common::Gfid;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{
-    CopyRangeStep, CreateStep, FallocateStep, FreeStep, FsyncStep, LinkStep, Object,
+    CopyRangeStep, CreateStep, FallocateStep, FreeStep, FsyncStep, KeepStep, LinkStep, Object,
     RemoveXattrStep, RenameMode, RenameStep, RmDirStep, SetAttrStep, SetXattrStep, Time,
     UnlinkStep, WriteStep,
 };
@@ -78,7 +78,8 @@ every_kind! {
     Removexattr => [Scene::remove_xattr,],
     TakeOver => [Scene::take_over,],
     Fsync => [Scene::fsync,],
-    Free => [Scene::free,],
+    Free => [|it| Some((Step::Free(FreeStep { gfid: Some(it.orphan()?) }), Vec::new())),],
+    Keep => [Scene::keep,],
     // These steps affect only in-memory state.
     SessionOpen => [],
     SessionEnd => [],
@@ -569,10 +570,20 @@ impl Scene {
         Some((Step::Fsync(step), Vec::new()))
     }
 
-    fn free(&mut self) -> Option<StepWithPayload> {
+    fn orphan(&self) -> Option<Gfid> {
         let unnamed = |gfid: &Gfid| self.object(*gfid).is_some_and(|file| file.nlink == 0);
-        let gfid = self.files.iter().copied().find(unnamed)?;
-        Some((Step::Free(FreeStep { gfid: Some(gfid) }), Vec::new()))
+        self.files.iter().copied().find(unnamed)
+    }
+
+    fn keep(&mut self) -> Option<StepWithPayload> {
+        let (gfid, (folder, name)) = (self.orphan()?, self.unused_entry()?);
+        let step = KeepStep {
+            gfid: Some(gfid),
+            kept: Some(self.new_gfid()),
+            folder: Some(folder),
+            name,
+        };
+        Some((Step::Keep(step), Vec::new()))
     }
 }
 

@@ -269,6 +269,8 @@ fn kind_of_one(op: &OpKind) -> Option<OperationKind> {
         | OpKind::EndMove(_)
         | OpKind::TakeOver(_)
         | OpKind::Migrate(_)
+        | OpKind::SnapshotRead(_)
+        | OpKind::SnapshotOrder(_)
         | OpKind::GetQuota(_)
         | OpKind::ListUsage(_)
         | OpKind::SetProject(_)

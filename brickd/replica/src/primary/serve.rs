@@ -481,7 +481,7 @@ impl Replica {
         Ok(())
     }
 
-    fn wait_until_readable(&self) -> Result<(), NotServed> {
+    pub(super) fn wait_until_readable(&self) -> Result<(), NotServed> {
         let deadline_ms = now_ms() + READY_TIMEOUT.as_millis() as u64;
         loop {
             let now = now_ms();

@@ -10,16 +10,16 @@ use brickd_namespace::lease_table::LEASE_WAIT_MS;
 use brickd_namespace::session_state::{SessionStatus, SessionTable};
 use brickd_store::brick::BrickError;
 use bytes::Bytes;
-use mortar_common::destruction::Site;
 use mortar_common::events::{self, Kind};
 use mortar_common::{Gfid, SessionId};
 use mortar_net::Fingerprint;
 use mortar_proto::INTER_SET_MOUNT_POINT;
 use mortar_proto::data::change::Step;
-use mortar_proto::data::{EpochRef, FreeStep, ReplyStatus, SessionEndStep};
+use mortar_proto::data::{EpochRef, ReplyStatus, SessionEndStep, Time};
 use mortar_sys::now_ms;
 use tracing::{debug, info};
 
+use super::conflict_scheduler::KeyGuard;
 use super::order::ChangeError;
 use super::serve::NotServed;
 use crate::Replica;
@@ -64,8 +64,7 @@ impl Replica {
         self.end_grace_period_if_due();
         let freeable = self.lock_session_state().freeable();
         for gfid in freeable {
-            let step = Step::Free(FreeStep { gfid: Some(gfid) });
-            if let Err(reason) = self.run_internal_step(&step, |it| it.may_free(gfid)) {
+            if let Err(reason) = self.free_orphan(gfid, SessionTable::may_free) {
                 debug!(?reason, "cannot free an unlinked file now; will retry");
                 return;
             }
@@ -187,23 +186,24 @@ impl Replica {
         if !is_due(&self.lock_session_state()) {
             return Ok(false);
         }
-        // Under the order lock, this does not depend on the conflict keys.
-        let mut step_at = |_| {
-            if let Step::Free(FreeStep { gfid: Some(gfid) }) = step {
-                let is_closed = self.lock_session_state().openers(*gfid).is_empty();
-                Site::UnlinkedFile.confirm(is_closed, gfid).ok()?;
-            }
-            Some(step.clone())
-        };
+        self.order_maintenance(&mut |_| Some(step.clone()), Some(guard))
+            .map(|()| true)
+    }
+
+    /// Replicates the step that `step_at` returns, if the replica set is ready soon.
+    pub(super) fn order_maintenance(
+        self: &Arc<Self>,
+        step_at: &mut dyn FnMut(Time) -> Option<Step>,
+        guard: Option<KeyGuard<'_>>,
+    ) -> Result<(), ChangeError> {
         let (numbered, waiter) = self.order(
-            &mut step_at,
+            step_at,
             Bytes::new(),
             Origin::default(),
             WaitFor::Everyone,
             READY_TIMEOUT,
         )?;
-        self.complete_change(&numbered, &waiter, Some(guard))
-            .map(|()| true)
+        self.complete_change(&numbered, &waiter, guard)
     }
 
     /// Returns whether object `gfid` still exists on the local brick. A disk error counts as

@@ -239,9 +239,15 @@ impl Replica {
     /// Subtracts the space of `planned`, which is being ordered, from the free space of every replica.
     /// The caller keeps the result until the change is complete.
     pub(crate) fn charge_space(&self, planned: &Planned) -> Charge<'_> {
-        let charge = self
-            .space
-            .charge(planned.space_bytes, planned.space_objects);
+        self.charge(DiskSpace {
+            bytes: planned.space_bytes,
+            objects: planned.space_objects,
+        })
+    }
+
+    /// Like [`Replica::charge_space`], for any steps.
+    pub(crate) fn charge(&self, space: DiskSpace) -> Charge<'_> {
+        let charge = self.space.charge(space.bytes, space.objects);
         if charge.needs_measurement {
             self.refresh_local_disk();
             self.request_space_reports();

@@ -27,6 +27,7 @@ pub struct Tenure {
     /// The projects whose files may have a write lease.
     pub(super) buffered_projects: Mutex<HashSet<ProjectId>>,
     pub(super) damaged: Arc<DamagedFiles>,
+    pub(super) history: super::history::HistoryState,
 }
 
 impl Tenure {
@@ -123,6 +124,7 @@ impl Replica {
             outage_checked_ms: AtomicU64::new(now_ms),
             buffered_projects: Mutex::default(),
             damaged: Arc::default(),
+            history: Default::default(),
         }
     }
 }

@@ -5,6 +5,7 @@ mod bad_blocks;
 mod create;
 mod heal;
 mod heal_entry;
+mod keep;
 mod link;
 mod rename;
 mod set_aside;
@@ -73,9 +74,11 @@ impl Inner {
             }
             applied => applied,
         };
-        let applied = self.account_step(step, || match ballast_use_of(step) {
-            None => apply(),
-            Some(purpose) => self.retry_with_ballast(purpose, apply),
+        let applied = self.raise_format_for(step).and_then(|()| {
+            self.account_step(step, || match ballast_use_of(step) {
+                None => apply(),
+                Some(purpose) => self.retry_with_ballast(purpose, apply),
+            })
         });
         applied.map_err(|error| self.error(error, || describe(change.number, step)))?;
         if !is_heal(change) && !is_batched(change) {
@@ -104,6 +107,7 @@ impl Inner {
             }
             Step::Fsync(step) => self.sync_object(required_gfid(step.gfid)?, step.data_only),
             Step::Free(step) => self.free_orphan(required_gfid(step.gfid)?),
+            Step::Keep(step) => self.keep(stamp, step),
             Step::HealObject(step) => self.heal_object(stamp, step),
             Step::TakeOver(step) => self.adopt_migrated(stamp, step),
             Step::HealData(step) => self.heal_data(step, payload),
@@ -212,6 +216,7 @@ fn ballast_use_of(step: &Step) -> Option<BallastUse> {
         | Step::Removexattr(_)
         | Step::Fsync(_)
         | Step::Free(_)
+        | Step::Keep(_)
         | Step::HealName(_)
         | Step::Sync(_)
         | Step::SessionOpen(_)

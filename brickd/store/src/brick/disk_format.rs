@@ -6,17 +6,18 @@
 //!
 //! | offset | bytes | field |
 //! |---|---|---|
-//! | 0 | 1 | format version: 2; 3 with a project; 1 if written by release 0.1.0 |
+//! | 0 | 1 | format version: 2; 3 with a project; 4 with flag 16; 1 if written by release 0.1.0 |
 //! | 1 | 16 | gfid, big-endian as in its text form |
 //! | 17 | 1 | flags: which of the following parts are present, in this order |
 //! | | 30 | flag 1, write-back fields: ctime (8, packed as below), data counter (8), attribute counter (8), time of the write-back in ms since 1970 (6) |
 //! | | 8 | flag 2: device number, as returned by makedev |
 //! | | 8 | flag 4: atime of a symlink, packed; the on-disk atime changes on every readlink |
 //! | | 4 | flag 8: quota project |
+//! | | 4 | flag 16: the newest snapshot at the object's creation |
 //!
 //! A packed time is (seconds since 1970 + 2^31) << 30 | nanoseconds.
 //!
-//! The value has 17 bytes (gfid only), normally 48, or 56 for a device or symlink, plus the project.
+//! The value has 17 bytes (gfid only), normally 48, or 56 for a device or symlink, plus the last two.
 //! The change
 //! counters are included because they must survive a clean restart of the brick; otherwise a client
 //! would keep stale cached pages.
@@ -40,7 +41,7 @@ use super::store::handle_bucket;
 /// The xattr that marks a file as an object of a volume and holds its gfid.
 pub(super) const XATTR: &CStr = c"trusted.mortar";
 /// Maximum size of `trusted.mortar` in any version.
-pub(super) const XATTR_BYTES_MAX: usize = 60;
+pub(super) const XATTR_BYTES_MAX: usize = 64;
 /// Device number stored on disk for users' device nodes, so that a brick never contains a working
 /// device.
 pub(super) const INERT_DEVICE: u64 = 0;
@@ -48,6 +49,8 @@ pub(super) const INERT_DEVICE: u64 = 0;
 const VERSION: u8 = 2;
 /// Format version of an object with a project.
 const VERSION_PROJECT: u8 = 3;
+/// Format version of an object that was created after a snapshot.
+const VERSION_BORN: u8 = 4;
 /// Format version with counters of [`SHORT_COUNTER_BITS`] bits.
 const VERSION_SHORT: u8 = 1;
 const SHORT_COUNTER_BITS: u32 = 48;
@@ -56,6 +59,7 @@ const FLAG_WRITTEN: u8 = 1;
 const FLAG_RDEV: u8 = 2;
 const FLAG_ATIME: u8 = 4;
 const FLAG_PROJECT: u8 = 8;
+const FLAG_BORN: u8 = 16;
 const NANOS_BITS: u32 = 30;
 
 /// Range of timestamps that every replica's file system can store. All replicas clamp times to it
@@ -71,6 +75,7 @@ pub(super) struct ObjectXattr {
     pub rdev: Option<u64>,
     pub atime: Option<Time>,
     pub project: ProjectId,
+    pub born: u32,
 }
 
 /// The fields of `trusted.mortar` that are written back from the inode cache.
@@ -107,7 +112,9 @@ impl ObjectXattr {
             len: 0,
         };
         let has_project = self.project != ProjectId::NONE;
-        out.put(&[if has_project {
+        out.put(&[if self.born != 0 {
+            VERSION_BORN
+        } else if has_project {
             VERSION_PROJECT
         } else {
             VERSION
@@ -117,7 +124,8 @@ impl ObjectXattr {
         let flags = flag(self.written.is_some(), FLAG_WRITTEN)
             | flag(self.rdev.is_some(), FLAG_RDEV)
             | flag(self.atime.is_some(), FLAG_ATIME)
-            | flag(has_project, FLAG_PROJECT);
+            | flag(has_project, FLAG_PROJECT)
+            | flag(self.born != 0, FLAG_BORN);
         if flags == 0 {
             return out;
         }
@@ -137,6 +145,9 @@ impl ObjectXattr {
         if has_project {
             out.put(&self.project.0.to_le_bytes());
         }
+        if self.born != 0 {
+            out.put(&self.born.to_le_bytes());
+        }
         out
     }
 
@@ -147,7 +158,7 @@ impl ObjectXattr {
     /// inferred from `number_max`, the highest change number that the brick can have used.
     pub fn decode(bytes: &[u8], number_max: u64) -> Option<ObjectXattr> {
         let counter = match *bytes.first()? {
-            VERSION | VERSION_PROJECT => |rest: &mut &[u8], _| take(rest, 8),
+            VERSION | VERSION_PROJECT | VERSION_BORN => |rest: &mut &[u8], _| take(rest, 8),
             VERSION_SHORT => |rest: &mut &[u8], number_max| {
                 let short = take(rest, SHORT_COUNTER_BITS as usize / 8)?;
                 Some(widen_counter(short, number_max))
@@ -162,6 +173,7 @@ impl ObjectXattr {
             rdev: None,
             atime: None,
             project: ProjectId::NONE,
+            born: 0,
         };
         let Some(flags) = take(&mut rest, 1) else {
             return Some(stored);
@@ -182,6 +194,9 @@ impl ObjectXattr {
         }
         if flags & u64::from(FLAG_PROJECT) != 0 {
             stored.project = ProjectId(take(&mut rest, 4)? as u32);
+        }
+        if flags & u64::from(FLAG_BORN) != 0 {
+            stored.born = take(&mut rest, 4)? as u32;
         }
         rest.is_empty().then_some(stored)
     }
@@ -346,6 +361,7 @@ mod tests {
             at_ms: 1_700_000_000_000,
         };
         let bare = ObjectXattr {
+            born: 0,
             project: Default::default(),
             gfid,
             written: None,
@@ -397,7 +413,7 @@ mod tests {
                 assert!(cut_short.is_none() || cut == 17, "{cut}");
             }
         }
-        assert_eq!(ObjectXattr::decode(&[4; 17], 0), None);
+        assert_eq!(ObjectXattr::decode(&[5; 17], 0), None);
         assert_eq!(ObjectXattr::decode(&[], 0), None);
     }
 
@@ -430,6 +446,7 @@ mod tests {
             at_ms: 1_700_000_010_368,
         };
         let expected = ObjectXattr {
+            born: 0,
             project: Default::default(),
             gfid: Gfid {
                 hi: 0x0011_2233_4455_6677,
@@ -512,16 +529,24 @@ mod tests {
     }
 
     #[test]
-    fn project_extends_the_longest_value_to_the_maximum() {
+    fn project_and_birth_extend_the_longest_value_to_the_maximum() {
         let untagged = ObjectXattr::decode(&VERSION_1_XATTR, 0).unwrap();
         let tagged = ObjectXattr {
             project: ProjectId(0x0403_0201),
             ..untagged
         };
         let mut expected = [untagged.encode().bytes(), &[1, 2, 3, 4]].concat();
-        assert_eq!((expected[0], expected.len()), (2, XATTR_BYTES_MAX));
+        assert_eq!((expected[0], expected.len()), (2, 60));
         (expected[0], expected[17]) = (3, expected[17] | 8);
         assert_eq!(tagged.encode().bytes(), expected);
         assert_eq!(ObjectXattr::decode(&expected, 0), Some(tagged));
+        let newer = ObjectXattr { born: 7, ..tagged };
+        (expected[0], expected[17]) = (4, expected[17] | 16);
+        expected.extend([7, 0, 0, 0]);
+        assert_eq!(
+            (newer.encode().bytes(), expected.len()),
+            (&expected[..], XATTR_BYTES_MAX)
+        );
+        assert_eq!(ObjectXattr::decode(&expected, 0), Some(newer));
     }
 }

@@ -356,6 +356,7 @@ impl Inner {
         }
         state.rdev = on_disk.stored.rdev;
         state.project = on_disk.stored.project;
+        state.born = on_disk.stored.born;
         state.atime = on_disk.stored.atime;
         state.presence = on_disk.presence;
         CachedInode::new(gfid, stat.st_mode & libc::S_IFMT, state, on_disk.dir)

@@ -64,6 +64,8 @@ pub(super) struct InodeState {
     pub atime: Option<Time>,
     pub presence: u32,
     pub project: ProjectId,
+    /// See `Object.born`.
+    pub born: u32,
     pub dirty: Dirty,
     /// Time of the last update, in milliseconds since the brick was opened.
     pub touched_ms: u64,
@@ -103,6 +105,7 @@ impl InodeState {
             atime: None,
             presence: 0,
             project: ProjectId::NONE,
+            born: 0,
             dirty: Dirty::Clean,
             touched_ms: 0,
             on_dirty_list: false,
@@ -174,6 +177,7 @@ impl InodeState {
             rdev: self.rdev,
             atime: self.atime,
             project: self.project,
+            born: self.born,
         }
     }
 }

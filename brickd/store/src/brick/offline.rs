@@ -51,6 +51,10 @@ pub struct Node {
     pub rdev: u64,
     /// The atime of a symlink.
     pub atime: Option<Time>,
+    /// Its quota tag.
+    pub project: u32,
+    /// The newest snapshot at its creation.
+    pub born: u32,
 }
 
 impl Node {
@@ -161,6 +165,8 @@ impl Dir {
             gfid: stored.map(|it| it.gfid),
             rdev: stored.and_then(|it| it.rdev).unwrap_or_default(),
             atime: stored.and_then(|it| it.atime),
+            project: stored.map_or(0, |it| it.project.0),
+            born: stored.map_or(0, |it| it.born),
         })
     }
 

@@ -322,6 +322,7 @@ fn write_initial_metadata(path: &Path, file: &VolumeFile) -> Result<(), Errno> {
     dirty_spans::replace(private.as_fd(), &[])?;
     let stored = ObjectXattr {
         project: mortar_common::ProjectId::NONE,
+        born: 0,
         gfid: Gfid::ROOT,
         written: None,
         rdev: None,

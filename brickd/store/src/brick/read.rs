@@ -79,6 +79,7 @@ impl Inner {
             begins: None,
             home: 0,
             project: state.project.0,
+            born: state.born,
         })
     }
 

@@ -67,7 +67,15 @@ impl Inner {
             if bytes.starts_with(FREE_PREFIX.as_bytes()) {
                 continue;
             }
-            if bytes.starts_with(PENDING_PREFIX.as_bytes()) {
+            if let Some(finished) = self.finish_keep(&name) {
+                match finished {
+                    // The brick was not in sync. A heal has removed the folder, or filled the name.
+                    Err(Errno::NOENT | Errno::EXIST) => {
+                        rustix::fs::unlinkat(&self.txn, &*name, AtFlags::empty())?
+                    }
+                    other => other?,
+                }
+            } else if bytes.starts_with(PENDING_PREFIX.as_bytes()) {
                 self.finish_pending(&name)?;
                 rustix::fs::unlinkat(&self.txn, &*name, AtFlags::empty())?;
             } else if let Some(gfid) = gfid_of_name(&name) {

@@ -285,6 +285,11 @@ pub trait Store: Send + Sync {
     fn supports_acls(&self) -> bool {
         true
     }
+    /// Returns whether the brick's file system may undo metadata changes in any order after a crash.
+    fn lacks_journal(&self) -> bool {
+        false
+    }
+
     /// Returns the offset of the next hole (SEEK_HOLE) if `hole` is set, otherwise of the next data
     /// (SEEK_DATA), at or after `offset`. A range whose data this replica has lost counts as data.
     /// Fails with ENXIO if there is no such offset.

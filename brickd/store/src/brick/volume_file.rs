@@ -8,7 +8,7 @@
 //! `trusted.mortar` may be of version 2 ([`super::disk_format`]); 0.1.0 would treat such files as
 //! strays, and therefore rejects the brick. The file is rewritten before the first change of each
 //! incarnation, which upgrades a version 1 brick automatically. Version 3 is written before the first
-//! object gets a quota project, for the same reason.
+//! object gets a quota project, for the same reason, and version 4 before the first snapshot.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
@@ -31,6 +31,8 @@ const MAGIC: &[u8; 8] = b"MORTARBK";
 const VERSION: u32 = 2;
 /// Format version of a brick that may have objects with a project.
 const VERSION_PROJECTS: u32 = 3;
+/// Format version of a brick that may have snapshots.
+const VERSION_HISTORY: u32 = 4;
 /// Maximum number of projects whose usage is saved. A brick with more recounts at every start.
 const SAVED_PROJECTS_MAX: usize = 16_384;
 /// Oldest format version that this release reads.
@@ -101,7 +103,7 @@ pub(super) struct VolumeFile {
     /// See [`StoredState::healed_in`].
     #[prost(uint64, tag = "20")]
     pub healed_in: u64,
-    /// The quota usage; present in version 3. It is exact only after a clean shutdown.
+    /// The quota usage; present from the first quota on. It is exact only after a clean shutdown.
     #[prost(message, optional, tag = "21")]
     pub usage: Option<UsageTable>,
     /// No unsynced change was applied after this time. 0 if an older release wrote the file.
@@ -110,6 +112,9 @@ pub(super) struct VolumeFile {
     /// See [`StoredState::lost_epochs`].
     #[prost(message, repeated, tag = "23")]
     pub lost_epochs: Vec<EpochRef>,
+    /// Set in version 4.
+    #[prost(bool, tag = "24")]
+    pub has_history: bool,
 }
 
 /// A crash window: objects modified on disk within it may have lost their cached metadata.
@@ -182,13 +187,7 @@ impl VolumeFile {
         let message = self.encode_to_vec();
         let mut bytes = Vec::with_capacity(HEADER_BYTES + message.len());
         bytes.extend_from_slice(MAGIC);
-        bytes.extend_from_slice(
-            &self
-                .usage
-                .as_ref()
-                .map_or(VERSION, |_| VERSION_PROJECTS)
-                .to_le_bytes(),
-        );
+        bytes.extend_from_slice(&self.version().to_le_bytes());
         bytes.extend_from_slice(&(message.len() as u32).to_le_bytes());
         bytes.extend_from_slice(&xxh3_64(&message).to_le_bytes());
         bytes.extend_from_slice(&message);
@@ -223,11 +222,19 @@ impl VolumeFile {
         };
         let sum = u64::from_le_bytes(header.get(16..24)?.try_into().ok()?);
         let whole = header.starts_with(MAGIC)
-            && (VERSION_OLDEST..=VERSION_PROJECTS).contains(&number(8)?)
+            && (VERSION_OLDEST..=VERSION_HISTORY).contains(&number(8)?)
             && number(12)? as usize == message.len()
             && sum == xxh3_64(message);
         let file = whole.then(|| VolumeFile::decode(message).ok())??;
-        (file.usage.is_some() == (number(8)? == VERSION_PROJECTS)).then_some(file)
+        (file.version() == number(8)?.max(VERSION)).then_some(file)
+    }
+
+    fn version(&self) -> u32 {
+        match (self.has_history, &self.usage) {
+            (true, _) => VERSION_HISTORY,
+            (false, Some(_)) => VERSION_PROJECTS,
+            (false, None) => VERSION,
+        }
     }
 }
 
@@ -390,6 +397,20 @@ impl StateFile {
                 ..self.file.clone()
             },
         )
+    }
+
+    /// Raises the format version, so that releases without snapshots reject the brick.
+    pub fn allow_history(&mut self, private: BorrowedFd<'_>) -> Result<(), Errno> {
+        match self.file.has_history {
+            true => Ok(()),
+            false => self.replace(
+                private,
+                VolumeFile {
+                    has_history: true,
+                    ..self.file.clone()
+                },
+            ),
+        }
     }
 
     /// Keeps `usage` for the next write of `.mortar/volume`.

@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::os::unix::fs::FileExt;
 
+use mortar_proto::data::{Object, Time};
 use rustix::fs::{
     AtFlags, FileType, Gid, Mode, OFlags, SeekFrom, Timespec, Timestamps, Uid, XattrFlags,
 };
@@ -28,23 +29,50 @@ pub struct Target<'a> {
 
 /// The metadata that an object gets once its content is complete.
 pub struct Metadata {
-    pub node: Node,
-    xattrs: Vec<(CString, Vec<u8>)>,
+    pub object: Object,
+    pub xattrs: Vec<(CString, Vec<u8>)>,
+}
+
+/// Returns the attributes of `node` as a running brick reports them, without counters.
+pub fn object_of(node: &Node) -> Object {
+    let (stat, time) = (&node.stat, |secs, nanos: u64| {
+        Some(Time {
+            secs,
+            nanos: nanos as u32,
+        })
+    });
+    Object {
+        gfid: node.gfid,
+        mode: stat.st_mode,
+        // One link is the handle.
+        nlink: (stat.st_nlink as u32).saturating_sub(1),
+        uid: stat.st_uid,
+        gid: stat.st_gid,
+        rdev: node.rdev,
+        size: stat.st_size.cast_unsigned(),
+        atime: node.atime.or(time(stat.st_atime, stat.st_atime_nsec)),
+        mtime: time(stat.st_mtime, stat.st_mtime_nsec),
+        // It may have any xattr.
+        presence: u32::MAX,
+        project: node.project,
+        born: node.born,
+        ..Object::default()
+    }
 }
 
 impl Metadata {
     pub fn read(dir: &Dir, name: &CStr) -> io::Result<Self> {
         Ok(Metadata {
-            node: dir.node(name)?,
+            object: object_of(&dir.node(name)?),
             xattrs: dir.client_xattrs(name)?,
         })
     }
 
     /// Sets everything that can be set, and returns the first error.
     pub fn apply(&self, to: Target<'_>) -> io::Result<()> {
-        let (stat, nofollow) = (&self.node.stat, AtFlags::SYMLINK_NOFOLLOW);
+        let (object, nofollow) = (&self.object, AtFlags::SYMLINK_NOFOLLOW);
         // Chown clears setuid bits and capabilities, so it comes first.
-        let (uid, gid) = (Uid::from_raw(stat.st_uid), Gid::from_raw(stat.st_gid));
+        let (uid, gid) = (Uid::from_raw(object.uid), Gid::from_raw(object.gid));
         let owned = rustix::fs::chownat(to.dir, to.name, Some(uid), Some(gid), nofollow);
         let mut result = owned;
         let fd_path = format!("/proc/self/fd/{}/", to.dir.as_raw_fd());
@@ -57,20 +85,21 @@ impl Metadata {
                 XattrFlags::empty(),
             ));
         }
-        if self.node.file_type() != FileType::Symlink {
+        if !object.is_symlink() {
             // A file that still belongs to root must not become setuid.
             let allowed = if owned.is_ok() { 0o7777 } else { 0o1777 };
-            let mode = Mode::from_raw_mode(stat.st_mode & allowed);
+            let mode = Mode::from_raw_mode(object.mode & allowed);
             result = result.and(rustix::fs::chmodat(to.dir, to.name, mode, AtFlags::empty()));
         }
-        let time = |tv_sec, nanos: u64| Timespec {
-            tv_sec,
-            tv_nsec: nanos.cast_signed(),
-        };
-        let atime = self.node.atime.map(|it| time(it.secs, it.nanos.into()));
+        let [last_access, last_modification] = [object.atime, object.mtime]
+            .map(Option::unwrap_or_default)
+            .map(|it| Timespec {
+                tv_sec: it.secs,
+                tv_nsec: it.nanos.into(),
+            });
         let times = Timestamps {
-            last_access: atime.unwrap_or(time(stat.st_atime, stat.st_atime_nsec)),
-            last_modification: time(stat.st_mtime, stat.st_mtime_nsec),
+            last_access,
+            last_modification,
         };
         Ok(result.and(rustix::fs::utimensat(to.dir, to.name, &times, nofollow))?)
     }

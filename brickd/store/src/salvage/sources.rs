@@ -162,6 +162,15 @@ impl Sources {
             .collect()
     }
 
+    /// Describes a restore or clone that was writing to the volume.
+    pub fn unfinished_job(&self) -> Option<String> {
+        self.definitions
+            .iter()
+            .flat_map(Volume::running_mirrors)
+            .next()
+            .map(|it| it.title())
+    }
+
     /// Returns the set whose top directory is the volume's root.
     pub fn root_set(&self) -> SetIndex {
         let newest = self.definitions.iter().max_by_key(|it| it.layout_version);

@@ -366,7 +366,7 @@ impl<'a> Walk<'a> {
         let metadata = Metadata::read(from.dir, from.name)?;
         let source = &self.sources.by_set[&from.set];
         let pointers = metadata
-            .node
+            .object
             .gfid
             .map_or(Ok(None), |it| source.pointers_of(it));
         let pointers = self.tolerate(pointers)?.flatten();
@@ -411,7 +411,7 @@ impl<'a> Walk<'a> {
 }
 
 /// Returns whether `error` means that the destination can take nothing more.
-fn is_fatal(error: &io::Error) -> bool {
+pub fn is_fatal(error: &io::Error) -> bool {
     use io::ErrorKind::{QuotaExceeded, ReadOnlyFilesystem, StorageFull};
     matches!(
         error.kind(),
@@ -430,7 +430,7 @@ fn create_lost_and_found(top: BorrowedFd<'_>) -> io::Result<(String, OwnedFd)> {
     }
 }
 
-fn create_dir(parent: BorrowedFd<'_>, name: &CStr) -> io::Result<OwnedFd> {
+pub fn create_dir(parent: BorrowedFd<'_>, name: &CStr) -> io::Result<OwnedFd> {
     rustix::fs::mkdirat(parent, name, Mode::RWXU)?;
     open_dir(parent, name)
 }

@@ -37,6 +37,7 @@ pub fn partial_blocks(
         | Step::Removexattr(_)
         | Step::Fsync(_)
         | Step::Free(_)
+        | Step::Keep(_)
         | Step::HealName(_)
         | Step::HealFile(_)
         | Step::Sync(_)

@@ -29,6 +29,7 @@ pub fn assigned_project(step: &Step) -> ProjectId {
         | Step::Removexattr(_)
         | Step::Fsync(_)
         | Step::Free(_)
+        | Step::Keep(_)
         | Step::SessionOpen(_)
         | Step::SessionEnd(_)
         | Step::Silence(_)

@@ -97,7 +97,11 @@ impl Session {
             caller: Some(call.caller),
             ops: call.ops,
             split_work: call.split_work.into(),
-            for_set: call.requester == Requester::ReplicaSet,
+            for_set: call.requester != Requester::Client,
+            mirror: match call.requester {
+                Requester::Mirror(token) => token,
+                Requester::Client | Requester::ReplicaSet => 0,
+            },
             ..Default::default()
         };
         let mut attempts = Attempts::of(call.idempotency);

@@ -26,6 +26,7 @@ pub(super) struct Located {
 }
 
 /// A replica set's reply to a [`probe`].
+#[allow(clippy::large_enum_variant, reason = "it is only returned")]
 pub(super) enum Presence {
     Here(Located),
     /// The set does not have the object. It may know where the object has migrated.

@@ -44,6 +44,9 @@ impl Fs {
     /// known attributes with a zero TTL: a directory that this mount removed, and umount(8)'s stat
     /// of the mount point, which must not block.
     pub fn getattr(&self, caller: Caller, node: NodeId) -> FsResult<(Attrs, Duration)> {
+        if node.is_in_snapshots() {
+            return self.getattr_in_snapshots(caller, node);
+        }
         let gfid = self.inodes.gfid(node)?;
         self.flush_writes(caller, gfid)?;
         let report = |attrs: Attrs, sent_at| {

@@ -27,6 +27,16 @@ impl Fs {
     /// being freed before the retry uses it. If `name` is a directory that another mount has moved,
     /// arranges to invalidate the dentry at its old location.
     pub fn lookup(&self, caller: Caller, parent: NodeId, name: &[u8]) -> FsResult<Entry> {
+        if parent.is_in_snapshots() {
+            return self.lookup_in_snapshots(caller, parent, name);
+        }
+        match self.lookup_live(caller, parent, name) {
+            Err(FsError::NotFound) => self.lookup_snaps_directory(parent, name),
+            found => found,
+        }
+    }
+
+    fn lookup_live(&self, caller: Caller, parent: NodeId, name: &[u8]) -> FsResult<Entry> {
         match name {
             b"." => return self.lookup_self(caller, parent),
             b".." => return self.lookup_parent(caller, parent),
@@ -168,6 +178,9 @@ impl Fs {
     /// Handles FORGET: subtracts `lookups` from an inode's lookup count, and frees its state at
     /// zero.
     pub fn forget(&self, node: NodeId, lookups: u64) {
+        if node.is_in_snapshots() {
+            return self.snapshot_inodes.forget(node, lookups);
+        }
         if self.inodes.forget(node, lookups) == ForgetOutcome::Removed {
             self.names.lock().forget(node);
             self.dangling.forget(node);

@@ -46,6 +46,19 @@ impl Fs {
         name: &[u8],
         buffer_size: u32,
     ) -> FsResult<XattrReply> {
+        if node.is_in_snapshots() {
+            let header = self.snapshot_header(caller, node)?;
+            return fit_to_buffer(
+                header
+                    .xattrs
+                    .iter()
+                    .find(|it| it.name == name)
+                    .ok_or(FsError::NoAttribute)?
+                    .value
+                    .clone(),
+                buffer_size,
+            );
+        }
         let gfid = self.inodes.gfid(node)?;
         if name == PATHINFO_XATTR {
             return fit_to_buffer(self.path_info(caller, gfid)?, buffer_size);
@@ -102,6 +115,19 @@ impl Fs {
         node: NodeId,
         buffer_size: u32,
     ) -> FsResult<XattrReply> {
+        if node.is_in_snapshots() {
+            let header = self.snapshot_header(caller, node)?;
+            let shown = header
+                .xattrs
+                .iter()
+                .filter(|it| !it.name.starts_with(b"trusted.") || may_list_trusted(&caller));
+            return fit_to_buffer(
+                shown
+                    .flat_map(|it| it.name.iter().copied().chain([0]))
+                    .collect(),
+                buffer_size,
+            );
+        }
         let gfid = self.inodes.gfid(node)?;
         let attrs = self.cached_attrs(node, gfid).map(|(attrs, _)| attrs);
         let cached = match &attrs {

@@ -13,6 +13,9 @@ impl Handler {
         request: &mut Request<'_>,
         in_flight: Option<&InFlight>,
     ) -> FsResult<()> {
+        if request.is_for_snapshots() {
+            return check_permissions(&self.fs, self.ids, request);
+        }
         let (mut handles, mut data, mut modified) =
             ([None; 2], (0, &[][..]), request.modified_file());
         if let Operation::Write {

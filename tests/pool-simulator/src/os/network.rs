@@ -86,6 +86,8 @@ struct Network {
     distant: Option<(IpAddr, Duration)>,
     /// A host, and the extra time that its packets take once a connection has been greeted.
     delayed: Option<(IpAddr, Duration)>,
+    /// One direction between two hosts, and the extra time that its packets take.
+    slow_link: Option<([IpAddr; 2], Duration)>,
     /// How many more packets of at least which size [`wait_for_packets`] awaits.
     awaited: (u64, usize),
     /// Woken when the lock is released, because waking a task may close its sockets.
@@ -103,6 +105,7 @@ static NETWORK: Mutex<Network> = Mutex::new(Network {
     congested: Vec::new(),
     distant: None,
     delayed: None,
+    slow_link: None,
     awaited: (0, 0),
     to_wake: Vec::new(),
 });
@@ -185,6 +188,10 @@ impl Network {
             latency += self.random.millis(0..CONGESTION_DELAY_MAX_MS);
         }
         latency += self.distance(id);
+        latency += self
+            .slow_link
+            .filter(|it| it.0 == hosts)
+            .map_or(Duration::ZERO, |it| it.1);
         if std::mem::replace(&mut self.end(id).has_sent_data, true)
             && let Some((_, delay)) = self.delayed.filter(|it| it.0 == hosts[0])
         {
@@ -393,6 +400,11 @@ pub fn move_away(host: Host, round_trip: Duration) {
 /// Delays the packets that `host` sends from now on, except the first one of each connection.
 pub fn delay_requests(host: Host, delay: Duration) {
     lock().delayed = Some((address_of(host), delay));
+}
+
+/// Delays the packets from the first of `hosts` to the second.
+pub fn slow_down_link(hosts: [Host; 2], delay: Duration) {
+    lock().slow_link = Some((hosts.map(address_of), delay));
 }
 
 /// Runs `work` while a quarter of the packets from and to `host` are late.

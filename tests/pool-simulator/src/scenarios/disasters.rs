@@ -24,7 +24,7 @@ scenarios! {
     faults_between_sets_destroy_nothing as with_timeouts { sets: 2, replicas: 1, mount_options: "io-timeout=3", ending: Ending::Damaged }
 }
 
-const REGISTRY_BACKUP: &str = "/run/pool.json";
+pub(super) const REGISTRY_BACKUP: &str = "/run/pool.json";
 
 #[derive(Clone, Copy, Debug)]
 enum Event {
@@ -55,7 +55,7 @@ fn draw_events(random: &mut Random) -> Vec<Event> {
     events
 }
 
-fn restore_registry(pool: &Pool) {
+pub(super) fn restore_registry(pool: &Pool) {
     pool.while_killed(&PEERS, || {
         PEERS.map(|it| fs::remove_dir_all(disk::home(it).join("data")).unwrap())
     });

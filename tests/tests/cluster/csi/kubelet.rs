@@ -135,7 +135,44 @@ impl<'a> Kubelet<'a> {
         first
     }
 
+    pub fn snapshot(&self, name: &str, volume: &Volume) -> Result<csi::Snapshot, Code> {
+        let request = csi::SnapshotRequest {
+            source_id: volume.id.clone(),
+            name: name.to_owned(),
+            secrets: self.secret.clone(),
+            ..Default::default()
+        };
+        self.call("controller", async |it| {
+            ControllerClient::new(it)
+                .create_snapshot(request.clone())
+                .await
+        })
+        .map(|it| it.snapshot.unwrap())
+    }
+
+    pub fn delete_snapshot(&self, id: &str) {
+        let request = csi::DeleteRequest {
+            id: id.to_owned(),
+            secrets: self.secret.clone(),
+        };
+        self.call("controller", async |it| {
+            ControllerClient::new(it)
+                .delete_snapshot(request.clone())
+                .await
+        })
+        .unwrap();
+    }
+
     pub fn create(&self, name: &str, bytes_min: i64) -> Result<Volume, Code> {
+        self.create_from(name, bytes_min, None)
+    }
+
+    pub fn create_from(
+        &self,
+        name: &str,
+        bytes_min: i64,
+        source: Option<csi::source::Kind>,
+    ) -> Result<Volume, Code> {
         let request = csi::CreateRequest {
             name: name.to_owned(),
             capacity: Some(Capacity {
@@ -145,12 +182,23 @@ impl<'a> Kubelet<'a> {
             access: vec![access()],
             parameters: [("volume".to_owned(), "v01".to_owned())].into(),
             secrets: self.secret.clone(),
-            content_source: None,
+            content_source: source.map(|it| csi::Source { kind: Some(it) }),
         };
         self.call("controller", async |it| {
-            ControllerClient::new(it)
-                .create_volume(request.clone())
-                .await
+            let (mut client, mut retries) = (
+                ControllerClient::new(it),
+                0..if request.content_source.is_some() {
+                    10
+                } else {
+                    0
+                },
+            );
+            loop {
+                match client.create_volume(request.clone()).await {
+                    Err(busy) if busy.code() == Code::Aborted && retries.next().is_some() => {}
+                    outcome => return outcome,
+                }
+            }
         })
         .map(|it| it.volume.unwrap())
     }

@@ -55,6 +55,43 @@ fn all_hosts_lose_power() {
     assert!(lost > 0, "no power cut lost any unsynced data");
 }
 
+#[test(also(Xfs), busy, long)]
+fn snapshots_do_not_change_when_all_hosts_lose_power() {
+    let mut random = Random::of_this_run();
+    let pool = Pool::new(&mut random);
+    for number in 0..power_cut_count(1, 50) {
+        pool.cluster.reset_watchdog();
+        let (mount, mut snapshots) = (
+            pool.cluster.mount("client", SOURCE, ""),
+            tests::snapshots::SnapshotWatch::default(),
+        );
+        let works = pool.start_work(&mount, number, &mut random);
+        works.slow_down();
+        (0..random.between(1, 7)).for_each(|_| snapshots.step(pool.hosts()[0], mount.path()));
+        assert!(snapshots.taken > 0);
+        std::thread::sleep(Duration::from_millis(random.between(0, 600)));
+        cut_power(
+            &pool.hosts(),
+            PowerCutSymptom::ClosedConnections,
+            &mut random,
+        );
+        mount.kill();
+        let mut done = works.stop();
+        pool.power_on_in_any_order(&mut random);
+        pool.cluster.wait_healed(VOLUME);
+        let mount = pool.cluster.mount("client", SOURCE, "");
+        assert_eq!(
+            done.check(&mount.join(work_dir_name(number)), Expect::Fsynced),
+            [""; 0]
+        );
+        remove_work_dir(&mount, number);
+        snapshots.finish(pool.hosts()[0], mount.path());
+        mount.unmount();
+    }
+    pool.assert_replicas_equal();
+    pool.cluster.assert_logs_clean(&[]);
+}
+
 /// The client host keeps its power while all servers lose theirs, so the application's writes since
 /// its last fsync are no longer in any page cache.
 #[test]

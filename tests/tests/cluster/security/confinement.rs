@@ -5,7 +5,9 @@ use std::fs;
 use mortar_common::Gfid;
 use mortar_common::ids::GfidGenerator;
 use mortar_common::placement::name_slot;
-use mortar_proto::data::{CopyRange, Create, Link, Lookup, Op, Rename, Request, op};
+use mortar_proto::data::{
+    CopyRange, Create, Link, Lookup, Op, Rename, Request, SnapshotRead, op, snapshot_read,
+};
 use prost::Message;
 use tests::cluster::{Cluster, Mount, VOLUME};
 use tests::fuzz::message_fields;
@@ -101,6 +103,28 @@ fn no_operation_reaches_an_object_outside() {
             .results
             .remove(0)
     };
+    cluster.mortar("gfs01", "snapshot create s v01 force").ok();
+    let snapshot = cluster.host("gfs01").view().unwrap().volumes[VOLUME]
+        .all_snapshots()
+        .last()
+        .cloned()
+        .unwrap();
+    let read_old = |gfid| {
+        send(
+            op::Op::SnapshotRead(SnapshotRead {
+                number: snapshot.number,
+                id: snapshot.id,
+                gfid,
+                what: Some(snapshot_read::What::Header(true)),
+            })
+            .into(),
+        )
+        .errno
+    };
+    assert_eq!(
+        [my_file, their_file, untagged].map(read_old),
+        [0, libc::EACCES, libc::EACCES]
+    );
     // The first field of an operation is its object.
     for (tag, name) in message_fields(".mortar.data.Op") {
         for parent in [theirs, their_file, untagged] {

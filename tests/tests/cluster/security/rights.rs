@@ -46,7 +46,8 @@ const METHODS: [(Caller, &str); 7] = [
     (
         Caller::VolumeAdmin,
         "Admin/GetView Admin/VolumeStart Admin/VolumeStop Admin/VolumeSet Admin/VolumeReset Admin/VolumeSessions \
-         Admin/VolumeStatus Admin/VolumeHeal Admin/VolumeCheck Admin/VolumeRebalance Admin/VolumeQuota",
+         Admin/VolumeStatus Admin/VolumeHeal Admin/VolumeCheck Admin/VolumeRebalance Admin/VolumeQuota \
+         Admin/VolumeSnapshot",
     ),
     (
         Caller::PoolAdmin,
@@ -56,7 +57,7 @@ const METHODS: [(Caller, &str); 7] = [
     ),
 ];
 const READS: &str = "lookup getattr readlink read readdir statfs getxattr listxattr seek getlock fsync get_quota \
-    session_open session_close open release setlock release_owner keepalive";
+    session_open session_close open release setlock release_owner keepalive snapshot_read";
 const WRITES: &str = "create link unlink rmdir rename setattr write fallocate copy_range setxattr removexattr update";
 
 /// Returns a secured pool, and the credentials of each caller but `Peer`.

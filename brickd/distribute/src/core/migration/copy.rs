@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use brickd_namespace::plan::{pointer_dir_of, read_pointer};
 use brickd_namespace::write_tracker::DirtyRanges;
+use brickd_store::brick::BrickError;
 use brickd_store::steps::END_OF_FILE;
 use bytes::Bytes;
 use mortar_common::migration::Record;
@@ -13,7 +14,8 @@ use mortar_common::{FsError, Gfid};
 use mortar_proto::data::migrate::Action;
 use mortar_proto::data::staged_item::Item;
 use mortar_proto::data::{
-    CreateStep, Fallocate, LinkStep, SetAttr, StagedItem, StagedItems, TakeOver, UnlinkStep, Write,
+    CreateStep, Fallocate, FallocateStep, LinkStep, Object, SetAttr, StagedItem, StagedItems,
+    TakeOver, UnlinkStep, Write,
 };
 use prost::Message;
 
@@ -24,6 +26,8 @@ use crate::Distributor;
 
 /// Maximum data of one write, and the size at which a message is sent.
 pub const PIECE_BYTES: u64 = 1 << 20;
+/// The unit in which unreadable data is recorded as lost.
+const LOST_BYTES: u64 = 4096;
 /// Maximum number of items in one message.
 const ITEMS_MAX: usize = 256;
 /// The cutover starts when no more than this many bytes of a file are dirty.
@@ -87,6 +91,20 @@ impl<'a> Copier<'a> {
         self.deadline = Some(deadline);
     }
 
+    /// Extends the cutover for one more link.
+    pub fn allow_for_link(&mut self) {
+        self.deadline = self.deadline.map(|it| it + super::cutover::TIME_PER_LINK);
+    }
+
+    /// Leaves little of the copy of `file` for the fsync of the cutover.
+    pub fn sync_if_large(&mut self, file: &Object) -> Result<(), SkipReason> {
+        if file.size > SINGLE_FSYNC_BYTES_MAX {
+            self.push(Item::Sync(file.gfid.unwrap_or_default()))?;
+            self.flush()?;
+        }
+        Ok(())
+    }
+
     /// Returns the timeout of the next request. Fails with EBUSY once the cutover has taken too long.
     pub fn timeout(&self) -> Result<Duration, FsError> {
         match self.deadline {
@@ -108,11 +126,7 @@ impl<'a> Copier<'a> {
                     false => continue,
                 }
             }
-            if self.size(gfid)? > SINGLE_FSYNC_BYTES_MAX {
-                // Leave little data for the fsync of the cutover.
-                self.push(Item::Sync(gfid))?;
-                self.flush()?;
-            }
+            self.sync_if_large(&self.set.store().object(gfid)?)?;
             let dirty = writes.take(gfid);
             if dirty.bytes(self.size(gfid)?) <= CUTOVER_BYTES {
                 writes.put_back(gfid, dirty);
@@ -188,7 +202,7 @@ impl<'a> Copier<'a> {
     }
 
     /// Creates the copy of `gfid` as `name` in `parent`, and fills it if it is a regular file.
-    fn copy_object(&mut self, gfid: Gfid, parent: Gfid, name: Bytes) -> Result<(), SkipReason> {
+    pub fn copy_object(&mut self, gfid: Gfid, parent: Gfid, name: Bytes) -> Result<(), SkipReason> {
         let object = self.set.store().object(gfid)?;
         let file_type = object.mode & libc::S_IFMT;
         let create = CreateStep {
@@ -287,7 +301,7 @@ impl<'a> Copier<'a> {
         Ok(())
     }
 
-    fn copy_dirty_ranges(&mut self, file: Gfid, dirty: &DirtyRanges) -> Result<(), SkipReason> {
+    pub fn copy_dirty_ranges(&mut self, file: Gfid, dirty: &DirtyRanges) -> Result<(), SkipReason> {
         let size = self.size(file)?;
         if dirty.extends_past(size) {
             // Truncate the copy, or its stale data past EOF would reappear when the file grows.
@@ -340,9 +354,19 @@ impl<'a> Copier<'a> {
                 self.payload.len(),
                 PIECE_BYTES.min(range.end - offset) as u32,
             );
-            self.set
+            match self
+                .set
                 .store()
-                .read(file, offset, wanted, &mut self.payload)?;
+                .read(file, offset, wanted, &mut self.payload)
+            {
+                // No user could remove this file, so it must not hold up a drain.
+                Err(BrickError::Unreadable(_)) if file.is_pointer() => {
+                    self.payload.truncate(before);
+                    self.copy_damaged(file, offset, wanted)?;
+                    continue;
+                }
+                read => read?,
+            }
             let write = Write {
                 gfid: Some(file),
                 offset,
@@ -352,6 +376,31 @@ impl<'a> Copier<'a> {
             self.push(Item::Write(write))?;
         }
         Ok(())
+    }
+
+    /// Copies what is readable of a range, and has the target record the rest as lost.
+    fn copy_damaged(&mut self, file: Gfid, offset: u64, len: u32) -> Result<(), SkipReason> {
+        let (gfid, end) = (Some(file), offset + u64::from(len));
+        if u64::from(len) > LOST_BYTES {
+            return (offset..end)
+                .step_by(LOST_BYTES as usize)
+                .try_for_each(|it| self.copy_data(file, it..end.min(it + LOST_BYTES)));
+        }
+        self.payload.resize(self.payload.len() + len as usize, 0);
+        self.push(Item::Write(Write {
+            gfid,
+            offset,
+            len,
+            ..Write::default()
+        }))?;
+        self.push(Item::Lose(FallocateStep {
+            gfid,
+            mode: libc::FALLOC_FL_KEEP_SIZE.cast_unsigned(),
+            offset,
+            len: len.into(),
+            lose: true,
+            ..FallocateStep::default()
+        }))
     }
 
     fn push(&mut self, item: Item) -> Result<(), SkipReason> {

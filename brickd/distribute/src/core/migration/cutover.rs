@@ -20,7 +20,7 @@ use super::{BATCH_OBJECTS_MAX, Root, Run, SMALL_FILE_BYTES, SkipReason, messages
 /// Maximum time for which a cutover waits for other sets. The migration is then aborted.
 const CUTOVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Further time for each hard link, because all links of a file migrate together.
-const TIME_PER_LINK: Duration = Duration::from_millis(5);
+pub(super) const TIME_PER_LINK: Duration = Duration::from_millis(5);
 /// Maximum number of locks transferred with a file. A file with more is not migrated.
 const LOCKS_MAX: usize = 256;
 /// Maximum number of attempts to freeze files that new clients keep opening.
@@ -90,6 +90,11 @@ impl<'a> Run<'a> {
                 keys.add(Key::Object(pointer_dir_of(root.gfid)), Mode::Change);
             }
         }
+        members.extend(
+            self.removed
+                .iter()
+                .map(|&gfid| Member { gfid, file_type: 0 }),
+        );
         for Member { gfid, .. } in &members {
             keys.add(Key::Object(*gfid), Mode::Remove);
             keys.add(Key::Locks(*gfid), Mode::Change);
@@ -115,6 +120,7 @@ impl<'a> Run<'a> {
                 copier.take_over(take_over)?;
             }
         }
+        self.hand_over_history(copier)?;
         copier.flush()?;
         let mut involved: HashSet<Gfid> = copier.pointer_targets().collect();
         involved.extend(objects.iter().filter_map(|it| it.gfid));
@@ -151,7 +157,7 @@ impl<'a> Run<'a> {
                 }
             }
         }
-        match self.roots.is_empty() {
+        match self.roots.is_empty() && self.removed.is_empty() {
             true => Err(self.skipped.pop().unwrap_or(FsError::Again.into())),
             false => Ok(()),
         }
@@ -252,7 +258,7 @@ impl<'a> Run<'a> {
         ))
     }
 
-    fn take_over(&self, gfid: Gfid) -> Result<TakeOver, SkipReason> {
+    pub(super) fn take_over(&self, gfid: Gfid) -> Result<TakeOver, SkipReason> {
         let (store, (sessions, locks)) = (self.set.store(), self.holders(gfid)?);
         let mut whole = store.heal_object(gfid)?;
         if whole.object.is_some_and(|it| it.is_file()) {

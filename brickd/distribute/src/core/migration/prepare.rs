@@ -32,6 +32,13 @@ impl Run<'_> {
     /// Turns the batch's units into roots. A unit that is not ready is skipped.
     pub(super) fn prepare(&mut self) -> Result<(), SkipReason> {
         for unit in self.batch.units {
+            if unit.links.is_empty()
+                && super::history::is_removed(self.set, unit.object)
+                && self.reserve(unit.object).is_ok()
+            {
+                self.removed.push(unit.object);
+                continue;
+            }
             match self.prepare_unit(unit) {
                 Ok(root) => self.roots.push(root),
                 Err(fatal @ (SkipReason::TargetUnavailable(_) | SkipReason::Brick(_))) => {
@@ -85,12 +92,17 @@ impl Run<'_> {
         Ok(root)
     }
 
-    /// Reserves `gfid` for this migration, verifies it, and returns its attributes.
-    fn track(&mut self, gfid: Gfid) -> Result<Object, SkipReason> {
+    fn reserve(&mut self, gfid: Gfid) -> Result<(), FsError> {
         if self.set.migrations.record_of(gfid).is_some() || !self.set.writes().track(gfid) {
-            return Err(FsError::Again.into());
+            return Err(FsError::Again);
         }
         self.tracked.push(gfid);
+        Ok(())
+    }
+
+    /// Reserves `gfid` for this migration, verifies it, and returns its attributes.
+    pub(super) fn track(&mut self, gfid: Gfid) -> Result<Object, SkipReason> {
+        self.reserve(gfid)?;
         let object = self.set.store().object(gfid)?;
         if object.is_file() {
             (self.batch.verify)(gfid)?;

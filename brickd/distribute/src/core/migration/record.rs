@@ -6,6 +6,7 @@ use brickd_replica::NotServed;
 use brickd_store::brick::BrickError;
 use bytes::Bytes;
 use mortar_common::destruction::Site;
+use mortar_common::history::HistoryName;
 use mortar_common::migration::{MIGRATIONS_DIR, Phase, Record};
 use mortar_common::{Gfid, pointer};
 use mortar_proto::data::change::Step;
@@ -54,8 +55,9 @@ pub fn load_table(set: &Distributor) -> Result<(), NotServed> {
 /// Returns the objects that `record` holds, and the files of its directories.
 pub(super) fn members(set: &Distributor, record: Record) -> Result<Vec<Member>, BrickError> {
     let mut members = Vec::new();
-    for (_, root) in list_objects(set, record.id)? {
+    for (link, root) in list_objects(set, record.id)? {
         members.push(member(&root));
+        members.extend(super::history::owner_of(&link));
         if root.is_dir() {
             let children = list_objects(set, root.gfid.unwrap_or_default())?;
             members.extend(children.iter().map(|(_, child)| member(child)));
@@ -137,6 +139,10 @@ pub(super) fn advance(
 pub(super) fn release_links(set: &Distributor, record: Record) -> Result<(), SkipReason> {
     for (name, object) in list_objects(set, record.id)? {
         let gfid = object.gfid.unwrap_or_default();
+        if let Some(place) = HistoryName::from_link(&name) {
+            super::history::release(set, record.id, place, &object)?;
+            continue;
+        }
         let step = match name == pointer::orphan_link_name(gfid) {
             true => unlink_step(record.id, &name, gfid, true),
             false => unseen_rename(

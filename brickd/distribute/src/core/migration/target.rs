@@ -120,6 +120,13 @@ pub(super) fn stage(
                 continue;
             }
             Item::Write(write) => (OpKind::Write(write), write.len as usize),
+            Item::Lose(lose) => {
+                order_planned(set, Some(id), Keys::none(), |_| {
+                    copy_of(set, id, lose.gfid)?;
+                    Ok(vec![Step::Fallocate(lose)])
+                })?;
+                continue;
+            }
             Item::Punch(punch) => (OpKind::Fallocate(punch), 0),
             Item::Truncate(truncate) => (OpKind::Setattr(truncate), 0),
             Item::TakeOver(take_over) => (OpKind::TakeOver(take_over), 0),
@@ -166,6 +173,15 @@ fn create(
         return Err(FsError::Again.into());
     }
     context.check_space(OBJECT_BYTES, 2)?;
+    if let Some(owner) = super::history::owner_of(&step.name).filter(|_| parent == record.id) {
+        let is_free = set.migrations.record_of(owner.gfid).map_or_else(
+            || store.object(owner.gfid).is_err(),
+            |it| it.id == record.id,
+        );
+        is_free
+            .then(|| set.migrations.enter(record, &[owner]))
+            .ok_or(FsError::Again)?;
+    }
     if parent == record.id {
         // The activation must not need space.
         context.ensure_link_dir(&step.name)?;

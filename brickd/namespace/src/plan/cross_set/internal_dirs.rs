@@ -74,7 +74,16 @@ impl Context<'_> {
         }
     }
 
-    fn ensure_internal_dir(&self, parent: Gfid, name: Bytes, gfid: Gfid) -> Result<(), PlanError> {
+    /// Checks that the internal directory `gfid` exists.
+    ///
+    /// # Errors
+    /// A `Prerequisite` that creates it in `parent`, or any error from the brick.
+    pub fn ensure_internal_dir(
+        &self,
+        parent: Gfid,
+        name: Bytes,
+        gfid: Gfid,
+    ) -> Result<(), PlanError> {
         match self.object(gfid) {
             Ok(_) => return Ok(()),
             Err(PlanError::Refused(FsError::Stale)) => {}

@@ -31,7 +31,7 @@ const DEPARTED_MAX: usize = 1 << 17;
 pub struct Member {
     /// The object.
     pub gfid: Gfid,
-    /// Its `S_IFMT` bits.
+    /// Its `S_IFMT` bits, or 0 if only its history is known to migrate.
     pub file_type: u32,
 }
 
@@ -236,8 +236,9 @@ impl Table {
         self.records.insert(record.id, record);
         for member in members {
             self.departed.remove(&member.gfid);
+            let known = self.members.get(&member.gfid).map_or(0, |it| it.1);
             self.members
-                .insert(member.gfid, (record.id, member.file_type));
+                .insert(member.gfid, (record.id, known.max(member.file_type)));
         }
     }
 
@@ -311,7 +312,7 @@ impl Context<'_> {
             let departed = migrations.lock().departed.get(&object).copied();
             found = departed.filter(|_| requester == Requester::Client);
         }
-        found.map(|(home, mode)| Object {
+        found.filter(|it| it.1 != 0).map(|(home, mode)| Object {
             gfid: Some(object),
             mode,
             elsewhere: true,

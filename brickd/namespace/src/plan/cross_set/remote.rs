@@ -200,6 +200,7 @@ pub fn is_inter_set_op(op: &Op) -> bool {
                 | OpKind::EndMove(_)
                 | OpKind::TakeOver(_)
                 | OpKind::Migrate(_)
+                | OpKind::SnapshotOrder(_)
                 | OpKind::Repoint(_)
                 | OpKind::SetProject(_)
                 | OpKind::SyncBricks(_)
@@ -207,18 +208,25 @@ pub fn is_inter_set_op(op: &Op) -> bool {
     )
 }
 
-/// Returns whether `op` addresses an internal object of a volume with several replica sets.
+/// Returns whether `op` addresses an internal object.
 pub fn addresses_internal_object(op: &Op) -> bool {
     let Some(op) = &op.op else { return false };
     let named = match op {
+        OpKind::Rename(op) if op.from_parent.is_some_and(is_internal) => return true,
         OpKind::Rename(op) => [op.to_parent, op.gfid],
         OpKind::Link(op) => [op.parent, op.gfid],
+        OpKind::CopyRange(op) => [op.from, op.to],
         _ => [mortar_proto::routing_target(op), None],
     };
     named.into_iter().flatten().any(is_internal)
 }
 
 impl Context<'_> {
+    /// Returns whether internal objects count as absent. Only another replica sees the brick as it is.
+    pub(in crate::plan) fn hides_internal(&self) -> bool {
+        self.others.is_some() || self.requester.is_some()
+    }
+
     /// Returns whether the layout assigns `gfid` to this replica set. Always true for internal
     /// objects and in single-set volumes.
     pub(in crate::plan) fn is_placed_here(&self, gfid: Gfid) -> bool {
@@ -259,7 +267,7 @@ impl Context<'_> {
     pub(in crate::plan) fn dentry(&self, parent: Gfid, name: &[u8]) -> Result<Dentry, PlanError> {
         self.check_not_migrating(parent)?;
         let local = lookup(self.store, parent, name)?;
-        let is_visible = |it: &Object| self.others.is_none() || !it.gfid.is_some_and(is_internal);
+        let is_visible = |it: &Object| !(self.hides_internal() && it.gfid.is_some_and(is_internal));
         if let Some(object) = local.filter(is_visible) {
             let gfid = gfid_of(&object)?;
             self.check_not_migrating(gfid)?;

@@ -20,7 +20,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(3);
 const PATROL_INTERVAL: Duration = Duration::from_secs(30);
 const PATROL_INTERVAL_PER_QUOTA: Duration = Duration::from_millis(100);
 
-fn responsible_peer(volume: &Volume) -> Option<u64> {
+pub fn responsible_peer(volume: &Volume) -> Option<u64> {
     let primary = volume.sets.first()?.epoch.as_ref()?.primary;
     let brick = volume.bricks.iter().find(|it| it.id == primary)?;
     (volume.status() == VolumeStatus::VolumeStarted).then_some(brick.peer)
@@ -58,7 +58,7 @@ impl Job {
         let walks = quotas
             .projects
             .values()
-            .filter(|it| it.needs_walk())
+            .filter(|it| it.needs_walk() && volume.restore_of(it).is_none())
             .map(|it| Job::Walk(it.id, it.state()));
         walks
             .chain([Job::Refresh(epochs.collect()), Job::Patrol])

@@ -22,6 +22,7 @@ pub fn of(view: &View, volume: &Volume) -> View {
         peers: view.peers.clone(),
         volumes: HashMap::from([(volume.name.clone(), volume.clone())]),
         level: view.level,
+        snapshot_settings: view.snapshot_settings,
         admin_allow: view.admin_allow.clone(),
         claims: Vec::new(),
         security: view.security.clone(),

@@ -59,6 +59,18 @@ pub(super) fn change(view: &mut View, command: &ChangeQuotas) -> Result<(), Stri
             }
         }
     }
+    let volume = super::volume_mut(view, name)?;
+    let mut changed = old
+        .projects
+        .values()
+        .chain(quotas.projects.values())
+        .filter(|it| old.projects.get(&it.id) != quotas.projects.get(&it.id));
+    // A rescan only waits.
+    if !matches!(command.what, Some(What::Rescan(_)))
+        && let Some(job) = changed.find_map(|it| volume.restore_of(it))
+    {
+        return Err(super::mirrors::in_progress(job));
+    }
     let clients = view.security.iter().flat_map(|it| it.clients.values());
     let confined =
         clients.filter_map(|it| Some((&it.name, old.projects.get(it.projects.get(name)?)?)));

@@ -54,6 +54,8 @@ fn changed_volume(what: &What) -> Option<&String> {
         What::SetOptions(it) => Some(&it.volume),
         What::ResetOptions(it) => Some(&it.volume),
         What::ChangeQuotas(it) => Some(&it.volume),
+        // The folders on the bricks correct the list of snapshots. A schedule would fill the list of revisions.
+        What::ChangeSnapshots(it) => super::snapshots::is_revision(it).then_some(&it.volume),
         What::SetBrickStatus(it) => Some(&it.volume),
         What::ReplaceBrick(it) | What::GiveUpSet(it) => Some(&it.volume),
         What::ChangeCopies(it) => Some(&it.volume),
@@ -78,6 +80,7 @@ fn changed_volume(what: &What) -> Option<&String> {
         | What::RemovePeer(_)
         | What::ChangeSecurity(_)
         | What::SetAdminAllow(_)
+        | What::SetSnapshotSettings(_)
         | What::TakeClaim(_)
         | What::EndClaim(_)
         | What::FoundPool(_) => None,

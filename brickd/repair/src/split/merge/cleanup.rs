@@ -57,7 +57,7 @@ impl Merger<'_> {
     /// still has the file under another name and the merge has not copied it.
     pub(super) fn apply_deletions(&mut self) -> Result<(), MergeError> {
         let mut directories = Vec::new();
-        for (parent, name) in self.standalone_changes.dirty_entries() {
+        for (parent, name) in self.changed_entries() {
             let parent = self.directories.get(&parent).copied().unwrap_or(parent);
             let dentry = Dentry::new(parent, name);
             let Some(existing) = self.survivor.lookup(&dentry)? else {

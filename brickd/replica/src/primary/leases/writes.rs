@@ -49,6 +49,11 @@ impl Replica {
     /// Ends write-behind before a clean stop. No replica may be left to accept the buffers afterwards.
     pub(crate) fn drain_write_leases(&self) {
         self.leases.writes.is_enabled.store(false, Ordering::SeqCst);
+        self.flush_write_leases();
+    }
+
+    /// Waits until the clients have sent the writes that they buffer now.
+    pub fn flush_write_leases(&self) {
         let files = self.lock_session_state().leases.buffered_files();
         self.recall_writes(&files, None);
     }
@@ -88,6 +93,8 @@ impl Replica {
                 && is_plain_op
                 && is_plain_file
                 && !self.is_standalone()
+                && !self.is_quiesced()
+                && !self.is_fenced(object.project)
                 && request.confined_to == 0,
         ))
     }
@@ -98,7 +105,7 @@ impl Replica {
         let Some(tenure) = self.tenure() else {
             return false;
         };
-        let bytes_left = self.space_left().bytes_left;
+        let bytes_left = self.space_left().bytes_left / self.write_amplification();
         let has_space = bytes_left.min(self.quota_bytes_left(project)) >= FREE_BYTES_MIN;
         let mut projects = tenure.buffered_projects.lock();
         let must_revoke =

@@ -5,7 +5,7 @@
 //! checked against its stored checksum, and the heal target may supply the correct data.
 
 use std::cell::Cell;
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ pub struct Verifier {
     /// The id of the epoch that lists them.
     epoch: Option<u64>,
     /// The most recently loaded checksum bucket, with its number.
-    bucket: Option<(u32, HashMap<Gfid, Checksums>)>,
+    bucket: Option<(u32, BTreeMap<Gfid, Checksums>)>,
     /// The last piece that was verified in full, cached because a heal sends it in several blocks.
     verified: Option<(Gfid, u64)>,
 }
@@ -164,6 +164,9 @@ impl Verifier {
         self.bucket.take_if(|(known, _)| *known != number);
         let load = || checksums::by_object(replica.store().load_checksums(number));
         let (_, objects) = self.bucket.get_or_insert_with(|| (number, load()));
+        if !objects.contains_key(&gfid) {
+            objects.insert(gfid, checksums::before_keep(objects, gfid)?);
+        }
         objects.get(&gfid)
     }
 }

@@ -33,6 +33,18 @@ pub fn save_backup_version(
     layout: &Layout,
 ) -> Result<(), ScrubError> {
     let gfid = differing.gfid;
+    // Nobody could choose between two copies of a snapshot's file.
+    if gfid.is_pointer() {
+        return Err(ScrubError::NoVersions);
+    }
+    // The snapshots would keep the primary's version, whichever the administrator chooses.
+    for range in &differing.ranges {
+        let part = brickd_history::Part::Suspect(range.clone());
+        scrubber
+            .replica()
+            .run_rounds(None, |it, cursor| it.save(gfid, &part, cursor))
+            .map_err(|_| ScrubError::NoVersions)?;
+    }
     let brick = scrubber.others().first().copied().unwrap_or(BrickId(0));
     let version = Version {
         survivor: gfid,

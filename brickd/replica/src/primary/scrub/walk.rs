@@ -1,7 +1,7 @@
 //! The scrub's walk over all objects: selects the objects that are due, throttles the work, and
 //! stores checksums.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime};
 
 use brickd_repair::heal::checksums::{self, Checksums};
@@ -26,7 +26,7 @@ const STORE_EVERY: Duration = Duration::from_secs(10);
 struct Bucket {
     number: u32,
     /// Stored checksums of objects that the walk has not reached yet, or that no longer exist.
-    unvisited: HashMap<Gfid, Checksums>,
+    unvisited: BTreeMap<Gfid, Checksums>,
     visited: Vec<(Gfid, Checksums)>,
     /// Records of the objects compared since `stored_at`.
     unstored: Vec<FileSums>,
@@ -72,7 +72,11 @@ impl Scrubber<'_> {
         bucket: &mut Bucket,
         versions: &dyn KeepVersions,
     ) -> Result<(), ScrubError> {
-        let stored = bucket.unvisited.remove(&gfid).unwrap_or_default();
+        let stored = bucket
+            .unvisited
+            .remove(&gfid)
+            .or_else(|| checksums::before_keep(&bucket.unvisited, gfid))
+            .unwrap_or_default();
         let now_secs = SystemTime::UNIX_EPOCH
             .elapsed()
             .map_or(0, |since| since.as_secs());

@@ -22,6 +22,7 @@ use super::{NotServed, READY_TIMEOUT, brick_failed};
 use crate::Replica;
 use crate::core::WaitFor;
 use crate::primary::conflict_scheduler::KeyGuard;
+use crate::primary::history::{Delay, HistoryFailure};
 use crate::primary::leases::{Recalled, author_of};
 use crate::primary::order::ChangeError;
 use crate::primary::quota::{Admission, OtherUsage, Verdict};
@@ -131,13 +132,31 @@ impl Replica {
                 self.recall_writes(&planned.touched, operation.requester());
                 continue;
             }
+            let pass = match self.admit_next(&mut next, &context) {
+                Ok(pass) => pass,
+                Err(delay) => {
+                    drop((recalled, guard));
+                    match self.resolve_delay(delay, others) {
+                        Ok(more) => keys = keys.union(&more),
+                        Err(HistoryFailure::Refused(error)) => return Ok(Attempt::Refused(error)),
+                        // Only a request to another set can have taken effect so far.
+                        Err(HistoryFailure::NotServed(status))
+                            if others.is_none_or(|it| it.replies.is_empty()) =>
+                        {
+                            return Err(status.without_effect());
+                        }
+                        Err(HistoryFailure::NotServed(status)) => return Err(status),
+                    }
+                    continue;
+                }
+            };
             match next {
                 Next::Order(planned) => {
                     match self.check_quota(&mut admission, &planned, operation, &context) {
                         Ok(Verdict::Admitted) => return self.order_plan(planned, operation, guard),
                         Ok(Verdict::Refused) => return Ok(Attempt::Refused(FsError::Quota)),
                         Ok(Verdict::Ask(freshness)) => {
-                            drop((recalled, guard));
+                            drop((pass, recalled, guard));
                             admission.ask(freshness)?;
                         }
                         Err(PlanError::Brick(failure)) => return Err(brick_failed(&failure)),
@@ -162,6 +181,24 @@ impl Replica {
         }
     }
 
+    /// Amends the steps of `next` for the snapshots. The result must live until they are applied.
+    fn admit_next(
+        &self,
+        next: &mut Next,
+        context: &Context<'_>,
+    ) -> Result<Option<impl Sized + use<>>, Delay> {
+        let ((keeps, pass), steps) = match next {
+            Next::Order(planned) => (
+                self.admit_steps(planned.steps_mut(), context)?,
+                &mut planned.next_steps,
+            ),
+            Next::Prepare(steps) => (self.admit_steps(steps.iter_mut(), context)?, steps),
+            Next::Return(_) | Next::Acquire(_) | Next::Remove(_) => return Ok(None),
+        };
+        steps.extend(keeps);
+        Ok(pass)
+    }
+
     fn check_quota(
         &self,
         admission: &mut Admission<'_>,
@@ -174,7 +211,10 @@ impl Replica {
             Some(OpKind::SetProject(_)) if self.is_standalone() => {
                 return Err(FsError::Again.into());
             }
-            Some(op) if operation.requester().is_some() => plan::growth_of(op, planned, context)?,
+            // A restore removes files last, so it may exceed a limit meanwhile.
+            Some(op) if operation.requester().is_some() && operation.request.mirror == 0 => {
+                plan::growth_of(op, planned, context)?
+            }
             Some(_) | None => None,
         };
         Ok(growth.map_or(Verdict::Admitted, |(project, usage)| {
@@ -391,10 +431,18 @@ impl Replica {
     /// Like [`Replica::order_step`], for a step of no client whose keys are held and whose leases are
     /// recalled. Returns its number.
     pub(crate) fn order_internal(self: &Arc<Self>, step: Step) -> Result<u64, ChangeError> {
+        self.order_with_payload(step, Bytes::new())
+    }
+
+    /// Like [`Replica::order_internal`], for a step that may be a write.
+    pub(crate) fn order_with_payload(
+        self: &Arc<Self>,
+        step: Step,
+        payload: Bytes,
+    ) -> Result<u64, ChangeError> {
         let (origin, wait) = (Origin::default(), WaitFor::Everyone);
         let mut step_at = |_| Some(step.clone());
-        let (numbered, waiter) =
-            self.order(&mut step_at, Bytes::new(), origin, wait, READY_TIMEOUT)?;
+        let (numbered, waiter) = self.order(&mut step_at, payload, origin, wait, READY_TIMEOUT)?;
         self.complete_change(&numbered, &waiter, None)?;
         Ok(numbered.change.number)
     }

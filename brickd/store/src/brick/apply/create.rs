@@ -71,6 +71,7 @@ impl Inner {
         let (parent, gfid) = (required_gfid(step.parent)?, required_gfid(step.gfid)?);
         let mut state = InodeState::new(stamp.time, stamp.time, stamp.number, stamp.number);
         state.project = ProjectId(step.project);
+        state.born = step.born;
         let new = NewObject {
             gfid,
             mode: step.mode,

@@ -75,7 +75,10 @@ impl Inner {
         self.set_times(&target, object.atime.map(clamp_time), None)?;
         let presence = self.with_xattr_target(&target, xattr::presence)?;
         let healed = state_of(object, presence);
-        let is_retagged = inode.state().project != healed.project;
+        let is_retagged = {
+            let state = inode.state();
+            (state.project, state.born) != (healed.project, healed.born)
+        };
         self.update(&inode, |state| {
             let (listed, gone) = (state.on_dirty_list, state.freed);
             *state = healed;
@@ -354,6 +357,7 @@ fn state_of(object: &Object, presence: u32) -> InodeState {
     );
     state.presence = presence;
     state.project = ProjectId(object.project);
+    state.born = object.born;
     let device = matches!(object.mode & libc::S_IFMT, libc::S_IFCHR | libc::S_IFBLK);
     state.rdev = device.then_some(object.rdev);
     if object.is_symlink() {

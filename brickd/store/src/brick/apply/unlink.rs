@@ -177,7 +177,7 @@ impl Inner {
     /// Deletes the object `gfid` by calling `remove_handle`, and ensures that no stale inode stays
     /// cached. The inode is uncached before the call, to prevent write-back to a deleted object. It
     /// is uncached again afterwards, because a concurrent read may have reloaded it.
-    fn uncache_around(
+    pub(super) fn uncache_around(
         &self,
         gfid: Gfid,
         remove_handle: impl FnOnce() -> Result<(), Errno>,

@@ -117,14 +117,17 @@ pub(super) fn remove_metadata(path: &Path, remove_dir: bool) -> Result<(), Errno
     Ok(())
 }
 
-/// Removes Mortar's hidden directories for cross-replica-set entries from the former brick `path`,
+/// Removes Mortar's hidden directories from the former brick `path`,
 /// together with their immediate subdirectories. Keeps any directory that is not empty.
 fn remove_empty_internal_dirs(path: &Path) -> std::io::Result<()> {
     for entry in std::fs::read_dir(path)? {
         let entry = entry?;
         let name = entry.file_name();
         let name = name.as_encoded_bytes();
-        if name.starts_with(REMOTE_DIR.as_bytes()) || name == POINTERS_DIR.as_bytes() {
+        if name.starts_with(REMOTE_DIR.as_bytes())
+            || name == POINTERS_DIR.as_bytes()
+            || name == mortar_common::history::DIRECTORY.as_bytes() && entry.file_type()?.is_dir()
+        {
             for below in std::fs::read_dir(entry.path())? {
                 remove_if_empty(&below?.path())?;
             }

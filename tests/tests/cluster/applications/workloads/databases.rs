@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::time::Duration;
 
 use rustix::process::Signal;
 use tests::cluster::{AllowedLogLine, Cluster, Mount, RunningCommand, run, wait_until};
@@ -148,10 +149,63 @@ fn check_postgres_consistency(bricks: BrickFault) {
     verify_and_unmount(&cluster, mount);
 }
 
+/// The tables and the small WAL segments are spread over two replica sets, and checkpoints are frequent.
+#[test(requires("pg_ctlcluster"), long, full_scale)]
+fn postgresql_recovers_from_each_snapshot() {
+    let peers = ["gfs01", "gfs02", "gfs03"];
+    let cluster = Cluster::new(&[&peers[..], &["client"]].concat());
+    cluster.bootstrap_sets(&peers, 2, 2);
+    cluster
+        .mortar("gfs01", "volume set v01 cluster.placement file")
+        .ok();
+    let (mount, copies) = (
+        cluster.mount("client", "gfs01:/v01", ""),
+        cluster.scratch_dir("socket"),
+    );
+    let start = |dir: &Path, text: &str| {
+        RunningCommand::start(script(
+            &cluster,
+            dir,
+            &format!("{} {text}", postgres_prelude(&copies)),
+        ))
+    };
+    let setup = "chmod 1777 $sock; chmod 755 .; install -d -o postgres -g postgres -m 700 pg; \
+                 pg initdb -k --no-sync --wal-segsize 1 -D pg -A trust; \
+                 echo 'max_wal_size = 8MB' >>pg/postgresql.conf; start; pg pgbench -h $sock -i -q postgres";
+    start(mount.path(), setup).finish(workload_timeout()).ok();
+    let mut bench = start(mount.path(), "pg pgbench -h $sock -n -c 3 -T 900 postgres");
+    for name in 0..20 {
+        std::thread::sleep(Duration::from_secs(1));
+        cluster
+            .mortar(
+                "gfs01",
+                &format!("snapshot create {name} v01 no-timestamp force"),
+            )
+            .ok();
+    }
+    assert!(bench.is_running());
+    start(mount.path(), "pg pg_ctl -D pg -s -w -m immediate stop")
+        .finish(workload_timeout())
+        .ok();
+    bench.finish(workload_timeout());
+    let counts = Vec::from_iter((0..20).map(|name| {
+cluster.reset_watchdog();
+let check = format!("cp -a {}/.snaps/{name}/pg .; rm pg/postmaster.pid; start; \
+             pg pg_amcheck -h $sock --install-missing --heapallindexed postgres; \
+             pg psql -h $sock -qAt postgres -c 'SELECT count(*) FROM pgbench_history HAVING sum(delta) = ALL \
+             (SELECT sum(abalance) FROM pgbench_accounts UNION SELECT sum(bbalance) FROM pgbench_branches \
+             UNION SELECT sum(tbalance) FROM pgbench_tellers)'; \
+             pg pg_ctl -D pg -s -w stop; pg pg_checksums --check -D pg >/dev/null; rm -r pg", mount.path().display());
+start(&copies, &check).finish(workload_timeout()).ok().trim().parse::<u64>().expect("the balances add up")
+}));
+    tests::report::measurement(&format!("transactions in the snapshots: {counts:?}"));
+    assert!(counts.is_sorted() && counts[0] < counts[19]);
+    cluster.assert_logs_clean(&[]);
+}
+
 /// `MORTAR_TEST_UPGRADE` names another build of the client to upgrade to.
 #[test(requires("pg_ctlcluster"), long, full_scale)]
 fn pgbench_runs_through_client_kills_an_upgrade_and_an_outage() {
-    use std::time::Duration;
     use tests::client_processes::{RESTARTED, kill_worker};
     let (cluster, mount) = mounted();
     let (host, prelude) = (

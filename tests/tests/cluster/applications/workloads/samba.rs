@@ -93,6 +93,33 @@ fn samba_passes_its_own_tests() {
     verify_and_unmount(&cluster, mount);
 }
 
+#[test(requires("smbd", "smbclient"))]
+fn samba_shows_snapshots_as_previous_versions() {
+    let (cluster, mount) = mounted();
+    fs::write(mount.join("file"), "the old text").unwrap();
+    cluster.mortar("gfs01", "snapshot create s v01 force").ok();
+    fs::write(mount.join("file"), "new").unwrap();
+    wait_until(STARTS_WITHIN, "the mount shows it", || {
+        mount.join(".snaps").exists()
+    });
+    let server = Server::start(&cluster, mount.path());
+    let ask = |words: &str| {
+        run(
+            server.client("smbclient", &["-c", words]),
+            workload_timeout(),
+        )
+        .ok()
+    };
+    let info = ask("allinfo file");
+    let version = info
+        .lines()
+        .find(|it| it.starts_with("@GMT-"))
+        .expect(&info);
+    assert!(ask(&format!("get {version}/file -")).contains("the old text"));
+    server.stop();
+    verify_and_unmount(&cluster, mount);
+}
+
 fn check_put_and_get(fault: BrickFault) {
     let (cluster, mount) = mounted();
     let server = Server::start(&cluster, mount.path());

@@ -1,0 +1,275 @@
+//! The output of `snapshot list`, `info`, `status` and `schedule list`.
+
+use brickd_pool::admin::snapshots::schedule::format_time;
+use mortar_proto::control::volume_snapshot_request::What;
+use mortar_proto::data::{FolderList, FolderState};
+use mortar_proto::registry::{Snapshot, View, Volume};
+use serde_json::{Value, json};
+
+use super::{Selection, element_of, select, send};
+use crate::format::{escape_controls, format_bytes, format_task_id, table};
+use crate::gluster::Dialect;
+use crate::gluster::xml::Element;
+use crate::session::Session;
+use crate::{Failure, Report};
+
+pub const NONE: &str = "No snapshots present";
+
+fn report(text: String, snapshots: Vec<Value>, xml: Element) -> Report {
+    Report::new(
+        if snapshots.is_empty() {
+            NONE.to_owned()
+        } else {
+            text
+        },
+        json!({ "snapshots": snapshots }),
+    )
+    .with_xml(xml)
+}
+
+fn directory(path: &str) -> &str {
+    if path.is_empty() { "/" } else { path }
+}
+
+fn json_of((volume, it): &(&Volume, &Snapshot)) -> Value {
+    json!({
+        "name": it.name, "uuid": format_task_id(it.id), "volume": volume.name,
+        "directory": directory(&it.path), "created_secs": it.created_secs,
+        "description": it.description, "schedule": it.schedule, "active": it.is_active,
+        "damaged_sets": it.damaged_sets,
+    })
+}
+
+fn add_damage(text: &mut String, snapshot: &Snapshot) {
+    if !snapshot.damaged_sets.is_empty() {
+        Dialect::current().add_note(text, &format!("{} is damaged: files of the replica sets {:?} may return EIO. Copy what you need, and delete it.", snapshot.name, snapshot.damaged_sets));
+    }
+}
+
+pub fn names(selected: &Selection<'_>) -> Report {
+    // Scripts read the names, so notes go to standard error.
+    let mut notes = String::new();
+    selected.iter().for_each(|it| add_damage(&mut notes, it.1));
+    crate::print_status(&notes);
+    let xml = Element::new("snapList")
+        .field("count", selected.len())
+        .children(
+            selected
+                .iter()
+                .map(|it| Element::with_text("snapshot", &it.1.name)),
+        );
+    report(
+        selected.iter().flat_map(|it| [&it.1.name, "\n"]).collect(),
+        selected.iter().map(json_of).collect(),
+        xml,
+    )
+}
+
+pub fn info(view: &View, selected: &Selection<'_>) -> Report {
+    let (mut text, mut xml) = (String::new(), Element::new("snapshots"));
+    for (volume, it) in selected {
+        let (uuid, created, origin) = (
+            format_task_id(it.id),
+            format_time(it.created_secs, "%Y-%m-%d %H:%M:%S +0000"),
+            &volume.name,
+        );
+        let taken = volume
+            .ready_snapshots()
+            .filter(|other| other.has_scope_of(it))
+            .count();
+        let (left, status) = (
+            view.snapshot_settings
+                .unwrap_or_default()
+                .hard_limit_of(volume)
+                .saturating_sub(taken),
+            if it.is_active { "Started" } else { "Stopped" },
+        );
+        let fields = [
+            ("Snapshot", &it.name),
+            ("Snap UUID", &uuid),
+            ("Description", &it.description),
+            ("Directory", &it.path),
+            ("Created", &created),
+        ];
+        text.extend(
+            fields
+                .iter()
+                .filter(|it| !it.1.is_empty())
+                .map(|(key, value)| format!("{key:<25} : {}\n", escape_controls(value))),
+        );
+        text += "Snap Volumes:\n\n";
+        let fields = [
+            ("Snap Volume Name".to_owned(), uuid.replace('-', "")),
+            ("Origin Volume name".to_owned(), origin.clone()),
+            (format!("Snaps taken for {origin}"), taken.to_string()),
+            (format!("Snaps available for {origin}"), left.to_string()),
+            ("Status".to_owned(), status.to_owned()),
+        ];
+        text.extend(
+            fields
+                .iter()
+                .map(|(key, value)| format!("\t{key:<25} : {value}\n")),
+        );
+        add_damage(&mut text, it);
+        text += "\n";
+        let origin = Element::new("originVolume")
+            .field("name", origin)
+            .field("snapCount", taken)
+            .field("snapRemaining", left);
+        let inner = Element::new("snapVolume")
+            .field("name", &fields[0].1)
+            .field("status", status)
+            .child(origin);
+        xml = xml.child(
+            element_of(it)
+                .field("description", &it.description)
+                .field("createTime", created)
+                .field("volCount", 1)
+                .child(inner),
+        );
+    }
+    report(
+        text,
+        selected.iter().map(json_of).collect(),
+        Element::new("snapInfo")
+            .field("count", selected.len())
+            .child(xml),
+    )
+}
+
+pub async fn status(
+    view: &View,
+    words: &[String],
+    session: &Session<'_>,
+) -> Result<Report, Failure> {
+    let (mut rows, mut notes, mut json, mut xml) = (
+        Vec::new(),
+        String::new(),
+        Vec::new(),
+        Element::new("snapshots"),
+    );
+    for group in select(view, words)?.chunk_by(|one, other| one.0.name == other.0.name) {
+        let volume = group[0].0;
+        let lists: Vec<FolderList> = send(session, &volume.name, What::Measure(true)).await?.1;
+        for selected @ (_, snapshot) in group {
+            let bytes_in = |set| {
+                lists.iter().find(|it| it.set == set).map(|list| {
+                    list.folders
+                        .iter()
+                        .filter(|it| it.id() == snapshot.id)
+                        .map(|it| it.bytes)
+                        .sum::<u64>()
+                })
+            };
+            let sets = Vec::from_iter(volume.sets.iter().map(|it| (it.index, bytes_in(it.index))));
+            let (total, shown) = (
+                sets.iter().map(|it| it.1).sum::<Option<u64>>(),
+                |bytes: Option<u64>| bytes.map_or("N/A".to_owned(), format_bytes),
+            );
+            rows.push([
+                snapshot.name.clone(),
+                volume.name.clone(),
+                directory(&snapshot.path).to_owned(),
+                shown(total),
+                Vec::from_iter(sets.iter().map(|it| shown(it.1))).join(" "),
+            ]);
+            add_damage(&mut notes, snapshot);
+            let mut object = json_of(selected);
+            (object["bytes"], object["sets"]) = (
+                total.into(),
+                sets.iter()
+                    .map(|it| json!({ "set": it.0, "bytes": it.1 }))
+                    .collect(),
+            );
+            json.push(object);
+            let bricks = volume.sets.iter().flat_map(|set| {
+                volume
+                    .bricks
+                    .iter()
+                    .filter(|it| set.bricks.contains(&it.id))
+                    .map(|it| (it, bytes_in(set.index)))
+            });
+            let bricks = bricks.map(|(it, bytes)| {
+                Element::new("brick")
+                    .field(
+                        "path",
+                        format!(
+                            "{}:{}",
+                            view.peers.get(&it.peer).map_or("", |it| &it.host),
+                            it.path
+                        ),
+                    )
+                    .field("volumeGroup", "N/A")
+                    .field("brick_running", if bytes.is_some() { "Yes" } else { "No" })
+                    .field("pid", "N/A")
+                    .field("data_percentage", "N/A")
+                    .field("lvSize", shown(bytes))
+            });
+            xml = xml.child(
+                element_of(snapshot).field("volCount", 1).child(
+                    Element::new("volume")
+                        .field("brickCount", volume.bricks.len())
+                        .children(bricks),
+                ),
+            );
+        }
+        if let bytes @ 1.. = lists
+            .iter()
+            .flat_map(|it| &it.folders)
+            .filter(|it| it.state() == FolderState::FolderDead)
+            .map(|it| it.bytes)
+            .sum()
+        {
+            notes += &format!(
+                "Deleted snapshots of {} still hold {}, which is being freed or passed to older ones.\n",
+                volume.name,
+                format_bytes(bytes)
+            );
+        }
+    }
+    Ok(report(
+        table(
+            ["Snapshot", "Volume", "Directory", "Space", "By replica set"],
+            &rows,
+        ) + &notes,
+        json,
+        Element::new("snapStatus").child(xml),
+    ))
+}
+
+pub fn schedules(volumes: &[&Volume]) -> Report {
+    let all = volumes
+        .iter()
+        .flat_map(|volume| volume.schedules().iter().map(|it| (&volume.name, it)));
+    let rows = Vec::from_iter(all.clone().map(|(volume, it)| {
+        [
+            &it.name,
+            &it.cron,
+            volume,
+            directory(&it.path),
+            &it.keep.to_string(),
+            &it.failure,
+        ]
+        .map(str::to_owned)
+    }));
+    let json = Vec::from_iter(all.map(|(volume, it)| {
+        json!({
+            "name": it.name, "cron": it.cron, "volume": volume, "directory": directory(&it.path),
+            "keep": it.keep, "failure": it.failure,
+        })
+    }));
+    Report::new(
+        table(
+            [
+                "Schedule",
+                "Times (UTC)",
+                "Volume",
+                "Directory",
+                "Keep",
+                "Failure",
+            ],
+            &rows,
+        ),
+        json!({ "schedules": json }),
+    )
+}

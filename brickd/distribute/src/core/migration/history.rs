@@ -1,0 +1,190 @@
+//! Migrates what snapshots have saved of an object together with it, and by itself once the object is gone.
+//!
+//! The files are copied and linked in the record like further objects. Their owner counts as a member for as
+//! long as one of them is there, so nobody uses a partial history.
+
+use std::collections::BTreeMap;
+
+use brickd_namespace::keys::Keys;
+use brickd_namespace::plan::{Member, unseen_rename};
+use bytes::Bytes;
+use mortar_common::history::HistoryName;
+use mortar_common::{FsError, Gfid};
+use mortar_proto::data::op::Op as OpKind;
+use mortar_proto::data::{Object, ReadDir, SnapshotAction, SnapshotOrder};
+
+use super::copy::Copier;
+use super::{BATCH_BYTES_MAX, BATCH_OBJECTS_MAX, Run, SkipReason, Unit, record};
+use crate::Distributor;
+use crate::core::{op, order_planned, request_one};
+
+/// Maximum number of passes that copy the history before the cutover.
+const CATCH_UPS_MAX: u32 = 12;
+
+/// Returns the member that stands for the owner of the record's `link`, if that is a file of the history.
+pub(super) fn owner_of(link: &[u8]) -> Option<Member> {
+    HistoryName::from_link(link).map(|it| Member {
+        gfid: it.owner,
+        file_type: 0,
+    })
+}
+
+/// Returns a batch of removed objects of which this set has history.
+pub fn removed_objects(set: &Distributor) -> Result<Vec<Unit>, SkipReason> {
+    let mut units = Vec::new();
+    for number in set.catalog()?.numbers(..) {
+        for entry in ReadDir::first(Gfid::folder(number)).entries(|page| set.store().read_dir(page))
+        {
+            let owner = HistoryName::from_entry(number, &entry?.name)
+                .map(|it| it.owner)
+                .filter(|it| is_removed(set, *it));
+            let unit = owner
+                .map(|object| Unit {
+                    object,
+                    links: Vec::new(),
+                })
+                .filter(|it| !units.contains(it));
+            units.extend(unit);
+            if units.len() as u64 == BATCH_OBJECTS_MAX {
+                return Ok(units);
+            }
+        }
+    }
+    Ok(units)
+}
+
+pub(super) fn is_removed(set: &Distributor, gfid: Gfid) -> bool {
+    set.store()
+        .object(gfid)
+        .is_err_and(|it| it.fs_error() == FsError::NotFound)
+}
+
+/// Moves `file` from the record `id` into its folder.
+pub(super) fn release(
+    set: &Distributor,
+    id: Gfid,
+    name: HistoryName,
+    file: &Object,
+) -> Result<(), SkipReason> {
+    set.edit_catalog(|it| it.ensure(name.number))?;
+    let (link, entry, store) = (
+        Bytes::from(name.link()),
+        Bytes::from(name.entry()),
+        set.store(),
+    );
+    Ok(order_planned(set, Some(id), Keys::none(), |_| {
+        // A dead folder may have been removed again.
+        store.object(name.folder())?;
+        store.lookup(id, &link)?;
+        Ok(vec![match store.lookup(name.folder(), &entry) {
+            // This set was restored from a backup, so its folder is damaged.
+            Ok(_) => record::unlink_step(id, &link, file.gfid.unwrap_or_default(), false),
+            Err(_) => unseen_rename(file, (id, &link), (name.folder(), &entry)),
+        }])
+    })?)
+}
+
+impl Run<'_> {
+    fn list_history(&self) -> Result<BTreeMap<HistoryName, Object>, SkipReason> {
+        let live = self
+            .roots
+            .iter()
+            .flat_map(|root| root.children.iter().map(|it| it.1).chain([root.gfid]));
+        let mut files = BTreeMap::new();
+        for owner in live.chain(self.removed.iter().copied()) {
+            files.extend(self.set.history_of(owner)?);
+        }
+        Ok(files)
+    }
+
+    /// Verifies the history, and copies it until the rest is small enough for the cutover.
+    pub(super) fn precopy_history(&mut self, copier: &mut Copier<'_>) -> Result<(), SkipReason> {
+        for _ in 0..CATCH_UPS_MAX {
+            let (files, mut left) = (self.list_history()?, (0, 0));
+            for (name, file) in &files {
+                let gfid = file.gfid.unwrap_or_default();
+                if !self.tracked.contains(&gfid) {
+                    self.track(gfid)?;
+                }
+                let dirty = self.set.writes().take(gfid);
+                left = match self.copied_history.contains_key(name) {
+                    true => (left.0, left.1 + dirty.bytes(file.size)),
+                    false => (left.0 + 1, left.1 + file.blocks * 512),
+                };
+                self.set.writes().put_back(gfid, dirty);
+            }
+            if left.0 <= 2 * BATCH_OBJECTS_MAX && left.1 <= BATCH_BYTES_MAX {
+                break;
+            }
+            self.copy_history(copier, &files)?;
+            files.values().try_for_each(|it| copier.sync_if_large(it))?;
+            copier.flush()?;
+        }
+        Ok(())
+    }
+
+    fn copy_history(
+        &mut self,
+        copier: &mut Copier<'_>,
+        files: &BTreeMap<HistoryName, Object>,
+    ) -> Result<(), SkipReason> {
+        // A copy cannot be taken back, as when its owner has been left out of the batch.
+        if !self
+            .copied_history
+            .iter()
+            .all(|(name, gfid)| files.get(name).is_some_and(|it| it.gfid == Some(*gfid)))
+        {
+            return Err(FsError::Again.into());
+        }
+        for (name, file) in files {
+            let gfid = file.gfid.unwrap_or_default();
+            let dirty = self.set.writes().take(gfid);
+            match self.copied_history.insert(*name, gfid) {
+                Some(_) => copier.copy_dirty_ranges(gfid, &dirty)?,
+                None => copier.copy_object(gfid, self.record.id, name.link().into())?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Completes the copies of the history of the frozen objects, and moves the originals into the record.
+    pub(super) fn hand_over_history(&mut self, copier: &mut Copier<'_>) -> Result<(), SkipReason> {
+        let folders = self.set.catalog()?.list(self.set.index().0);
+        if folders.highest == 0 && folders.folders.is_empty() && !self.set.knows_snapshots() {
+            return Ok(());
+        }
+        let arrive = SnapshotOrder {
+            action: SnapshotAction::SnapshotArrive.into(),
+            snapshot: None,
+            fence: None,
+            folders: Some(folders),
+        };
+        let reply = request_one(
+            self.set,
+            self.batch.to,
+            op(OpKind::SnapshotOrder(Box::new(arrive))),
+            copier.timeout()?,
+        );
+        reply
+            .filter(|it| it.errno == 0 && self.removed.iter().all(|it| is_removed(self.set, *it)))
+            .ok_or(FsError::Busy)?;
+        let files = self.list_history()?;
+        self.copy_history(copier, &files)?;
+        for (name, file) in files {
+            copier.allow_for_link();
+            copier.take_over(self.take_over(file.gfid.unwrap_or_default())?)?;
+            let step = unseen_rename(
+                &file,
+                (name.folder(), &name.entry().into()),
+                (self.record.id, &name.link().into()),
+            );
+            self.order(Keys::none(), |it| {
+                Ok(it
+                    .store
+                    .lookup(name.folder(), name.entry().as_bytes())
+                    .map(|_| vec![step.clone()])?)
+            })?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,285 @@
+//! Serves the requests for snapshots, and empties the folders of deleted ones.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{OnceLock, Weak};
+use std::time::Duration;
+
+use brickd_history::{Catalog, History};
+use brickd_namespace::plan::{OtherSets, error_reply};
+use brickd_replica::{Executed, HistoryFailure, NotServed, Operation};
+use mortar_common::history::HistoryName;
+use mortar_common::{FsError, Gfid, ProjectId};
+use mortar_proto::data::FolderState::{FolderCut, FolderDamaged, FolderPending, FolderReady};
+use mortar_proto::data::op::Op as OpKind;
+use mortar_proto::data::result::Ok as Answer;
+use mortar_proto::data::{self, FolderList, Op, ReadDir, Request, SnapshotAction, SnapshotOrder};
+use mortar_proto::registry::Volume;
+use mortar_sys::{Mutex, now_ms};
+use prost::Message;
+
+use crate::Distributor;
+use crate::core::recovery::IntentKind;
+use crate::core::{each_object, list_entries, migration, other_sets};
+
+const TICK: Duration = Duration::from_millis(500);
+/// After a pass that has left files in a dead folder, the next one waits this long.
+const RETRY_MS: u64 = 3_000;
+/// The folders are measured at this interval, or so rarely that it takes one part in this many of the time.
+const MEASURE_INTERVAL_MS: u64 = 60_000;
+const MEASURE_SHARE: u64 = 100;
+/// What a new folder needs, with the directory of all folders.
+const FOLDER_BYTES: u64 = 32 << 10;
+const FOLDER_OBJECTS: u64 = 5;
+
+/// The background work for snapshots. It starts with the first one.
+#[derive(Default)]
+pub struct Reclaimer {
+    timer: OnceLock<()>,
+    is_busy: AtomicBool,
+    paused_until_ms: AtomicU64,
+    measure_at_ms: AtomicU64,
+    /// The space of each snapshot, by id.
+    measured: Mutex<BTreeMap<u64, u64>>,
+}
+
+impl Distributor {
+    /// Adopts the snapshots that the registry has for `volume`.
+    pub fn set_snapshots(&self, volume: &Volume) {
+        self.gate.is_closed.store(
+            volume.running_mirrors().any(|it| it.stops_volume),
+            Ordering::SeqCst,
+        );
+        let earlier = volume
+            .all_snapshots()
+            .iter()
+            .rfind(|it| !it.sets.contains(&self.index().0));
+        self.replica
+            .set_preceding_snapshot(earlier.map_or(0, |it| it.number));
+        volume.snapshots.iter().for_each(|_| self.start_reclaimer());
+    }
+
+    /// Returns the last measured space of each snapshot in this replica set, by id.
+    pub fn snapshot_bytes(&self) -> BTreeMap<u64, u64> {
+        self.reclaimer.measured.lock().clone()
+    }
+
+    fn folders(&self) -> Result<FolderList, HistoryFailure> {
+        Ok(FolderList {
+            epoch: self.epoch(),
+            ..self.replica.catalog()?.list(self.index().0)
+        })
+    }
+
+    fn measure(&self) -> Result<FolderList, HistoryFailure> {
+        let (mut list, began_ms) = (self.folders()?, now_ms());
+        for folder in &mut list.folders {
+            each_object(self, Gfid::folder(folder.number()), |_, file| {
+                folder.bytes += file.blocks * 512
+            })?;
+        }
+        *self.reclaimer.measured.lock() =
+            list.folders.iter().map(|it| (it.id(), it.bytes)).collect();
+        self.reclaimer.measure_at_ms.store(
+            now_ms() + MEASURE_INTERVAL_MS.max((now_ms() - began_ms) * MEASURE_SHARE),
+            Ordering::Relaxed,
+        );
+        Ok(list)
+    }
+
+    /// Returns whether the volume is known to have, or to have had, a snapshot.
+    pub(crate) fn knows_snapshots(&self) -> bool {
+        self.reclaimer.timer.get().is_some()
+    }
+
+    /// Executes `operation` if it concerns snapshots.
+    pub(crate) fn serve_snapshots(
+        &self,
+        operation: &Operation<'_>,
+        output: &mut Vec<u8>,
+    ) -> Option<Result<Executed, NotServed>> {
+        let outcome = if let Some(OpKind::SnapshotRead(read)) = &operation.op.op {
+            let confined_to = ProjectId(operation.request.confined_to);
+            self.with_other_sets(|others| {
+                self.replica
+                    .read_history(others, confined_to, |it| it.read(read, output))
+            })
+            .map(Some)
+        } else if let Some(OpKind::SnapshotOrder(order)) = &operation.op.op {
+            self.obey(order)
+        } else {
+            return None;
+        };
+        Some(match outcome {
+            Ok(ok) => Ok(Executed::unconfirmed(data::Result {
+                ok,
+                ..data::Result::default()
+            })),
+            Err(HistoryFailure::Refused(error)) => Ok(Executed::unconfirmed(error_reply(error))),
+            Err(HistoryFailure::NotServed(status)) => Err(status),
+        })
+    }
+
+    pub(crate) fn with_other_sets<T>(&self, work: impl FnOnce(Option<OtherSets<'_>>) -> T) -> T {
+        let (layout, op, request) = (self.layout(), Op::default(), Request::default());
+        work(other_sets(
+            self,
+            layout.as_deref(),
+            &Operation::internal(&op, &request),
+            &[],
+        ))
+    }
+
+    pub(crate) fn edit_catalog(&self, edit: impl Fn(&mut Catalog)) -> Result<(), HistoryFailure> {
+        self.try_edit_catalog(|it| {
+            edit(it);
+            Ok(())
+        })
+    }
+
+    fn try_edit_catalog(
+        &self,
+        edit: impl Fn(&mut Catalog) -> Result<(), FsError>,
+    ) -> Result<(), HistoryFailure> {
+        self.start_reclaimer();
+        self.with_other_sets(|others| self.replica.edit_catalog(others, edit))
+    }
+
+    fn obey(&self, order: &SnapshotOrder) -> Result<Option<Answer>, HistoryFailure> {
+        let (replica, this) = (&self.replica, self.index().0);
+        let (snapshot, folders) = (
+            order
+                .snapshot
+                .as_ref()
+                .filter(|it| it.number != 0)
+                .ok_or(FsError::Invalid),
+            order.folders.as_ref().ok_or(FsError::Invalid),
+        );
+        let delete = |states: &[_]| {
+            let snapshot = snapshot?;
+            replica.end_barrier(snapshot.number);
+            self.edit_catalog(|it| it.delete(snapshot, states))
+        };
+        let fence = order.fence.as_ref().ok_or(FsError::Invalid);
+        let answer = |list: FolderList| Ok(Some(Answer::Bytes(list.encode_to_vec().into())));
+        match order.action() {
+            SnapshotAction::SnapshotList => return answer(self.folders()?),
+            SnapshotAction::SnapshotMeasure => return answer(self.measure()?),
+            SnapshotAction::SnapshotHolders => return answer(replica.open_files(fence?)?),
+            // Any change would count in a split-brain.
+            _ if self.is_standalone() => return Err(FsError::SetDown.into()),
+            SnapshotAction::SnapshotFence => {
+                self.try_edit_catalog(|it| it.fences.raise(fence?))?;
+                self.gate.drain()?;
+                if fence?.excludes_clients {
+                    replica.flush_write_leases();
+                    replica.revoke_leases();
+                }
+            }
+            SnapshotAction::SnapshotLift => {
+                self.try_edit_catalog(|it| fence.map(|fence| it.fences.lift(fence)))?
+            }
+            SnapshotAction::SnapshotRevoke => {
+                replica.revoke_opens(fence?)?;
+                return answer(replica.open_files(fence?)?);
+            }
+            SnapshotAction::SnapshotAdopt => {
+                self.try_edit_catalog(|it| folders.map(|known| it.adopt(known, this)))?
+            }
+            SnapshotAction::SnapshotArrive => {
+                self.try_edit_catalog(|it| it.admit(folders?, this))?
+            }
+
+            SnapshotAction::SnapshotPrepare => {
+                crate::core::inspect(self, &Default::default(), |it| {
+                    it.check_space(FOLDER_BYTES, FOLDER_OBJECTS)
+                })?;
+                self.try_edit_catalog(|it| it.prepare(snapshot?))?;
+                // An unreachable writer would outlast the barrier.
+                replica.flush_write_leases();
+            }
+            SnapshotAction::SnapshotQuiesce => replica.quiesce(snapshot?.number)?,
+            SnapshotAction::SnapshotHold => {
+                replica.hold(snapshot?.number)?;
+                if !list_entries(self, Gfid::RENAME_INTENTS, Gfid::RENAME_INTENTS)?.is_empty() {
+                    self.recovery.request(IntentKind::Rename);
+                    return Err(FsError::Busy.into());
+                }
+            }
+            SnapshotAction::SnapshotCut => replica.cut(snapshot?)?,
+            SnapshotAction::SnapshotSeal => replica.seal(snapshot?)?,
+            SnapshotAction::SnapshotAbort => delete(&[FolderPending, FolderCut])?,
+            SnapshotAction::SnapshotDelete => {
+                delete(&[FolderPending, FolderCut, FolderReady, FolderDamaged])?
+            }
+        }
+        Ok(None)
+    }
+
+    fn start_reclaimer(&self) {
+        self.reclaimer.timer.get_or_init(|| {
+            let this = Weak::clone(&self.this);
+            self.replica.every(TICK, move |replica| {
+                let is_due = |it: &Reclaimer| {
+                    now_ms() >= it.paused_until_ms.load(Ordering::Relaxed)
+                        && !it.is_busy.swap(true, Ordering::AcqRel)
+                };
+                let Some(this) = this
+                    .upgrade()
+                    .filter(|it| replica.may_read() && is_due(&it.reclaimer))
+                else {
+                    return;
+                };
+                this.in_background(|this| {
+                    if let Err(failure) = this.reclaim() {
+                        tracing::debug!(?failure, "cannot free a deleted snapshot now; will retry");
+                        this.reclaimer
+                            .paused_until_ms
+                            .store(now_ms() + RETRY_MS, Ordering::Relaxed);
+                    }
+                    this.reclaimer.is_busy.store(false, Ordering::Release);
+                });
+            });
+        });
+    }
+
+    fn reclaim(&self) -> Result<(), HistoryFailure> {
+        if now_ms() >= self.reclaimer.measure_at_ms.load(Ordering::Relaxed)
+            && let Err(failure) = self.measure()
+        {
+            tracing::debug!(?failure, "cannot measure the snapshots now; will retry");
+        }
+        let (dead, mut outcome) = (Vec::from_iter(self.replica.catalog()?.dead()), Ok(()));
+        // It would make this side of a split-brain count as changed.
+        let may_change = || !self.is_standalone() && !self.is_behind();
+        if dead.is_empty() || !may_change() {
+            return Ok(());
+        }
+        migration::load_table(self)?;
+        for number in dead {
+            for entry in
+                ReadDir::first(Gfid::folder(number)).entries(|page| self.store().read_dir(page))
+            {
+                let Some(name) = HistoryName::from_entry(number, &entry?.name) else {
+                    continue;
+                };
+                let plan = |history: &History<'_>, cursor| match may_change()
+                    && self.migrations.is_loaded(self.epoch())
+                    && !self.writes().is_tracked(name.owner)
+                {
+                    true => history.reclaim(name, cursor),
+                    false => Err(FsError::Again.into()),
+                };
+                match self.with_other_sets(|others| self.replica.run_rounds(others, plan)) {
+                    Err(failure) if !self.is_current() => return Err(failure),
+                    other => outcome = outcome.and(other),
+                }
+            }
+        }
+        outcome.and(self.edit_catalog(|it| {
+            if may_change() {
+                it.remove_empty(self.store())
+            }
+        }))
+    }
+}

@@ -1,0 +1,220 @@
+//! The saved data of a regular file.
+//!
+//! A block holds the old bytes below the size in its version's header. A change beyond that size needs no
+//! save, and a truncation saves what it cuts off. So a later source always has at least these bytes.
+
+use std::ops::Range;
+
+use mortar_common::{FsError, Gfid};
+use mortar_proto::data::CopyRangeStep;
+use mortar_proto::data::change::Step;
+pub(crate) use mortar_proto::snapshots::BLOCK_BYTES;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::version::{PAGE_BYTES, Version, Writer};
+use crate::{History, Reader, Result};
+
+/// Maximum number of table entries that are read or written at a time.
+pub(crate) const WINDOW_BLOCKS: u64 = 1 << 16;
+const ENTRY_BYTES: u64 = 8;
+
+/// An entry of the table, stored as 0, 1, 2 or the checksum.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Entry {
+    Unsaved,
+    Hole,
+    Lost,
+    Data(u64),
+}
+
+/// The content of a block that is to be saved.
+pub(crate) enum Content {
+    Hole,
+    Lost,
+    /// These bytes, which are at this offset of this file.
+    Data(Vec<u8>, Gfid, u64),
+}
+
+impl Entry {
+    fn of(bytes: &[u8]) -> Entry {
+        Entry::Data(xxh3_64(bytes).max(3))
+    }
+
+    fn decode(bytes: &[u8; 8]) -> Entry {
+        match u64::from_le_bytes(*bytes) {
+            0 => Entry::Unsaved,
+            1 => Entry::Hole,
+            2 => Entry::Lost,
+            sum => Entry::Data(sum),
+        }
+    }
+
+    fn encode(&self) -> [u8; 8] {
+        u64::to_le_bytes(match *self {
+            Entry::Unsaved => 0,
+            Entry::Hole => 1,
+            Entry::Lost => 2,
+            Entry::Data(sum) => sum,
+        })
+    }
+}
+
+/// Returns the blocks that have a byte of `range` in a file of `size`.
+pub(crate) fn blocks_of(range: &Range<u64>, size: u64) -> Range<u64> {
+    match range.start < range.end.min(size) {
+        true => range.start / BLOCK_BYTES..range.end.min(size).div_ceil(BLOCK_BYTES),
+        false => 0..0,
+    }
+}
+
+/// Returns the bytes of `block` in a file of `size`.
+pub(crate) fn bytes_of(block: u64, size: u64) -> Range<u64> {
+    block * BLOCK_BYTES..size.clamp(block * BLOCK_BYTES, (block + 1) * BLOCK_BYTES)
+}
+
+/// Returns as many of `blocks` as are handled at a time.
+pub(crate) fn window_of(blocks: &Range<u64>) -> Range<u64> {
+    blocks.start..blocks.end.clamp(blocks.start, blocks.start + WINDOW_BLOCKS)
+}
+
+impl Version {
+    pub fn block_count(&self) -> u64 {
+        self.object().size.div_ceil(BLOCK_BYTES)
+    }
+
+    fn entry_offset(&self, block: u64) -> u64 {
+        self.records.start.next_multiple_of(ENTRY_BYTES) + block * ENTRY_BYTES
+    }
+
+    pub fn data_offset(&self, block: u64) -> u64 {
+        self.entry_offset(self.block_count())
+            .next_multiple_of(PAGE_BYTES)
+            + block * BLOCK_BYTES
+    }
+}
+
+impl Reader<'_> {
+    /// Reads the table entries of the blocks in `window`.
+    pub(crate) fn entries(&self, version: &Version, window: &Range<u64>) -> Result<Vec<Entry>> {
+        let [start, end] = [window.start, window.end]
+            .map(|it| version.entry_offset(it.min(version.block_count())));
+        let bytes = self
+            .bytes(version.gfid, start..end)?
+            .ok_or_else(|| version.corrupt())?;
+        let mut entries = Vec::from_iter(bytes.as_chunks().0.iter().map(Entry::decode));
+        entries.resize((window.end - window.start) as usize, Entry::Unsaved);
+        Ok(entries)
+    }
+
+    /// Reads and verifies a block of `version`, whose table has `entry`.
+    pub(crate) fn saved_block(
+        &self,
+        version: &Version,
+        block: u64,
+        entry: Entry,
+    ) -> Result<Option<Content>> {
+        Ok(Some(match entry {
+            Entry::Unsaved => return Ok(None),
+            Entry::Hole => Content::Hole,
+            Entry::Lost => Content::Lost,
+            Entry::Data(_) => {
+                let (range, at) = (
+                    bytes_of(block, version.object().size),
+                    version.data_offset(block),
+                );
+                let bytes = self
+                    .bytes(version.gfid, at..at + range.end - range.start)?
+                    .filter(|it| Entry::of(it) == entry);
+                bytes.map_or(Content::Lost, |it| Content::Data(it, version.gfid, at))
+            }
+        }))
+    }
+
+    /// Returns a test for whether a range of `file` is a hole. It must be asked in ascending order.
+    pub(crate) fn holes_of(&self, file: Gfid) -> impl FnMut(&Range<u64>) -> Result<bool> {
+        let mut next_data = None;
+        move |range| {
+            if next_data.is_none_or(|it| it < range.start) {
+                next_data = Some(match self.store.seek(file, range.start, false) {
+                    Err(error) if error.fs_error() == FsError::NoDevice => u64::MAX,
+                    other => other?,
+                });
+            }
+            Ok(next_data >= Some(range.end))
+        }
+    }
+}
+
+impl History<'_> {
+    /// Saves those blocks from `first` on that `entries` lack and that `source` has, with up to `bytes_max` of
+    /// data. Returns the first block that it has not examined.
+    pub(crate) fn copy_blocks(
+        &self,
+        writer: &mut Writer,
+        (first, mut entries): (u64, Vec<Entry>),
+        bytes_max: u64,
+        mut source: impl FnMut(u64) -> Result<Option<Content>>,
+    ) -> Result<u64> {
+        let Writer {
+            version,
+            round,
+            marks,
+            ..
+        } = writer;
+        let (mut copied, mut changed, mut end) = (0, None, first);
+        for (at, entry) in entries.iter_mut().enumerate() {
+            if copied >= bytes_max {
+                break;
+            }
+            let (block, range) = (end, bytes_of(end, version.object().size));
+            end += 1;
+            let Some(content) = (if *entry == Entry::Unsaved {
+                source(block)?
+            } else {
+                None
+            }) else {
+                continue;
+            };
+            let (len, to_offset) = (range.end - range.start, version.data_offset(block));
+            *entry = match content {
+                Content::Hole => Entry::Hole,
+                Content::Data(ref bytes, from, from_offset)
+                    if let Some(bytes) = bytes.get(..len as usize) =>
+                {
+                    if (1..to_offset + len).contains(&self.context.limits.file_bytes) {
+                        return Err(FsError::from_errno(libc::EFBIG).into());
+                    }
+                    match round.steps.last_mut() {
+                        Some((Step::CopyRange(last), _))
+                            if last.to_offset + last.len == to_offset =>
+                        {
+                            last.len += len
+                        }
+                        Some(_) | None => round.push(Step::CopyRange(CopyRangeStep {
+                            from: Some(from),
+                            from_offset,
+                            to: Some(version.gfid),
+                            to_offset,
+                            len,
+                            ..CopyRangeStep::default()
+                        })),
+                    }
+                    copied += len;
+                    Entry::of(bytes)
+                }
+                Content::Data(..) | Content::Lost => {
+                    round.loses_in = Some(version.name.number);
+                    Entry::Lost
+                }
+            };
+            changed.get_or_insert(at..at).end = at + 1;
+        }
+        marks.extend(changed.map(|it| {
+            (
+                version.entry_offset(first + it.start as u64),
+                entries[it].iter().flat_map(Entry::encode).collect(),
+            )
+        }));
+        Ok(end)
+    }
+}

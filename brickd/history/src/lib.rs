@@ -1,0 +1,236 @@
+//! Snapshots on plain disks: decides what one replica set saves, and reads it back.
+//!
+//! Before an object first changes after a snapshot, the primary saves its old state in a *version*, a file
+//! in that snapshot's *folder* ([`mortar_common::history`]). Replication, heal and scrub treat these as
+//! ordinary files. A read takes each part from the first version in the folders from its snapshot on, and
+//! otherwise from the object itself. So a snapshot depends on the newer folders, even on deleted ones.
+//!
+//! | rule | the failure that it prevents |
+//! |---|---|
+//! | Sync the content, then its commit mark, then make the change. | After a power loss, the mark and the change exist without the copy. |
+//! | Add to the newest version, even in a dead folder. | S1, S2, write A, delete S2, write B: S1 shows A. |
+//! | History is read and changed only under the conflict key of its object. | A write lands between the test for a version and the read. |
+//! | History migrates with its object. | The new replica set saves a block again, with newer bytes. |
+//!
+//! This crate reads the brick and returns steps. It has no clock, and changes nothing itself.
+
+mod blocks;
+mod cache;
+mod catalog;
+mod listing;
+mod offline;
+mod read;
+mod reclaim;
+mod save;
+mod version;
+
+use std::ops::Range;
+
+use brickd_namespace::keys::{Key, Keys, Mode};
+use brickd_namespace::plan::{Context, PlanError, reserve_fits_pointer};
+use brickd_store::brick::{BrickError, Objects, SpaceClass};
+use brickd_store::steps::step_info;
+use bytes::Bytes;
+use mortar_common::history::{FileKind, HistoryName};
+use mortar_common::{FsError, Gfid};
+use mortar_proto::data::change::Step;
+use mortar_proto::data::{DiskSpace, Object};
+
+pub use cache::Cache;
+pub use catalog::Catalog;
+pub use offline::Offline;
+pub use save::{Need, Part};
+
+/// Why the history could not be read, or a step could not be planned.
+#[derive(Debug, thiserror::Error)]
+pub enum HistoryError {
+    /// As for any operation.
+    #[error(transparent)]
+    Plan(#[from] PlanError),
+    /// The caller must acquire these keys too, and call again.
+    #[error("more conflict keys are needed")]
+    MoreKeys(Keys),
+    /// The caller must repair this range or add it to [`Reader::lost`], and call again.
+    #[error("cannot read the bytes {1:?} of {0}")]
+    Unreadable(Gfid, Range<u64>),
+    /// Nobody can tell what this version has saved.
+    #[error("the saved state of {} in snapshot folder {} is corrupt", .0.owner, .0.number)]
+    Corrupt(HistoryName),
+}
+
+impl From<BrickError> for HistoryError {
+    fn from(error: BrickError) -> Self {
+        PlanError::from(error).into()
+    }
+}
+
+impl From<FsError> for HistoryError {
+    fn from(error: FsError) -> Self {
+        PlanError::from(error).into()
+    }
+}
+
+/// The result of a decision.
+pub type Result<T> = std::result::Result<T, HistoryError>;
+
+/// The inputs for one decision.
+pub struct History<'a> {
+    /// The brick, its free space, the migrations and the conflict keys that are held.
+    pub context: &'a Context<'a>,
+    reader: Reader<'a>,
+}
+
+impl<'a> History<'a> {
+    /// The other arguments are the fields of [`Reader`].
+    pub fn new(
+        context: &'a Context<'a>,
+        catalog: &'a Catalog,
+        cache: &'a Cache,
+        lost: &'a [(Gfid, Range<u64>)],
+    ) -> Self {
+        History {
+            context,
+            reader: Reader {
+                store: &context.store,
+                catalog,
+                cache,
+                lost,
+            },
+        }
+    }
+}
+
+impl<'a> std::ops::Deref for History<'a> {
+    type Target = Reader<'a>;
+
+    fn deref(&self) -> &Reader<'a> {
+        &self.reader
+    }
+}
+
+/// What a read needs. A stopped brick has that too.
+pub struct Reader<'a> {
+    store: &'a dyn Objects,
+    /// The folders. It must have been fetched under the conflict keys.
+    pub catalog: &'a Catalog,
+    /// What has been read before.
+    pub cache: &'a Cache,
+    /// The ranges that no replica can read.
+    pub lost: &'a [(Gfid, Range<u64>)],
+}
+
+/// A bounded piece of work. Each step must be applied on all replicas before the next is ordered.
+#[derive(Default)]
+pub struct Round {
+    /// The steps, each with its payload.
+    pub steps: Vec<(Step, Bytes)>,
+    /// The block at which another round must continue, if the work is not complete.
+    pub next: Option<u64>,
+    /// The folder in which the round records a block as lost.
+    pub loses_in: Option<u32>,
+}
+
+impl Round {
+    /// Returns the most space that the steps can use on each replica.
+    pub fn space(&self) -> DiskSpace {
+        self.steps
+            .iter()
+            .map(|it| step_info(&it.0).space_needed)
+            .fold(DiskSpace::default(), |sum, it| DiskSpace {
+                bytes: sum.bytes + it.bytes.next_multiple_of(version::PAGE_BYTES),
+                objects: sum.objects + it.objects,
+            })
+    }
+
+    fn push(&mut self, step: Step) {
+        self.steps.push((step, Bytes::new()));
+    }
+}
+
+impl Reader<'_> {
+    fn live(&self, gfid: Gfid) -> Result<Option<Object>> {
+        Ok(if_exists(self.store.object(gfid))?)
+    }
+
+    fn file(&self, name: HistoryName) -> Result<Option<Object>> {
+        Ok(if_exists(
+            self.store.lookup(name.folder(), name.entry().as_bytes()),
+        )?)
+    }
+
+    /// Reads up to the end of the file. Returns `None` if the range is lost.
+    fn bytes(&self, gfid: Gfid, range: Range<u64>) -> Result<Option<Vec<u8>>> {
+        if self.lost.contains(&(gfid, range.clone())) {
+            return Ok(None);
+        }
+        let mut bytes = Vec::new();
+        match self.store.read(
+            gfid,
+            range.start,
+            (range.end - range.start) as u32,
+            &mut bytes,
+        ) {
+            Err(BrickError::Unreadable(_)) => Err(HistoryError::Unreadable(gfid, range)),
+            other => Ok(other.map(|()| Some(bytes))?),
+        }
+    }
+}
+
+impl History<'_> {
+    /// Fails unless the caller holds `keys`.
+    pub fn require(&self, keys: Keys) -> Result<()> {
+        match self.context.held_keys.covers(&keys) {
+            true => Ok(()),
+            false => Err(HistoryError::MoreKeys(keys)),
+        }
+    }
+
+    /// Fails unless the history of `owner` is all in this replica set's folders, and its key is held in `mode`.
+    fn lock(&self, owner: Gfid, mode: Mode) -> Result<()> {
+        let mut keys = Keys::none();
+        keys.add(Key::Object(owner), mode);
+        self.require(keys)?;
+        Ok(self.context.check_not_migrating(owner)?)
+    }
+
+    /// Returns all files of `owner` in the folders.
+    pub fn files_of(&self, owner: Gfid) -> Result<Vec<(HistoryName, Object)>> {
+        let names = self.catalog.numbers(..).flat_map(|number| {
+            [FileKind::Version, FileKind::Kept].map(|kind| HistoryName {
+                owner,
+                number,
+                kind,
+            })
+        });
+        names
+            .filter_map(|name| Some(self.file(name).transpose()?.map(|it| (name, it))))
+            .collect()
+    }
+
+    /// Like [`Context::check_space`], for what leads to free space. That may use the same part of the reserve as pointers.
+    fn check_reserve(&self, needed: DiskSpace) -> Result<()> {
+        let Err(full) = self.context.check_space(needed.bytes, needed.objects) else {
+            return Ok(());
+        };
+        let free = self.context.store.free_space(SpaceClass::Heal)?;
+        let left = DiskSpace {
+            bytes: free.bytes.saturating_sub(needed.bytes),
+            objects: free.objects.saturating_sub(needed.objects),
+        };
+        (reserve_fits_pointer(left) && self.context.space.others_fit_pointer)
+            .then_some(())
+            .ok_or(full.into())
+    }
+}
+
+fn if_exists<T>(
+    found: std::result::Result<T, BrickError>,
+) -> std::result::Result<Option<T>, BrickError> {
+    match found {
+        Err(BrickError::Refused {
+            error: FsError::NotFound | FsError::NoAttribute,
+            ..
+        }) => Ok(None),
+        other => other.map(Some),
+    }
+}

@@ -1,0 +1,57 @@
+//! Reads the history of a stopped brick, for `mortar salvage --snapshot`.
+
+use brickd_store::brick::{BrickError, Objects};
+use brickd_store::salvage::OfflineHistory;
+use mortar_common::FsError;
+use mortar_proto::data::result::Ok as Answer;
+use mortar_proto::data::{FolderState, SnapshotRead};
+use mortar_proto::registry::Snapshot;
+
+use crate::{Cache, Catalog, HistoryError, Reader};
+
+/// The folders of a stopped brick.
+pub struct Offline {
+    catalog: Catalog,
+    cache: Cache,
+}
+
+impl OfflineHistory for Offline {
+    fn load(brick: &dyn Objects) -> Result<Self, BrickError> {
+        Ok(Offline {
+            catalog: Catalog::load(brick)?,
+            cache: Cache::default(),
+        })
+    }
+
+    fn snapshots(&self) -> Vec<Snapshot> {
+        self.catalog
+            .list(0)
+            .folders
+            .into_iter()
+            .filter(|it| it.state() == FolderState::FolderReady)
+            .flat_map(|it| it.snapshot)
+            .collect()
+    }
+
+    fn read(
+        &self,
+        store: &dyn Objects,
+        request: &SnapshotRead,
+        output: &mut Vec<u8>,
+    ) -> Result<Answer, FsError> {
+        let reader = Reader {
+            store,
+            catalog: &self.catalog,
+            cache: &self.cache,
+            lost: &[],
+        };
+        reader
+            .answer(request, output, |_| true)
+            .map_err(|it| match it {
+                HistoryError::Plan(error) => error.fs_error(),
+                HistoryError::MoreKeys(_)
+                | HistoryError::Unreadable(..)
+                | HistoryError::Corrupt(_) => FsError::Io,
+            })
+    }
+}

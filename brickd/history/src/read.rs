@@ -1,0 +1,344 @@
+//! Reads an object as it was in a snapshot.
+
+use std::ops::Range;
+
+use brickd_namespace::keys::Mode;
+use brickd_namespace::plan::READ_BYTES_MAX;
+use bytes::Bytes;
+use mortar_common::history::{FileKind, HistoryName};
+use mortar_common::name::check_entry_name;
+use mortar_common::{FsError, Gfid};
+use mortar_proto::data::result::Ok as Answer;
+use mortar_proto::data::snapshot_read::What;
+use mortar_proto::data::{Object, ReadDirPage, Seek, SnapshotRead, Time, Whence};
+use mortar_proto::snapshots::SEARCH_BYTES;
+use prost::Message;
+
+use crate::blocks::{BLOCK_BYTES, Content, Entry, blocks_of, bytes_of};
+use crate::listing::{is_included, position};
+use crate::version::{PAGE_BYTES, Version};
+use crate::{History, Reader, Result};
+
+/// A client lists from a rounded hash, and skips up to 16 entries that it has had.
+const PAGE_ENTRIES_MIN: usize = 32;
+
+/// The sources of one object in one snapshot.
+struct Chain<'a> {
+    history: &'a Reader<'a>,
+    owner: Gfid,
+    number: u32,
+    first: Option<Version>,
+}
+
+impl History<'_> {
+    /// Executes `request`, and appends any file data to `output`.
+    pub fn read(&self, request: &SnapshotRead, output: &mut Vec<u8>) -> Result<Answer> {
+        let (owner, what) = request
+            .gfid
+            .filter(|it| is_included(*it))
+            .zip(request.what.as_ref())
+            .ok_or(FsError::Invalid)?;
+        // Changes of entries hold their directory's key shared, but first save under the exclusive key.
+        // A detach or a collapse saves nothing, so the entries need the exclusive key.
+        self.lock(
+            owner,
+            if matches!(what, What::Name(_) | What::List(_)) {
+                Mode::Change
+            } else {
+                Mode::Use
+            },
+        )?;
+        if owner == Gfid::ROOT
+            && self
+                .context
+                .others
+                .is_some_and(|it| it.layout.home_of(owner).0 != it.this)
+        {
+            return Err(FsError::Stale.into());
+        }
+        let (confined_to, quotas) = (self.context.confined_to.0, &self.context.quotas);
+        self.answer(request, output, |project| {
+            confined_to == 0
+                || quotas
+                    .as_ref()
+                    .is_some_and(|it| it.covers(confined_to, project))
+        })
+    }
+}
+
+impl Reader<'_> {
+    pub(crate) fn answer(
+        &self,
+        request: &SnapshotRead,
+        output: &mut Vec<u8>,
+        is_allowed: impl Fn(u32) -> bool,
+    ) -> Result<Answer> {
+        let (owner, what) = request
+            .gfid
+            .zip(request.what.as_ref())
+            .ok_or(FsError::Invalid)?;
+        let snapshot = self
+            .catalog
+            .readable(request.number, request.id)
+            .ok_or(FsError::Io)?;
+        let mut chain = Chain {
+            history: self,
+            owner,
+            number: request.number,
+            first: None,
+        };
+        // The search takes a lookup in each newer folder.
+        let since = self
+            .live(owner)?
+            .map(|it| (request.number, it.attr_counter));
+        if !since.is_some_and(|it| self.cache.is_unchanged(owner, it)) {
+            let first = chain.versions_from(request.number).next().transpose()?;
+            if let (None, Some(since)) = (&first, since) {
+                self.cache.mark_unchanged(owner, since);
+            }
+            chain.first = first;
+        }
+        let object = match &chain.first {
+            Some(first) => first.object(),
+            None => chain.base()?.ok_or(FsError::Stale)?,
+        };
+        if !(is_allowed(object.project) && snapshot.contains(object.project)) {
+            return Err(FsError::Access.into());
+        }
+        match what {
+            What::Header(_) => {
+                let mut header = chain
+                    .first
+                    .map_or_else(|| self.header_of(object), |it| Ok(it.header))?;
+                header.object = Some(presented(object, owner, snapshot.created_secs));
+                Ok(Answer::Bytes(header.encode_to_vec().into()))
+            }
+            What::Changes(_) if chain.first.is_none() => Err(FsError::NoAttribute.into()),
+            What::Changes(offset) => {
+                let (size, mut offsets) =
+                    (if object.is_file() { object.size } else { 0 }, Vec::new());
+                chain.each_saved(
+                    blocks_of(&(*offset..offset.saturating_add(SEARCH_BYTES)), size),
+                    |_, block, _| {
+                        offsets.push(block * BLOCK_BYTES);
+                        Ok(())
+                    },
+                )?;
+                offsets.sort_unstable();
+                Ok(Answer::Bytes(
+                    offsets.into_iter().flat_map(u64::to_le_bytes).collect(),
+                ))
+            }
+            What::Name(_) | What::List(_) if !object.is_dir() => Err(FsError::NotDirectory.into()),
+            What::Name(name) => chain.lookup(name).map(Answer::Readdir),
+            What::List(hash) => chain.list(*hash).map(Answer::Readdir),
+            What::Data(_) | What::Seek(_) if !object.is_file() => Err(FsError::Invalid.into()),
+            What::Data(extent) => {
+                let end = extent
+                    .offset
+                    .saturating_add(extent.len.min(READ_BYTES_MAX.into()))
+                    .min(object.size);
+                let bytes = chain.data(extent.offset.min(end)..end)?;
+                output.extend_from_slice(&bytes);
+                Ok(Answer::PayloadLen(bytes.len() as u32))
+            }
+            What::Seek(seek) => chain.seek(seek, object.size),
+        }
+    }
+}
+
+/// Hides the attributes that change without a save: in a rename, a last unlink or a migration.
+fn presented(object: Object, owner: Gfid, created_secs: i64) -> Object {
+    // The snapshot's time is taken before its cut.
+    let limit = Time {
+        secs: created_secs
+            .max(object.mtime.unwrap_or_default().secs)
+            .saturating_add(1),
+        nanos: 0,
+    };
+    let ctime = object
+        .ctime
+        .map(|it| if it.secs < limit.secs { it } else { limit });
+    let (nlink, size) = if object.is_dir() {
+        (1, PAGE_BYTES)
+    } else {
+        (object.nlink.max(1), object.size)
+    };
+    Object {
+        gfid: Some(owner),
+        ctime,
+        nlink,
+        size,
+        ..object
+    }
+}
+
+impl Chain<'_> {
+    /// A gfid can be created again after its removal. Such a later object is ignored.
+    fn has_existed(&self, object: &Object) -> bool {
+        object.born < self.number
+    }
+
+    fn versions_from(&self, number: u32) -> impl Iterator<Item = Result<Version>> {
+        self.history.versions(self.owner, number..).filter(|it| {
+            it.as_ref()
+                .map_or(true, |it| self.has_existed(&it.object()))
+        })
+    }
+
+    fn versions(&self) -> impl Iterator<Item = Result<Version>> {
+        self.first
+            .iter()
+            .flat_map(|it| self.versions_from(it.name.number))
+    }
+
+    /// Returns the live object, or its kept file.
+    fn base(&self) -> Result<Option<Object>> {
+        let kept = self.history.catalog.numbers(self.number..).map(|number| {
+            self.history.file(HistoryName {
+                owner: self.owner,
+                number,
+                kind: FileKind::Kept,
+            })
+        });
+        let mut all = std::iter::once(self.history.live(self.owner))
+            .chain(kept)
+            .filter_map(Result::transpose);
+        all.find(|it| it.as_ref().map_or(true, |it| self.has_existed(it)))
+            .transpose()
+    }
+
+    fn needed_base(&self) -> Result<Gfid> {
+        Ok(self.base()?.and_then(|it| it.gfid).ok_or(FsError::Io)?)
+    }
+
+    fn lookup(&self, name: &Bytes) -> Result<ReadDirPage> {
+        check_entry_name(name)?;
+        let mut versions = self.versions();
+        let entry = loop {
+            let Some(version) = versions.next().transpose()? else {
+                break Some(self.history.live_entry(self.needed_base()?, name)?);
+            };
+            let saved = self
+                .history
+                .names(&version)?
+                .get(&position(self.owner, name))
+                .cloned();
+            if saved.is_some() || version.is_complete {
+                break saved;
+            }
+        };
+        Ok(ReadDirPage {
+            entries: vec![
+                entry
+                    .filter(|it| it.gfid.is_some())
+                    .ok_or(FsError::NotFound)?,
+            ],
+            end: true,
+        })
+    }
+
+    fn list(&self, hash: u64) -> Result<ReadDirPage> {
+        let (mut versions, mut saved) = (self.versions(), Vec::new());
+        let live = loop {
+            let Some(version) = versions.next().transpose()? else {
+                break Some(self.needed_base()?);
+            };
+            saved.push(self.history.names(&version)?);
+            if version.is_complete {
+                break None;
+            }
+        };
+        let (mut entries, mut cursor) = (Vec::new(), Some((hash, Bytes::new())));
+        while let Some(after) = cursor.take_if(|_| entries.len() < PAGE_ENTRIES_MIN) {
+            cursor = self.history.page(&saved, live, &after, &mut entries)?;
+        }
+        Ok(ReadDirPage {
+            entries,
+            end: cursor.is_none(),
+        })
+    }
+
+    /// Calls `found` for each block of `window` with the first version that has it. Returns the other blocks.
+    fn each_saved(
+        &self,
+        window: Range<u64>,
+        mut found: impl FnMut(&Version, u64, Entry) -> Result<()>,
+    ) -> Result<Vec<u64>> {
+        let (mut versions, mut missing) = (self.versions(), Vec::from_iter(window.clone()));
+        while !missing.is_empty()
+            && let Some(version) = versions.next().transpose()?
+        {
+            let entries = self.history.entries(&version, &window)?;
+            let entry = |block: u64| entries[(block - window.start) as usize];
+            missing
+                .extract_if(.., |it| entry(*it) != Entry::Unsaved)
+                .try_for_each(|it| found(&version, it, entry(it)))?;
+        }
+        Ok(missing)
+    }
+
+    fn data(&self, range: Range<u64>) -> Result<Vec<u8>> {
+        let mut data = vec![0; (range.end - range.start) as usize];
+        let part_of = |block| range.start.max(block * BLOCK_BYTES)..bytes_of(block, range.end).end;
+        let within = |part: &Range<u64>, origin| {
+            (part.start - origin) as usize..(part.end - origin) as usize
+        };
+        let mut fill = |part: Range<u64>, bytes: &[u8], origin| {
+            data[within(&part, range.start)]
+                .copy_from_slice(bytes.get(within(&part, origin)).ok_or(FsError::Io)?);
+            Result::Ok(())
+        };
+        let unsaved =
+            self.each_saved(
+                blocks_of(&range, range.end),
+                |version, block, entry| match self.history.saved_block(version, block, entry)? {
+                    Some(Content::Data(bytes, ..)) => {
+                        fill(part_of(block), &bytes, block * BLOCK_BYTES)
+                    }
+                    Some(Content::Hole) => Ok(()),
+                    Some(Content::Lost) | None => Err(FsError::Io.into()),
+                },
+            )?;
+        if !unsaved.is_empty() {
+            let base = self.needed_base()?;
+            for part in unsaved.into_iter().map(part_of) {
+                fill(
+                    part.clone(),
+                    &self.history.bytes(base, part.clone())?.ok_or(FsError::Io)?,
+                    part.start,
+                )?;
+            }
+        }
+        Ok(data)
+    }
+
+    fn seek(&self, seek: &Seek, size: u64) -> Result<Answer> {
+        if seek.offset >= size {
+            return Err(FsError::NoDevice.into());
+        }
+        let end = size.min(seek.offset.saturating_add(SEARCH_BYTES));
+        let (wants_hole, mut first) = (seek.whence() == Whence::Hole, u64::MAX);
+        let unsaved =
+            self.each_saved(blocks_of(&(seek.offset..end), size), |_, block, entry| {
+                if (entry == Entry::Hole) == wants_hole {
+                    first = first.min(block);
+                }
+                Ok(())
+            })?;
+        if !unsaved.is_empty() {
+            let mut is_hole = self.history.holes_of(self.needed_base()?);
+            for block in unsaved {
+                if block < first && is_hole(&bytes_of(block, size))? == wants_hole {
+                    first = block;
+                }
+            }
+        }
+        match first {
+            u64::MAX if end < size => Ok(Answer::Count(end)),
+            u64::MAX if wants_hole => Ok(Answer::Offset(size)),
+            u64::MAX => Err(FsError::NoDevice.into()),
+            block => Ok(Answer::Offset(seek.offset.max(block * BLOCK_BYTES))),
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! Empties a dead folder. Each file is removed, moved to the next older snapshot that may contain its
+//! object, or merged into the version before it.
+
+use brickd_namespace::keys::Mode;
+use brickd_namespace::plan::unseen_rename;
+use mortar_common::destruction::Site;
+use mortar_common::history::{FileKind, HistoryName};
+use mortar_proto::data::change::Step;
+use mortar_proto::data::{FallocateStep, Object, UnlinkStep};
+
+use crate::blocks::{BLOCK_BYTES, Entry, WINDOW_BLOCKS, window_of};
+use crate::version::Version;
+use crate::{History, Result, Round};
+
+/// The most that a merge copies before it frees the source. It may have only the reserve.
+const ROUND_BYTES: u64 = 1 << 20;
+
+fn unlink(name: HistoryName, file: &Object) -> Step {
+    Step::Unlink(UnlinkStep {
+        parent: Some(name.folder()),
+        name: name.entry().into(),
+        gfid: file.gfid,
+        ..UnlinkStep::default()
+    })
+}
+
+impl History<'_> {
+    /// Plans one round of taking the file `name` out of its dead folder. `cursor` is 0, or the last [`Round::next`].
+    pub fn reclaim(&self, name: HistoryName, cursor: u64) -> Result<Round> {
+        let (
+            HistoryName {
+                owner,
+                number,
+                kind,
+            },
+            mut round,
+        ) = (name, Round::default());
+        let Some(file) = self.file(name)? else {
+            return Ok(round);
+        };
+        Site::DeletedSnapshot.confirm(self.catalog.dead().any(|it| it == number), owner)?;
+        if self.catalog.newest(..number).is_none() {
+            // No reader comes here, but a migration may be listing the files.
+            match self.lock(owner, Mode::Change) {
+                Err(crate::HistoryError::Plan(error))
+                    if error.fs_error() == mortar_common::FsError::Stale => {}
+                other => other?,
+            }
+            round.push(unlink(name, &file));
+            return Ok(round);
+        }
+        self.lock(owner, Mode::Change)?;
+        let (version, object) = match kind {
+            FileKind::Version => self
+                .version(owner, number)?
+                .map(|it| {
+                    let object = it.object();
+                    (it, object)
+                })
+                .unzip(),
+            FileKind::Kept => (None, Some(file)),
+        };
+        let Some(target) = object.and_then(|it| self.catalog.target(&it, ..number)) else {
+            round.push(unlink(name, &file));
+            return Ok(round);
+        };
+        if let Some(version) = version
+            && let Some(older) = self
+                .versions(owner, target..number)
+                .next_back()
+                .transpose()?
+        {
+            round = self.merge(&version, older, cursor)?;
+            self.check_reserve(round.space())?;
+            if round.next.is_none() {
+                round.push(unlink(name, &file));
+            }
+            return Ok(round);
+        }
+        let to = HistoryName {
+            number: target,
+            ..name
+        };
+        // A version there was never committed.
+        self.file(to)?.inspect(|it| round.push(unlink(to, it)));
+        round.push(unseen_rename(
+            &file,
+            (name.folder(), &name.entry().into()),
+            (to.folder(), &to.entry().into()),
+        ));
+        Ok(round)
+    }
+
+    /// Adds to `older` what only `newer` has.
+    fn merge(&self, newer: &Version, older: Version, cursor: u64) -> Result<Round> {
+        let (object, mut writer) = (older.object(), self.extend(older)?);
+        if object.is_dir() && !writer.version.is_complete {
+            writer.version.is_complete = newer.is_complete;
+            writer.append_names(&Vec::from_iter(self.names(newer)?.values().cloned()));
+        }
+        let count = if object.is_file() {
+            writer.version.block_count()
+        } else {
+            0
+        };
+        // Between two rounds, a change may have added blocks to `newer` below the cursor.
+        for start in (cursor..count)
+            .step_by(WINDOW_BLOCKS as usize)
+            .chain((0..cursor.min(count)).step_by(WINDOW_BLOCKS as usize))
+        {
+            let window = window_of(&(start..count));
+            let (from, to) = (
+                self.entries(newer, &window)?,
+                self.entries(&writer.version, &window)?,
+            );
+            if !from
+                .iter()
+                .zip(&to)
+                .any(|it| *it.0 != Entry::Unsaved && *it.1 == Entry::Unsaved)
+            {
+                continue;
+            }
+            let end = self.copy_blocks(&mut writer, (start, to), ROUND_BYTES, |block| {
+                self.saved_block(newer, block, from[(block - start) as usize])
+            })?;
+            let mut round = Round {
+                next: Some(end),
+                ..writer.commit()
+            };
+            let mode = (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE) as u32;
+            let last_data = from[..(end - start) as usize]
+                .iter()
+                .rposition(|it| matches!(it, Entry::Data(_)));
+            last_data.inspect(|last| {
+                round.push(Step::Fallocate(FallocateStep {
+                    gfid: Some(newer.gfid),
+                    mode,
+                    offset: newer.data_offset(start),
+                    len: (*last as u64 + 1) * BLOCK_BYTES,
+                    ..FallocateStep::default()
+                }))
+            });
+            return Ok(round);
+        }
+        Ok(writer.commit())
+    }
+}

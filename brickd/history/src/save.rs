@@ -1,0 +1,290 @@
+//! Derives from the effects of a change what must be saved first, and plans those saves.
+
+use std::ops::Range;
+
+use brickd_namespace::keys::{Mode, keys_of};
+use brickd_store::steps::{Effect, step_info};
+use bytes::Bytes;
+use mortar_common::Gfid;
+use mortar_common::history::{FileKind, HistoryName};
+use mortar_proto::data::change::Step;
+use mortar_proto::data::{KeepStep, Object, RenameMode};
+
+use crate::blocks::{Content, Entry, WINDOW_BLOCKS, blocks_of, bytes_of, window_of};
+use crate::listing::{is_included, position};
+use crate::version::Version;
+use crate::{History, HistoryError, Result, Round};
+
+/// The conflict keys are released after copying this much.
+const ROUND_BYTES: u64 = 8 << 20;
+
+/// A part of an object's state. Each includes the header.
+#[derive(Clone, Debug)]
+pub enum Part {
+    /// Attributes, xattrs and symlink target.
+    Header,
+    /// A range of a file.
+    Bytes(Range<u64>),
+    /// A range of a file that may be corrupt. It is saved as lost.
+    Suspect(Range<u64>),
+    /// An entry of a directory.
+    Name(Bytes),
+    /// All entries of a directory.
+    Listing,
+}
+
+/// What must happen before a change.
+#[derive(Debug)]
+pub enum Need {
+    /// [`History::save`] this part of this object.
+    Save(Gfid, Part),
+    /// [`crate::Catalog::join`] these projects.
+    Join([u32; 2]),
+}
+
+impl History<'_> {
+    /// Returns the first thing that `step` needs, if any.
+    pub fn need_of(&self, step: &Step) -> Result<Option<Need>> {
+        if let Step::Setattr(tag) = step
+            && tag.project != 0
+            && let Some(object) = self.live(tag.gfid.unwrap_or_default())?
+            && self.catalog.separates([object.project, tag.project])
+        {
+            return Ok(Some(Need::Join([object.project, tag.project])));
+        }
+        let mut parts = Vec::new();
+        for effect in step_info(step).effects() {
+            parts.extend(match *effect {
+                Effect::Name {
+                    parent,
+                    name,
+                    before,
+                    after,
+                } => {
+                    let is_seen = parent.is_pointer()
+                        || [before, after].into_iter().flatten().any(is_included);
+                    self.shown_directory(parent)?
+                        .filter(|_| is_seen)
+                        .map(|it| (it, Part::Name(Bytes::copy_from_slice(name))))
+                }
+                Effect::Writes(gfid, ref range) => Some((gfid, Part::Bytes(range.clone()))),
+                Effect::Changes(gfid) | Effect::TouchesVisibleParent(gfid) => {
+                    Some((gfid, Part::Header))
+                }
+                // A rename changes only the ctime, which reads clamp instead.
+                Effect::Renames(gfid) => {
+                    matches!(step, Step::Link(_)).then_some((gfid, Part::Header))
+                }
+                Effect::Unlinks(gfid) | Effect::Removes(gfid) => {
+                    self.live(gfid)?.filter(|it| !has_last_link(it)).map(|it| {
+                        (
+                            gfid,
+                            if it.is_dir() {
+                                Part::Listing
+                            } else {
+                                Part::Header
+                            },
+                        )
+                    })
+                }
+                Effect::Creates(_)
+                | Effect::Frees(_)
+                | Effect::Reads(..)
+                | Effect::Syncs(_)
+                | Effect::Needs(_)
+                | Effect::MovesDirectory
+                | Effect::Opens(..)
+                | Effect::OpensForRequester
+                | Effect::Closes(..)
+                | Effect::Locks(..)
+                | Effect::Session(_) => None,
+            });
+        }
+        let includes_header = |gfid| {
+            parts
+                .iter()
+                .any(|it| it.0 == gfid && !matches!(it.1, Part::Header))
+        };
+        for (gfid, part) in parts
+            .iter()
+            .filter(|it| !(matches!(it.1, Part::Header) && includes_header(it.0)))
+        {
+            match self.is_saved(*gfid, part) {
+                Ok(true) => {}
+                // The save deals with the fault.
+                Ok(false) | Err(HistoryError::Unreadable(..) | HistoryError::Corrupt(_)) => {
+                    return Ok(Some(Need::Save(*gfid, part.clone())));
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the directory in which clients see the entries of `parent`.
+    fn shown_directory(&self, parent: Gfid) -> Result<Option<Gfid>> {
+        if !parent.is_pointer() {
+            return Ok(Some(parent));
+        }
+        // The gfid of a pointer directory lacks the two low bits of its directory's.
+        let candidates = [0, 2, 3].map(|bits| Gfid {
+            lo: parent.lo & !3 | bits,
+            ..parent
+        });
+        let mut found = [Gfid::ROOT]
+            .into_iter()
+            .chain(candidates)
+            .filter(|it| it.pointer_dir() == parent)
+            .filter_map(|it| self.live(it).transpose());
+        Ok(found.next().transpose()?.and_then(|it| it.gfid))
+    }
+
+    /// Returns the attributes of `gfid` and the folder for which it is saved, if there is one.
+    fn covered(&self, gfid: Gfid) -> Result<Option<(Object, u32)>> {
+        let object = if is_included(gfid) {
+            self.live(gfid)?
+        } else {
+            None
+        };
+        Ok(object.and_then(|it| Some((it, self.catalog.target(&it, ..)?))))
+    }
+
+    fn is_saved(&self, gfid: Gfid, part: &Part) -> Result<bool> {
+        let Some((_, target)) = self.covered(gfid)? else {
+            return Ok(true);
+        };
+        self.lock(gfid, Mode::Use)?;
+        self.versions(gfid, target..)
+            .next_back()
+            .map_or(Ok(false), |it| self.has(&it?, part))
+    }
+
+    fn has(&self, version: &Version, part: &Part) -> Result<bool> {
+        Ok(match part {
+            Part::Header => true,
+            Part::Listing => version.is_complete,
+            Part::Name(name) => {
+                version.is_complete
+                    || self
+                        .names(version)?
+                        .contains_key(&position(version.name.owner, name))
+            }
+            Part::Bytes(range) | Part::Suspect(range) => {
+                let blocks = blocks_of(range, version.object().size);
+                for start in blocks.clone().step_by(WINDOW_BLOCKS as usize) {
+                    if self
+                        .entries(version, &window_of(&(start..blocks.end)))?
+                        .contains(&Entry::Unsaved)
+                    {
+                        return Ok(false);
+                    }
+                }
+                true
+            }
+        })
+    }
+
+    /// Plans one round of saving `part` of the object `gfid`. `cursor` is 0, or the last [`Round::next`].
+    pub fn save(&self, gfid: Gfid, part: &Part, cursor: u64) -> Result<Round> {
+        self.lock(gfid, Mode::Change)?;
+        let Some((object, target)) = self.covered(gfid)? else {
+            return Ok(Round::default());
+        };
+        let newest = self.versions(gfid, target..).next_back().transpose()?;
+        let is_new = newest.is_none();
+        self.cache.mark_saved(gfid);
+        let mut writer = newest.map_or_else(|| self.begin(object, target), |it| self.extend(it))?;
+        match part {
+            Part::Header => {}
+            Part::Name(_) | Part::Listing if self.has(&writer.version, part)? => {}
+            Part::Name(name) => self.save_names(&mut writer, Some(name))?,
+            Part::Listing => self.save_names(&mut writer, None)?,
+            Part::Bytes(range) | Part::Suspect(range) => {
+                let size = writer.version.object().size;
+                let (blocks, mut is_hole) = (blocks_of(range, size), self.holes_of(gfid));
+                let window = window_of(&(blocks.start.max(cursor)..blocks.end));
+                let entries = match is_new {
+                    true => window.clone().map(|_| Entry::Unsaved).collect(),
+                    false => self.entries(&writer.version, &window)?,
+                };
+                let end =
+                    self.copy_blocks(&mut writer, (window.start, entries), ROUND_BYTES, |block| {
+                        let range = bytes_of(block, size);
+                        Ok(Some(match range.end <= object.size && is_hole(&range)? {
+                            _ if matches!(part, Part::Suspect(_)) => Content::Lost,
+                            true => Content::Hole,
+                            false => self
+                                .bytes(gfid, range.clone())?
+                                .map_or(Content::Lost, |it| Content::Data(it, gfid, range.start)),
+                        }))
+                    })?;
+                writer.round.next = (end < blocks.end).then_some(end);
+            }
+        }
+        let round = writer.commit();
+        match (part, round.space()) {
+            (Part::Bytes(_), space) => self.context.check_space(space.bytes, space.objects)?,
+            (Part::Header | Part::Suspect(_) | Part::Name(_) | Part::Listing, space) => {
+                self.check_reserve(space)?
+            }
+        }
+        Ok(round)
+    }
+
+    /// Returns the step that must take the place of freeing the orphan `file`, if a snapshot may contain it.
+    pub fn keep(&self, file: Gfid) -> Result<Option<Step>> {
+        let Some((_, target)) = self.covered(file)?.filter(|it| it.0.is_file()) else {
+            return Ok(None);
+        };
+        // Reads use a kept file after all versions, so its folder need not be the newest of theirs.
+        let name = HistoryName {
+            owner: file,
+            number: target,
+            kind: FileKind::Kept,
+        };
+        let step = Step::Keep(KeepStep {
+            gfid: Some(file),
+            kept: Some(name.new_gfid()),
+            folder: Some(name.folder()),
+            name: name.entry().into(),
+        });
+        self.require(keys_of(&step))?;
+        Ok(Some(step))
+    }
+
+    /// Makes `steps` orphan the files that they would free although a snapshot may contain them. Returns the steps that must follow.
+    pub fn keep_freed(&self, steps: &mut [&mut Step]) -> Result<Vec<Step>> {
+        let linked = Vec::from_iter(steps.iter().filter_map(|it| {
+            if let Step::Link(link) = it {
+                link.gfid
+            } else {
+                None
+            }
+        }));
+        let mut keeps = Vec::new();
+        for step in steps {
+            let (file, stays) = if let Step::Unlink(unlink) = step {
+                (unlink.gfid, &mut unlink.orphan)
+            } else if let Step::Rename(rename) = step
+                && rename.how() != RenameMode::RenameExchange
+            {
+                (rename.replaced, &mut rename.replaced_orphan)
+            } else {
+                continue;
+            };
+            if let Some(file) = file.filter(|it| !*stays && !linked.contains(it))
+                && self.live(file)?.as_ref().is_some_and(has_last_link)
+                && let Some(keep) = self.keep(file)?
+            {
+                *stays = true;
+                keeps.push(keep);
+            }
+        }
+        Ok(keeps)
+    }
+}
+
+/// Returns whether removing a name of `object` leads to [`History::keep`], which preserves all of it.
+fn has_last_link(object: &Object) -> bool {
+    object.is_file() && object.nlink <= 1
+}

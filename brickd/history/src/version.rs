@@ -1,0 +1,274 @@
+//! The format of a version. All numbers are little-endian.
+//!
+//! | part | content |
+//! |---|---|
+//! | commit mark, 16 bytes | the end of the records, and its xxh3. The top bit says that they include a whole listing. Zeros: the version does not exist yet. |
+//! | first record | a `HealObjectStep`: attributes, xattrs and symlink target |
+//! | of a directory: more records | `ReadDirPage`s. An entry without a gfid was absent. The first entry of a name counts. |
+//! | of a file: the table, aligned to 8 bytes | 8 bytes per block: see [`crate::blocks`] |
+//! | of a file: the blocks, aligned to 4 KiB | sparse, each at its own offset |
+//!
+//! A record has its length (4 bytes), its xxh3 (8 bytes) and a message.
+
+use std::ops::{Range, RangeBounds};
+
+use brickd_namespace::keys::{Key, Keys, Mode};
+use bytes::Bytes;
+use mortar_common::Gfid;
+use mortar_common::history::{FileKind, HistoryName};
+use mortar_proto::data::change::Step;
+use mortar_proto::data::{
+    CreateStep, FsyncStep, HealObjectStep, Object, SetAttrStep, WriteStep, Xattr,
+};
+use prost::Message;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::{History, HistoryError, Reader, Result, Round};
+
+pub(crate) const PAGE_BYTES: u64 = 4096;
+const MARK_BYTES: u64 = 16;
+const FRAME_BYTES: u64 = 12;
+const COMPLETE: u64 = 1 << 63;
+
+/// An opened version.
+pub(crate) struct Version {
+    pub name: HistoryName,
+    pub gfid: Gfid,
+    /// Changes with the file's content.
+    pub counter: u64,
+    pub header: HealObjectStep,
+    /// The records after the header.
+    pub records: Range<u64>,
+    /// Whether the names that they lack were absent.
+    pub is_complete: bool,
+}
+
+/// Plans additions to a version.
+pub(crate) struct Writer {
+    pub version: Version,
+    /// The steps that write content.
+    pub round: Round,
+    /// The writes that make the content count, each with its offset.
+    pub marks: Vec<(u64, Vec<u8>)>,
+    committed: u64,
+}
+
+impl Version {
+    pub fn object(&self) -> Object {
+        self.header.object.unwrap_or_default()
+    }
+
+    pub fn corrupt(&self) -> HistoryError {
+        HistoryError::Corrupt(self.name)
+    }
+}
+
+fn mark_of(word: u64) -> Vec<u8> {
+    [
+        word.to_le_bytes(),
+        xxh3_64(&word.to_le_bytes()).to_le_bytes(),
+    ]
+    .concat()
+}
+
+impl Reader<'_> {
+    /// Opens the version of `owner` in the folder `number`, if it has been committed.
+    pub(crate) fn version(&self, owner: Gfid, number: u32) -> Result<Option<Version>> {
+        let name = HistoryName {
+            owner,
+            number,
+            kind: FileKind::Version,
+        };
+        let Some(file) = self.file(name)? else {
+            return Ok(None);
+        };
+        let (gfid, corrupt) = (file.gfid.unwrap_or_default(), || {
+            HistoryError::Corrupt(name)
+        });
+        let mark = self.bytes(gfid, 0..MARK_BYTES)?.ok_or_else(corrupt)?;
+        if mark.iter().all(|it| *it == 0) {
+            return Ok(None);
+        }
+        let word = mark
+            .first_chunk()
+            .map(|it| u64::from_le_bytes(*it))
+            .filter(|it| mark_of(*it) == mark)
+            .ok_or_else(corrupt)?;
+        let mut records = MARK_BYTES..word & !COMPLETE;
+        let header = self.next_record(gfid, &mut records)?.ok_or_else(corrupt)?;
+        Ok(Some(Version {
+            name,
+            gfid,
+            counter: file.data_counter,
+            header,
+            records,
+            is_complete: word & COMPLETE != 0,
+        }))
+    }
+
+    /// Opens the versions of `owner` in the folders of `range`, oldest first.
+    pub(crate) fn versions(
+        &self,
+        owner: Gfid,
+        range: impl RangeBounds<u32>,
+    ) -> impl DoubleEndedIterator<Item = Result<Version>> {
+        self.catalog
+            .numbers(range)
+            .filter_map(move |it| self.version(owner, it).transpose())
+    }
+
+    /// Takes the first record off `records`. Returns `None` if it is corrupt.
+    pub(crate) fn next_record<M: Message + Default>(
+        &self,
+        file: Gfid,
+        records: &mut Range<u64>,
+    ) -> Result<Option<M>> {
+        let start = records.start + FRAME_BYTES;
+        let frame = self.bytes(file, records.start..start)?.unwrap_or_default();
+        let Some((len, sum)) = frame.split_first_chunk() else {
+            return Ok(None);
+        };
+        records.start = start + u64::from(u32::from_le_bytes(*len));
+        if records.start > records.end {
+            return Ok(None);
+        }
+        let bytes = self
+            .bytes(file, start..records.start)?
+            .filter(|it| xxh3_64(it).to_le_bytes() == sum);
+        Ok(bytes.and_then(|it| M::decode(Bytes::from(it)).ok()))
+    }
+
+    /// Reads the header that a version of `object` would have now.
+    pub(crate) fn header_of(&self, object: Object) -> Result<HealObjectStep> {
+        let (store, gfid) = (self.store, object.gfid.unwrap_or_default());
+        let mut header = HealObjectStep {
+            object: Some(object),
+            ..HealObjectStep::default()
+        };
+        if object.is_symlink() {
+            header.target = store.read_link(gfid)?;
+        }
+        let names = if object.presence == 0 {
+            Bytes::new()
+        } else {
+            store.list_xattr(gfid)?
+        };
+        for name in names.split(|it| *it == 0).filter(|it| !it.is_empty()) {
+            header.xattrs.push(Xattr {
+                name: names.slice_ref(name),
+                value: store.get_xattr(gfid, name)?,
+            });
+        }
+        Ok(header)
+    }
+}
+
+impl History<'_> {
+    pub(crate) fn extend(&self, version: Version) -> Result<Writer> {
+        let mut keys = Keys::for_entry(version.name.folder(), version.name.entry().as_bytes());
+        keys.add(Key::Object(version.gfid), Mode::Change);
+        self.require(keys)?;
+        Ok(Writer {
+            committed: version.records.end,
+            version,
+            round: Round::default(),
+            marks: Vec::new(),
+        })
+    }
+
+    /// Begins a version of `object` in the folder `number`, which has no committed one.
+    pub(crate) fn begin(&self, object: Object, number: u32) -> Result<Writer> {
+        let name = HistoryName {
+            owner: object.gfid.unwrap_or_default(),
+            number,
+            kind: FileKind::Version,
+        };
+        let (torn, header) = (
+            self.file(name)?.and_then(|it| it.gfid),
+            self.header_of(object)?,
+        );
+        let gfid = torn.unwrap_or(name.new_gfid());
+        let mut writer = self.extend(Version {
+            name,
+            gfid,
+            counter: 0,
+            header: header.clone(),
+            records: MARK_BYTES..MARK_BYTES,
+            is_complete: false,
+        })?;
+        writer.round.push(match torn {
+            Some(_) => Step::Setattr(SetAttrStep {
+                gfid: torn,
+                size: Some(0),
+                ..SetAttrStep::default()
+            }),
+            None => Step::Create(CreateStep {
+                parent: Some(name.folder()),
+                name: name.entry().into(),
+                gfid: Some(gfid),
+                mode: libc::S_IFREG | 0o600,
+                ..CreateStep::default()
+            }),
+        });
+        writer.append(&header);
+        writer.version.records.start = writer.version.records.end;
+        Ok(writer)
+    }
+}
+
+impl Writer {
+    pub fn append(&mut self, record: &impl Message) {
+        let (message, offset) = (record.encode_to_vec(), self.version.records.end);
+        let bytes = [
+            &(message.len() as u32).to_le_bytes()[..],
+            &xxh3_64(&message).to_le_bytes(),
+            &message,
+        ]
+        .concat();
+        self.version.records.end += bytes.len() as u64;
+        self.write(offset, bytes);
+    }
+
+    fn write(&mut self, offset: u64, bytes: Vec<u8>) {
+        let step = WriteStep {
+            gfid: Some(self.version.gfid),
+            offset,
+            len: bytes.len() as u32,
+            ..WriteStep::default()
+        };
+        self.round.steps.push((Step::Write(step), bytes.into()));
+    }
+
+    fn sync(&mut self) {
+        match self.round.steps.last_mut() {
+            Some((Step::Write(last), _)) => last.sync = true,
+            Some(_) => self.round.push(Step::Fsync(FsyncStep {
+                gfid: Some(self.version.gfid),
+                ..FsyncStep::default()
+            })),
+            None => {}
+        }
+    }
+
+    /// Returns the steps that durably write the content, and then the marks. The last mark is written and
+    /// synced in one step, because the next change trusts any mark that it sees.
+    pub fn commit(mut self) -> Round {
+        let Version {
+            records,
+            is_complete,
+            ..
+        } = &self.version;
+        if records.end != self.committed {
+            self.marks.push((
+                0,
+                mark_of(records.end | if *is_complete { COMPLETE } else { 0 }),
+            ));
+        }
+        self.sync();
+        std::mem::take(&mut self.marks)
+            .into_iter()
+            .for_each(|(offset, bytes)| self.write(offset, bytes));
+        self.sync();
+        self.round
+    }
+}

@@ -1,0 +1,187 @@
+//! The snapshot commands. The registry lists the snapshots, and each replica set has a folder for each.
+
+mod create;
+mod jobs;
+mod mirror;
+mod reconcile;
+mod restore;
+pub mod schedule;
+
+use futures::future::join_all;
+use mortar_common::FsError;
+use mortar_common::events::{self, Kind};
+use mortar_common::placement::SetIndex;
+use mortar_proto::control::VolumeSnapshotRequest;
+use mortar_proto::control::volume_snapshot_request::What as Request;
+use mortar_proto::data::op::Op;
+use mortar_proto::data::{FolderList, SnapshotAction, SnapshotOrder, result};
+use mortar_proto::registry::change_snapshots::What;
+use mortar_proto::registry::{
+    ChangeSnapshots, Snapshot, SnapshotIds, SnapshotSettings, SwapSchedule, Volume, command,
+};
+use prost::Message;
+
+pub use self::create::check_name;
+use super::{AdminService, ProposeError, Refusal};
+
+/// The reply of each replica set, with its index.
+type Replies = Vec<(u32, Result<FolderList, FsError>)>;
+
+fn order(action: SnapshotAction, snapshot: Option<&Snapshot>) -> SnapshotOrder {
+    SnapshotOrder {
+        action: action.into(),
+        snapshot: snapshot.map(Snapshot::abridged),
+        folders: None,
+        fence: None,
+    }
+}
+
+impl AdminService {
+    /// Executes a command. `report` receives the result of a measurement.
+    pub(super) async fn snapshot(
+        &self,
+        request: VolumeSnapshotRequest,
+        report: impl FnOnce(Vec<FolderList>),
+    ) -> Result<String, Refusal> {
+        let name = &request.volume;
+        let (verb, change) = match request.what.ok_or_else(|| {
+            Refusal::new("this brickd does not know that snapshot command: upgrade it")
+        })? {
+            Request::Measure(_) => {
+                let replies = self
+                    .order_all(
+                        &self.volume(name)?,
+                        order(SnapshotAction::SnapshotMeasure, None),
+                    )
+                    .await;
+                report(replies.into_iter().flat_map(|it| it.1).collect());
+                return Ok(String::new());
+            }
+            Request::Create(wanted) => {
+                create::check_name(&wanted.name)?;
+                self.check_first_snapshot(name, request.force).await?;
+                let note = self.create_snapshot(name, &wanted).await?;
+                events::record(
+                    Kind::Command,
+                    &format!("snapshot create {} {name}", wanted.name),
+                );
+                return Ok(note);
+            }
+            Request::Delete(named) => {
+                let note = self.delete_snapshots(name, named.ids).await?;
+                events::record(Kind::Command, &format!("snapshot delete in {name}"));
+                return Ok(note);
+            }
+            Request::DescribeRestore(wanted) => return self.describe_restore(name, &wanted).await,
+            Request::Restore(wanted) => {
+                return self
+                    .begin_restore(name, &wanted)
+                    .await
+                    .map(|()| String::new());
+            }
+            Request::FillClaim(wanted) => {
+                return self
+                    .begin_claim(name, &wanted)
+                    .await
+                    .map(|()| String::new());
+            }
+            Request::Abort(order) => ("abort", What::AbortMirror(order)),
+            Request::Activate(named) => ("activate", What::Activate(named)),
+            Request::Deactivate(named) => ("deactivate", What::Deactivate(named)),
+            Request::HardLimit(limit) => ("config", What::HardLimit(limit)),
+            Request::AddSchedule(new) => (
+                "schedule add",
+                What::Schedule(SwapSchedule {
+                    old: None,
+                    new: Some(self.check_schedule(name, new).await?),
+                }),
+            ),
+            Request::DeleteSchedule(job) => {
+                let old = self
+                    .current_volume(name)
+                    .await?
+                    .schedules()
+                    .iter()
+                    .find(|it| it.name == job)
+                    .cloned();
+                let old = old.ok_or_else(|| {
+                    Refusal(format!(
+                        "volume {name} has no schedule {job}: see 'mortar snapshot schedule list'"
+                    ))
+                })?;
+                (
+                    "schedule delete",
+                    What::Schedule(SwapSchedule {
+                        old: Some(old),
+                        new: None,
+                    }),
+                )
+            }
+        };
+        self.change_snapshots(name, change).await?;
+        events::record(Kind::Command, &format!("snapshot {verb} in {name}"));
+        Ok(String::new())
+    }
+
+    pub(super) async fn configure_snapshots(
+        &self,
+        settings: SnapshotSettings,
+    ) -> Result<String, Refusal> {
+        self.propose(command::What::SetSnapshotSettings(settings))
+            .await?;
+        Ok(String::new())
+    }
+
+    async fn change_snapshots(&self, volume: &str, what: What) -> Result<(), ProposeError> {
+        self.propose(command::What::ChangeSnapshots(ChangeSnapshots {
+            volume: volume.to_owned(),
+            what: Some(what),
+        }))
+        .await
+    }
+
+    /// Returns a note if a replica set has yet to learn of the deletion.
+    async fn delete_snapshots(&self, volume: &str, ids: Vec<u64>) -> Result<String, Refusal> {
+        if ids.is_empty() {
+            return Ok(String::new());
+        }
+        self.change_snapshots(volume, What::Delete(SnapshotIds { ids }))
+            .await?;
+        let has_reached_all = self
+            .reconcile_snapshots(volume, &[])
+            .await
+            .is_ok_and(|all| all.iter().all(|it| it.1.is_ok()));
+        Ok(if has_reached_all {
+            ""
+        } else {
+            "A replica set is stopped or unavailable. It frees the space when it serves again."
+        }
+        .to_owned())
+    }
+
+    async fn order_set(
+        &self,
+        volume: &Volume,
+        set: u32,
+        order: SnapshotOrder,
+    ) -> Result<FolderList, FsError> {
+        let call = self.with_tree(volume, "/", move |tree| {
+            Ok(tree.call_set(SetIndex(set), &Op::SnapshotOrder(Box::new(order))))
+        });
+        match call.await.map_err(|_| FsError::SetDown)??.ok {
+            Some(result::Ok::Bytes(list)) => FolderList::decode(list).map_err(|_| FsError::Io),
+            _ => Ok(FolderList::default()),
+        }
+    }
+
+    /// Sends `order` to all replica sets at once.
+    async fn order_all(&self, volume: &Volume, order: SnapshotOrder) -> Replies {
+        let sets = Vec::from_iter(volume.sets.iter().map(|it| it.index));
+        let replies = join_all(Vec::from_iter(
+            sets.iter()
+                .map(|it| self.order_set(volume, *it, order.clone())),
+        ))
+        .await;
+        sets.into_iter().zip(replies).collect()
+    }
+}

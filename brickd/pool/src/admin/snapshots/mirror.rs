@@ -1,0 +1,521 @@
+//! Leads a restore or clone through its states. Each state can be repeated, by any host.
+//!
+//! | state | work |
+//! |---|---|
+//! | checking | estimates the space |
+//! | copying | raises the fences (`brickd/distribute/src/fence.rs`), takes the safety snapshot, copies and syncs |
+//! | undoing | after an abort: the same, from the safety snapshot. A new copy is emptied instead. |
+//! | ending | revokes old opens, lifts the fences, and updates the quotas |
+//!
+//! A walk counts only if no replica set has changed its epoch until the sync. Otherwise a power loss may
+//! have dropped its writes.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::Duration;
+
+use mortar_common::events::{self, Kind};
+use mortar_common::{FsError, Gfid};
+use mortar_proto::data::SnapshotAction::{
+    self, SnapshotFence, SnapshotHolders, SnapshotLift, SnapshotList, SnapshotRevoke,
+};
+use mortar_proto::data::{FolderList, SnapshotOrder};
+use mortar_proto::registry::MirrorKind::{
+    MirrorBeside, MirrorClaim, MirrorClone, MirrorInPlace, MirrorUnknown,
+};
+use mortar_proto::registry::MirrorState::{
+    MirrorChecking, MirrorCopying, MirrorDone, MirrorEnding, MirrorUndoing,
+};
+use mortar_proto::registry::change_snapshots::What;
+use mortar_proto::registry::{
+    Mirror, MirrorProgress, QuotaState, Snapshot, SwapMirror, Volume, VolumeStatus,
+};
+
+use super::{Replies, order};
+use crate::admin::quota::jobs::responsible_peer;
+use crate::admin::{AdminService, Refusal};
+use crate::volume_tree::Tree;
+use crate::volume_tree::mirror::Walk;
+use crate::volume_tree::snapshot::SnapshotTree;
+
+const REPORT_INTERVAL: Duration = Duration::from_secs(3);
+const TICK: Duration = Duration::from_millis(250);
+/// The pause after a failure doubles up to this many ticks.
+const RETRY_TICKS_MAX: u32 = 120;
+/// Maximum wait for replaced files to lose their last name. One with a name outside the target never does.
+const REVOKE_TICKS_MAX: u32 = 120;
+
+/// The work of one host on one state.
+struct Attempt<'a> {
+    admin: &'a AdminService,
+    volume: Volume,
+    /// As the registry has it.
+    job: Mirror,
+}
+
+fn explain(volume: &str, error: FsError) -> Refusal {
+    Refusal(match error {
+        FsError::NoSpace => "a disk is full: delete old snapshots or other files".to_owned(),
+        FsError::Io => "a file is unreadable or in split-brain, or the snapshot is damaged: see 'mortar doctor'".to_owned(),
+        FsError::Stale => "a directory that it writes to has been removed: abort it, and begin again".to_owned(),
+FsError::TooBig => "too many files are open: stop the programs that use the directory".to_owned(),
+        FsError::TimedOut | FsError::SetDown | FsError::Again | FsError::Interrupted | FsError::Busy => format!("a replica set is unavailable: see 'mortar volume status {volume}'"),
+        error => format!("a change has failed ({error}): see 'mortar doctor'"),
+    })
+}
+
+impl AdminService {
+    /// Works on the job `id` until it ends, or the peer `me` is no longer responsible.
+    pub(super) async fn run_mirror(&self, name: &str, id: u64, me: u64) {
+        let find = |volume: Volume| {
+            let job = volume
+                .mirror(id)
+                .filter(|it| it.is_running() && responsible_peer(&volume) == Some(me))?
+                .clone();
+            Some(Attempt {
+                admin: self,
+                volume,
+                job,
+            })
+        };
+        let mut pause = 1;
+        while let Some(mut attempt) = self.volume(name).ok().and_then(find) {
+            let Err(Refusal(why)) = attempt.advance().await else {
+                pause = 1;
+                continue;
+            };
+            tracing::info!(
+                volume = name,
+                why,
+                "{} was interrupted; will retry",
+                attempt.job.title()
+            );
+            // Without a quorum, or after an abort, there is nothing to report.
+            let _ = attempt.update(|it| it.failure = why).await;
+            pause = RETRY_TICKS_MAX.min(2 * pause);
+            for _ in 0..pause {
+                tokio::time::sleep(TICK).await;
+                if self
+                    .volume(name)
+                    .ok()
+                    .and_then(find)
+                    .is_none_or(|it| it.job.run != attempt.job.run)
+                {
+                    break;
+                }
+            }
+        }
+    }
+
+    /// Sends `action` with the fence of `job` to all replica sets. Each must succeed.
+    pub(super) async fn order_for(
+        &self,
+        volume: &Volume,
+        job: &Mirror,
+        action: SnapshotAction,
+    ) -> Result<Vec<FolderList>, Refusal> {
+        let replies = self
+            .order_all(
+                volume,
+                SnapshotOrder {
+                    fence: Some(job.fence()),
+                    ..order(action, None)
+                },
+            )
+            .await;
+        replies
+            .into_iter()
+            .map(|it| it.1.map_err(|it| explain(&volume.name, it)))
+            .collect()
+    }
+
+    /// Deals with the fences that have no running job in `volume`, which was read after `replies`. The next patrol
+    /// repeats what fails.
+    pub(super) async fn adopt_fences(&self, volume: &Volume, replies: &Replies) {
+        for fence in Vec::from_iter(
+            replies
+                .iter()
+                .flat_map(|it| &it.1)
+                .flat_map(|it| &it.fences)
+                .flat_map(|it| &it.raised),
+        ) {
+            let lost = Mirror {
+                id: fence.id,
+                number: fence.number,
+                projects: fence.projects.clone(),
+                path: "/".to_owned(),
+                ..Mirror::default()
+            };
+            match volume.mirror(fence.id) {
+                Some(job) if job.is_running() => {}
+                Some(_) => drop(self.order_for(volume, &lost, SnapshotLift).await),
+                None => drop(
+                    self.change_snapshots(&volume.name, What::BeginMirror(lost))
+                        .await,
+                ),
+            }
+        }
+    }
+}
+
+impl Attempt<'_> {
+    async fn update(&mut self, change: impl FnOnce(&mut Mirror)) -> Result<(), Refusal> {
+        let mut new = self.job.clone();
+        change(&mut new);
+        if new != self.job {
+            let swap = SwapMirror {
+                state: self.job.state,
+                run: self.job.run,
+                new: Some(new.clone()),
+            };
+            self.admin
+                .change_snapshots(&self.volume.name, What::Mirror(swap))
+                .await?;
+            self.job = new;
+        }
+        Ok(())
+    }
+
+    async fn order(&mut self, action: SnapshotAction) -> Result<Vec<FolderList>, Refusal> {
+        self.volume = self.admin.current_volume(&self.volume.name).await?;
+        self.admin.order_for(&self.volume, &self.job, action).await
+    }
+
+    async fn epochs(&mut self) -> Result<Vec<(u32, u64)>, Refusal> {
+        Ok(self
+            .order(SnapshotList)
+            .await?
+            .iter()
+            .map(|it| (it.set, it.epoch))
+            .collect())
+    }
+
+    /// Returns the open files that a restore must replace. An undo gives them their old state back.
+    async fn open_files(&mut self, action: SnapshotAction) -> Result<BTreeSet<Gfid>, Refusal> {
+        if self.job.kind() != MirrorInPlace || self.job.is_aborted && action == SnapshotHolders {
+            return Ok(BTreeSet::new());
+        }
+        Ok(self
+            .order(action)
+            .await?
+            .into_iter()
+            .flat_map(|it| it.open_files)
+            .collect())
+    }
+
+    async fn advance(&mut self) -> Result<(), Refusal> {
+        let all = Vec::from_iter(
+            self.order(SnapshotList)
+                .await?
+                .into_iter()
+                .flat_map(|it| it.fences),
+        );
+        if all.iter().any(|it| it.has_lifted(&self.job.fence())) {
+            // Mounts may have made changes since, so the job must touch nothing.
+            self.order(SnapshotLift).await?;
+            let highest = all
+                .iter()
+                .flat_map(|it| &it.lifted)
+                .map(|it| it.number)
+                .fold(self.job.number, u32::max);
+            return self.update(|it| {
+                it.failure.clear(); if it.state() != MirrorEnding { it.refusal = "the registry was rolled back, and has lost its outcome: check the files".to_owned(); }
+                (it.state, it.number) = (MirrorDone.into(), highest);
+            }).await;
+        }
+        let run = all
+            .iter()
+            .flat_map(|it| &it.raised)
+            .filter(|it| it.id == self.job.id)
+            .map(|it| it.run)
+            .fold(self.job.run, u32::max);
+        let is_raised = all
+            .iter()
+            .flat_map(|it| &it.raised)
+            .any(|it| it.id == self.job.id);
+        match self.job.state() {
+            MirrorChecking | MirrorCopying | MirrorUndoing if self.job.kind() == MirrorUnknown => {
+                Err(Refusal::new(
+                    "the registry has lost it: abort it with 'force', and then restore the wanted snapshot or the one named before-restore-*",
+                ))
+            }
+            MirrorChecking if !is_raised => self.check().await,
+            MirrorChecking | MirrorCopying | MirrorUndoing => {
+                self.update(|it| it.run = run.saturating_add(1)).await?;
+                self.copy().await
+            }
+            MirrorEnding => {
+                self.update(|it| it.run = run.saturating_add(1)).await?;
+                self.end(is_raised).await
+            }
+            MirrorDone => Ok(()),
+        }
+    }
+
+    /// Returns the source's volume and snapshot.
+    async fn source(&self) -> Result<(Volume, Snapshot), Refusal> {
+        let volume = self.admin.current_volume(&self.job.source_volume).await?;
+        let is_undo = self.job.is_aborted && self.job.kind() == MirrorInPlace;
+        let found = volume
+            .ready_snapshots()
+            .find(|it| {
+                if is_undo {
+                    it.name == self.job.safety_name()
+                } else {
+                    it.id == self.job.source_id
+                }
+            })
+            .cloned();
+        match (
+            volume.status() == VolumeStatus::VolumeStarted || self.job.is_aborted,
+            found,
+        ) {
+            (true, Some(snapshot)) => Ok((volume, snapshot)),
+            (true, None) => Err(Refusal::new(
+                "its snapshot no longer exists: abort it with 'force'",
+            )),
+            (false, _) => Err(Refusal(format!(
+                "volume {0} is stopped: run 'mortar volume start {0}'",
+                volume.name
+            ))),
+        }
+    }
+
+    /// Runs `work`, and reports its progress meanwhile.
+    async fn walk<T: Send + 'static>(
+        &mut self,
+        open_files: BTreeSet<Gfid>,
+        work: fn(&mut Walk) -> Result<T, FsError>,
+    ) -> Result<(T, MirrorProgress), Refusal> {
+        let (admin, target, (source, snapshot)) =
+            (self.admin, self.volume.clone(), self.source().await?);
+        let tree = |volume| Tree::new(admin.registry.clone(), admin.local.clone(), volume);
+        let from = if self.job.is_aborted {
+            &self.job.to
+        } else {
+            &self.job.from
+        }
+        .clone();
+        let mut walk = Walk::new(
+            SnapshotTree {
+                tree: tree(&source),
+                snapshot,
+            },
+            tree(&target),
+            Mirror {
+                from,
+                ..self.job.clone()
+            },
+        );
+        walk.open_files = open_files;
+        let progress = walk.progress.clone();
+        let mut running =
+            std::pin::pin!(admin.with_tree(&target, "/", move |_| Ok(work(&mut walk))));
+        loop {
+            let outcome = tokio::time::timeout(REPORT_INTERVAL, &mut running).await;
+            let done = *progress.lock();
+            if let Ok(outcome) = outcome {
+                let result = outcome?.map_err(|it| explain(&target.name, it))?;
+                // An object that no set has may have been lost, or be in a set that this host did not know.
+                let (now, snapshot) = self.source().await?;
+                let is_sound = done.skipped == 0
+                    || snapshot.damaged_sets.is_empty()
+                        && now.layout_version == source.layout_version;
+                return is_sound
+                    .then_some((result, done))
+                    .ok_or_else(|| explain(&target.name, FsError::Io));
+            }
+            // The walk needs no quorum, and notices an abort by itself.
+            let _ = self
+                .update(|it| {
+                    if Some(done) != it.progress {
+                        (it.progress, it.failure) = (Some(done), String::new())
+                    }
+                })
+                .await;
+        }
+    }
+
+    /// Like [`Attempt::walk`], and makes its changes durable.
+    async fn walk_durably(
+        &mut self,
+        open_files: BTreeSet<Gfid>,
+        work: fn(&mut Walk) -> Result<(), FsError>,
+    ) -> Result<MirrorProgress, Refusal> {
+        let before = self.epochs().await?;
+        let ((), done) = self.walk(open_files, work).await?;
+        self.admin.with_tree(&self.volume, "/", Tree::sync).await?;
+        (self.epochs().await? == before)
+            .then_some(done)
+            .ok_or_else(|| {
+                Refusal::new("a replica set has changed, so everything is compared again")
+            })
+    }
+
+    async fn check(&mut self) -> Result<(), Refusal> {
+        let open_files = self.open_files(SnapshotHolders).await?;
+        let (shortage, total) = self.walk(open_files, Walk::find_shortage).await?;
+        let Some(why) = shortage else {
+            return self
+                .update(|it| {
+                    (it.state, it.total, it.progress, it.failure) =
+                        (MirrorCopying.into(), Some(total), None, String::new())
+                })
+                .await;
+        };
+        match self.job.kind() {
+            // Kubernetes would begin it again at once.
+            MirrorClaim | MirrorUnknown => Err(Refusal(why)),
+            MirrorInPlace | MirrorBeside | MirrorClone => {
+                self.update(|it| {
+                    (it.state, it.is_aborted, it.refusal) = (MirrorEnding.into(), true, why)
+                })
+                .await
+            }
+        }
+    }
+
+    async fn copy(&mut self) -> Result<(), Refusal> {
+        self.order(SnapshotFence).await?;
+        let mut done = MirrorProgress::default();
+        if self.job.kind() != MirrorInPlace || self.ensure_safety_snapshot().await? {
+            let open_files = self.open_files(SnapshotHolders).await?;
+            done = self
+                .walk_durably(
+                    open_files.clone(),
+                    if self.job.is_aborted {
+                        Walk::undo
+                    } else {
+                        Walk::copy
+                    },
+                )
+                .await?;
+            if !self
+                .open_files(SnapshotHolders)
+                .await?
+                .is_subset(&open_files)
+            {
+                return Err(Refusal::new(
+                    "a mount has returned with open files, so everything is compared again",
+                ));
+            }
+        }
+        self.update(|it| {
+            (it.state, it.progress, it.failure) = (MirrorEnding.into(), Some(done), String::new())
+        })
+        .await
+    }
+
+    /// Returns whether the snapshot exists. An aborted job that lacks it has changed nothing.
+    async fn ensure_safety_snapshot(&self) -> Result<bool, Refusal> {
+        let (name, job) = (&self.volume.name, &self.job);
+        let own = |volume: &Volume| {
+            Vec::from_iter(
+                volume
+                    .all_snapshots()
+                    .iter()
+                    .filter(|it| it.name == job.safety_name())
+                    .cloned(),
+            )
+        };
+        // This settles one that an earlier attempt has left pending, or that the registry has lost.
+        let abandoned = Vec::from_iter(own(&self.volume).iter().map(|it| it.id));
+        let replies = self.admin.reconcile_snapshots(name, &abandoned).await?;
+        replies
+            .into_iter()
+            .try_for_each(|it| it.1.map(drop))
+            .map_err(|it| explain(name, it))?;
+        let exists = own(&self.admin.current_volume(name).await?)
+            .iter()
+            .any(Snapshot::is_ready);
+        if exists || job.is_aborted {
+            return Ok(exists);
+        }
+        let wanted = Snapshot {
+            name: job.safety_name(),
+            path: job.path.clone(),
+            description: format!("the state before {}", job.title()),
+            ..Snapshot::default()
+        };
+        self.admin
+            .take_snapshot(name, &wanted, job.projects.first().copied())
+            .await
+            .map(|_| true)
+    }
+
+    async fn end(&mut self, has_fence: bool) -> Result<(), Refusal> {
+        let mut still_open = 0;
+        if self.job.kind() == MirrorBeside {
+            self.order(SnapshotFence).await?;
+            self.walk_durably(BTreeSet::new(), Walk::exchange).await?;
+        } else if has_fence && self.job.kind() == MirrorInPlace {
+            self.order(SnapshotFence).await?;
+            let mut ticks = 0..if self.job.is_aborted {
+                REVOKE_TICKS_MAX / 10
+            } else {
+                REVOKE_TICKS_MAX
+            };
+            while let count @ 1.. = self.open_files(SnapshotRevoke).await?.len() {
+                if ticks.next().is_none() {
+                    still_open = if self.job.is_aborted { 0 } else { count as u64 };
+                    break;
+                }
+                tokio::time::sleep(TICK).await;
+            }
+            self.admin.with_tree(&self.volume, "/", Tree::sync).await?;
+        }
+        if has_fence && self.volume.enabled_quotas().is_some() {
+            self.update_quotas().await?;
+        }
+        self.order(SnapshotLift).await?;
+        if self.job.stops_volume {
+            self.admin.stop_volume(&self.volume.name).await?;
+        }
+        self.update(|it| {
+            it.progress.get_or_insert_default().skipped += still_open;
+            (it.state, it.failure) = (MirrorDone.into(), String::new())
+        })
+        .await?;
+        let outcome = if self.job.is_aborted {
+            "was aborted"
+        } else {
+            "is complete"
+        };
+        events::record(
+            Kind::Command,
+            &format!("{}: {} {outcome}", self.volume.name, self.job.title()),
+        );
+        Ok(())
+    }
+
+    /// Marks a claim as filled, or gives the directories that have returned their quotas.
+    async fn update_quotas(&self) -> Result<(), Refusal> {
+        let (admin, name, job) = (self.admin, &self.volume.name, &self.job);
+        let mut quotas = admin
+            .refresh_where(name, |it| Path::new(&it.path).starts_with(&job.path))
+            .await?;
+        quotas.sort_by(|one, other| one.path.cmp(&other.path));
+        for quota in quotas {
+            let (volume, path) = (admin.current_volume(name).await?, quota.path.clone());
+            if job.kind() == MirrorClaim && !job.is_aborted && job.projects == [quota.id] {
+                admin
+                    .update_quota(name, quota, |it| it.origin = job.origin)
+                    .await?;
+            } else if quota.state() == QuotaState::QuotaMissing
+                && let Some(root) = admin
+                    .with_tree(&volume, &quota.path, move |tree| {
+                        super::restore::if_directory(tree.resolve(&path))
+                    })
+                    .await?
+                && volume
+                    .quotas
+                    .iter()
+                    .flat_map(|it| it.projects.values())
+                    .all(|it| it.root() != root.gfid)
+            {
+                admin.add_quota(&volume, root, &quota.path, |_| ()).await?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,111 @@
+//! The commands that change a volume's list of restores and clones.
+
+use std::path::Path;
+
+use mortar_proto::registry::MirrorKind::{MirrorInPlace, MirrorUnknown};
+use mortar_proto::registry::MirrorState::{
+    MirrorChecking, MirrorCopying, MirrorDone, MirrorEnding, MirrorUndoing,
+};
+use mortar_proto::registry::{AbortMirror, Mirror, SwapMirror, View, Volume};
+
+/// Maximum number of jobs that write to one volume. Their fences share one xattr.
+const RUNNING_MAX: usize = 8;
+/// Maximum number of jobs that are listed.
+const LISTED_MAX: usize = 16;
+
+pub(super) fn in_progress(job: &Mirror) -> String {
+    format!(
+        "{} is in progress: wait for its end, or abort it; see 'mortar snapshot jobs'",
+        job.title()
+    )
+}
+
+pub(super) fn begin(view: &View, all: &mut Vec<Mirror>, new: &Mirror) -> Result<(), String> {
+    if all.iter().any(|it| it.id == new.id) {
+        return Ok(());
+    }
+    if new.kind() != MirrorUnknown {
+        let conflicts = |it: &Mirror| {
+            Path::new(&it.path).starts_with(&new.path)
+                || Path::new(&new.path).starts_with(&it.path)
+                || [it.kind(), new.kind()] == [MirrorInPlace; 2]
+        };
+        if let Some((_, job)) = (1..)
+            .zip(all.iter().filter(|it| it.is_running()))
+            .find(|it| it.0 >= RUNNING_MAX || conflicts(it.1))
+        {
+            return Err(in_progress(job));
+        }
+        let mut sources = view
+            .volumes
+            .get(&new.source_volume)
+            .into_iter()
+            .flat_map(Volume::ready_snapshots);
+        sources
+            .find(|it| it.id == new.source_id)
+            .ok_or("the snapshot has just been deleted: choose another")?;
+    }
+    let number = all
+        .iter()
+        .map(|it| it.number)
+        .fold(new.number, u32::max)
+        .saturating_add(1);
+    if let Some(oldest) = all
+        .iter()
+        .position(|it| !it.is_running())
+        .filter(|_| all.len() >= LISTED_MAX)
+    {
+        all.remove(oldest);
+    }
+    all.push(Mirror {
+        number,
+        ..new.clone()
+    });
+    Ok(())
+}
+
+pub(super) fn swap(all: &mut [Mirror], swap: &SwapMirror) -> Result<(), String> {
+    let new = swap
+        .new
+        .as_ref()
+        .ok_or("malformed command: the job is missing")?;
+    let old = all
+        .iter_mut()
+        .find(|it| (it.id, it.state, it.run) == (new.id, swap.state, swap.run));
+    old.ok_or("the job was aborted, or another host has taken it over")?
+        .clone_from(new);
+    Ok(())
+}
+
+pub(super) fn abort(all: &mut [Mirror], order: AbortMirror) -> Result<(), String> {
+    const TOO_LATE: &str =
+        "the job has made all its changes: see 'mortar snapshot jobs' for what it has kept";
+    let job = all
+        .iter_mut()
+        .find(|it| it.id == order.id)
+        .ok_or(TOO_LATE)?;
+    let next = match job.state() {
+        MirrorChecking | MirrorCopying | MirrorUndoing | MirrorEnding if order.leaves_changes => {
+            MirrorEnding
+        }
+        MirrorEnding | MirrorDone => return Err(TOO_LATE.to_owned()),
+        MirrorChecking | MirrorCopying | MirrorUndoing if job.kind() == MirrorUnknown => {
+            return Err("an unknown job cannot be undone: add 'force'".to_owned());
+        }
+        MirrorChecking | MirrorCopying | MirrorUndoing => MirrorUndoing,
+    };
+    *job = Mirror {
+        state: next.into(),
+        run: job.run.saturating_add(1),
+        is_aborted: true,
+        // The undo reads only the safety snapshot, so the source may be deleted for its space.
+        source_id: if job.kind() == MirrorInPlace {
+            0
+        } else {
+            job.source_id
+        },
+        failure: String::new(),
+        ..job.clone()
+    };
+    Ok(())
+}

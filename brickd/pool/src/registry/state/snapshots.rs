@@ -1,0 +1,222 @@
+//! The commands that change a volume's snapshots and their schedules.
+
+use mortar_proto::registry::change_snapshots::What;
+use mortar_proto::registry::{
+    ChangeSnapshots, Mirror, Snapshot, SnapshotSettings, SnapshotState, Snapshots, SwapSchedule,
+    View, Volume,
+};
+use mortar_proto::snapshots::PER_SCOPE_MAX;
+
+/// Maximum number of snapshots in one volume, over all directories.
+const SNAPSHOTS_MAX: usize = 4096;
+const SCHEDULES_MAX: usize = 256;
+
+pub(super) fn change(view: &mut View, command: &ChangeSnapshots) -> Result<(), String> {
+    let volume = super::volume_mut(view, &command.volume)?.clone();
+    let mut all = volume.snapshots.clone().unwrap_or_default();
+    let mut update = |ids: &[u64], change: fn(&mut Snapshot)| {
+        all.list
+            .iter_mut()
+            .filter(|it| ids.contains(&it.id))
+            .for_each(change)
+    };
+    match command
+        .what
+        .as_ref()
+        .ok_or("malformed command: the change is missing")?
+    {
+        What::Begin(new) => {
+            check_new(view, &volume, new)?;
+            all.list.push(Snapshot {
+                number: new.number.max(all.highest.saturating_add(1)),
+                ..new.clone()
+            });
+        }
+        What::Commit(id) => {
+            let is_complete = |it: &Snapshot| {
+                it.id == *id
+                    && it.state() != SnapshotState::SnapshotDeleting
+                    && volume.sets.iter().all(|set| it.sets.contains(&set.index))
+            };
+            volume
+                .all_snapshots()
+                .iter()
+                .any(is_complete)
+                .then_some(())
+                .ok_or("the attempt was given up, or a replica set was added")?;
+            update(&[*id], |it| it.set_state(SnapshotState::SnapshotReady));
+        }
+        What::Delete(named)
+            if let Some(used) = volume
+                .ready_snapshots()
+                .find(|it| named.ids.contains(&it.id) && view.user_of(it).is_some()) =>
+        {
+            return Err(format!(
+                "a restore or clone needs {}: wait for its end, or abort it; see 'mortar snapshot jobs'",
+                used.name
+            ));
+        }
+        What::BeginMirror(new) => super::mirrors::begin(view, &mut all.mirrors, new)?,
+        What::Mirror(swap) => super::mirrors::swap(&mut all.mirrors, swap)?,
+        What::AbortMirror(order) => super::mirrors::abort(&mut all.mirrors, *order)?,
+        What::Delete(named) => update(&named.ids, |it| {
+            it.set_state(SnapshotState::SnapshotDeleting)
+        }),
+        What::Activate(named) => update(&named.ids, |it| it.is_active = true),
+        What::Deactivate(named) => update(&named.ids, |it| it.is_active = false),
+        What::Correct(seen) if seen.version == all.version => all.list.clone_from(&seen.list),
+        What::Correct(_) => return Err("the snapshots have changed meanwhile".to_owned()),
+        What::Schedule(swap) => swap_schedule(&mut all, swap)?,
+        What::HardLimit(limit) => all.hard_limit = check_limit(*limit)?,
+    }
+    all.highest = all
+        .list
+        .iter()
+        .map(|it| it.number)
+        .fold(all.highest, u32::max);
+    all.version = all.version.saturating_add(1);
+    let stored = super::volume_mut(view, &command.volume)?;
+    stored.snapshots = Some(all);
+    if matches!(&command.what, Some(What::BeginMirror(job)) if job.stops_volume && volume.mirror(job.id).is_none())
+    {
+        stored.set_status(mortar_proto::registry::VolumeStatus::VolumeStarted);
+    }
+    Ok(())
+}
+
+/// Returns whether an administrator has changed what a rolled-back registry must take from the bricks.
+pub(super) fn is_revision(command: &ChangeSnapshots) -> bool {
+    match &command.what {
+        Some(What::Schedule(swap)) => swap.old.is_none() || swap.new.is_none(),
+        Some(What::Begin(new)) => new.schedule.is_empty(),
+        Some(
+            What::Activate(_) | What::Deactivate(_) | What::HardLimit(_) | What::AbortMirror(_),
+        ) => true,
+        Some(What::BeginMirror(new)) => new.source_id != 0,
+        Some(What::Commit(_) | What::Delete(_) | What::Correct(_) | What::Mirror(_)) | None => {
+            false
+        }
+    }
+}
+
+pub(super) fn configure(view: &mut View, settings: SnapshotSettings) -> Result<(), String> {
+    check_limit(settings.hard_limit)?;
+    if settings.soft_percent > 100 {
+        return Err("snap-max-soft-limit is a percentage: give 1 to 100".to_owned());
+    }
+    view.snapshot_settings = Some(settings);
+    Ok(())
+}
+
+/// Refuses the deletion of a volume that has snapshots.
+pub(super) fn check_none(volume: &Volume) -> Result<(), String> {
+    let name = &volume.name;
+    volume.ready_snapshots().next().map_or(Ok(()), |_| {
+        Err(format!(
+            "volume {name} has snapshots: run 'mortar snapshot delete volume {name}' first"
+        ))
+    })
+}
+
+fn check_limit(limit: u32) -> Result<u32, String> {
+    (limit <= PER_SCOPE_MAX)
+        .then_some(limit)
+        .ok_or_else(|| format!("snap-max-hard-limit is too high: give 1 to {PER_SCOPE_MAX}"))
+}
+
+fn check_new(view: &View, volume: &Volume, new: &Snapshot) -> Result<(), String> {
+    let exists = |it: &&Snapshot| it.state() != SnapshotState::SnapshotDeleting;
+    if view
+        .volumes
+        .values()
+        .flat_map(Volume::all_snapshots)
+        .filter(exists)
+        .any(|it| it.name == new.name)
+    {
+        return Err(format!(
+            "Snapshot {} already exists: choose another name",
+            new.name
+        ));
+    }
+    if volume
+        .running_mirrors()
+        .any(|it| it.safety_name() == new.name)
+    {
+        return Ok(());
+    }
+    // A new claim has nothing that a snapshot of the volume could tear.
+    let tears = |job: &&Mirror| {
+        new.projects
+            .first()
+            .is_some_and(|it| job.fence().excludes(*it))
+            || job.excludes_clients()
+                && job.origin == 0
+                && new.contains(job.projects.first().copied().unwrap_or(0))
+    };
+    if let Some(job) = volume.running_mirrors().find(tears) {
+        return Err(super::mirrors::in_progress(job));
+    }
+    let settings = view.snapshot_settings.unwrap_or_default();
+    // Auto-delete removes the oldest only once it has a successor.
+    let makes_room = settings.auto_delete
+        && volume
+            .ready_snapshots()
+            .any(|it| it.has_scope_of(new) && !it.is_claimed && view.user_of(it).is_none());
+    let limit = if makes_room {
+        SNAPSHOTS_MAX
+    } else {
+        settings.hard_limit_of(volume)
+    };
+    let in_scope = volume
+        .all_snapshots()
+        .iter()
+        .filter(exists)
+        .filter(|it| it.has_scope_of(new))
+        .count();
+    match [
+        (in_scope, limit, new.path.as_str()),
+        (volume.all_snapshots().len(), SNAPSHOTS_MAX, ""),
+    ]
+    .iter()
+    .find(|it| it.0 >= it.1)
+    {
+        Some((_, limit, path)) => Err(format!(
+            "{}{path} has reached the limit of {limit} snapshots: delete one with 'mortar snapshot delete'",
+            volume.name
+        )),
+        None => Ok(()),
+    }
+}
+
+fn swap_schedule(
+    all: &mut Snapshots,
+    SwapSchedule { old, new }: &SwapSchedule,
+) -> Result<(), String> {
+    let name = new.iter().chain(old).next().map_or("", |it| &it.name);
+    let found = all
+        .schedules
+        .iter()
+        .position(|it| it.name == name)
+        .map(|at| all.schedules.remove(at));
+    match (found == *old, old) {
+        (false, None) => {
+            return Err(format!(
+                "the schedule {name} exists: delete it first, or choose another name"
+            ));
+        }
+        (false, Some(_)) => {
+            return Err(format!(
+                "the schedule {name} has just changed: run the command again"
+            ));
+        }
+        (true, _) if all.schedules.len() >= SCHEDULES_MAX => {
+            return Err(format!(
+                "the volume has reached the limit of {SCHEDULES_MAX} schedules: delete one"
+            ));
+        }
+        (true, _) => all.schedules.extend(new.clone()),
+    }
+    all.schedules
+        .sort_by(|one, other| one.name.cmp(&other.name));
+    Ok(())
+}

@@ -1,0 +1,279 @@
+//! Makes a directory equal to one in a snapshot.
+//!
+//! The first walk adds what is missing, and renames aside what is in the way. The second removes what
+//! the snapshot lacks. So a renamed object is still there when its old name needs it, and a full disk
+//! stops the job before it has removed anything. Both walks compare before they write, and keep no
+//! state on disk. After an interruption they start over, and find less to do.
+//!
+//! A *survivor* is an object of the snapshot that still exists in the target. It keeps its gfid, and gets
+//! only its changed blocks. Everything else gets a new gfid, because the history and the clients'
+//! descriptors of a removed object go by its old one.
+
+mod content;
+mod entries;
+mod estimate;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use mortar_common::name::{QUARANTINE_DIR, SPLIT_DIR};
+use mortar_common::{FsError, Gfid};
+use mortar_proto::data::{Create, DirEntry, HealObjectStep, Object};
+use mortar_proto::registry::{Mirror, MirrorKind, MirrorProgress, Volume, VolumeStatus};
+use mortar_sys::Mutex;
+
+use super::snapshot::SnapshotTree;
+use super::{Node, Tree};
+
+/// Maximum number of copied files with several names. Each takes about 100 bytes of memory.
+const LINKED_FILES_MAX: usize = 1 << 25;
+/// A smaller file is stored with its directory.
+const SPREAD_BYTES_MIN: u64 = 1 << 20;
+
+/// One attempt of a job.
+pub struct Walk {
+    source: SnapshotTree,
+    target: Tree,
+    job: Mirror,
+    /// The files that must be replaced by copies, because mounts have them open.
+    pub open_files: BTreeSet<Gfid>,
+    pub progress: Arc<Mutex<MirrorProgress>>,
+    /// The copy of each file with several names, by its gfid in the snapshot.
+    copies: BTreeMap<Gfid, Node>,
+    /// The files with several names that have been taken for such a copy.
+    claimed: BTreeSet<Gfid>,
+}
+
+fn node_of(gfid: &str) -> Result<Node, FsError> {
+    gfid.parse().map(Node::new).map_err(|_| FsError::Invalid)
+}
+
+impl Walk {
+    pub fn new(source: SnapshotTree, target: Tree, job: Mirror) -> Self {
+        let target = Tree {
+            token: Some(job.fence().token()),
+            ..target
+        };
+        Walk {
+            source,
+            target,
+            job,
+            open_files: BTreeSet::new(),
+            progress: Arc::default(),
+            copies: BTreeMap::new(),
+            claimed: BTreeSet::new(),
+        }
+    }
+
+    /// Makes the target equal to the source.
+    pub fn copy(&mut self) -> Result<(), FsError> {
+        let top = (node_of(&self.job.from)?, node_of(&self.job.to)?);
+        for visit in [Self::add_entries, Self::finish_directory] {
+            let mut pending = vec![top];
+            while let Some((from, to)) = pending.pop() {
+                pending.extend(visit(self, from, to)?);
+            }
+        }
+        Ok(())
+    }
+
+    /// Reverts the changes of an aborted job. In place, the source must be the safety snapshot.
+    pub fn undo(&mut self) -> Result<(), FsError> {
+        let top = node_of(&self.job.to)?;
+        if !self.is_in_place() {
+            return self
+                .existing(top)?
+                .map_or(Ok(()), |_| self.remove_below(top, |_| true, |_| true));
+        }
+        match self.copy() {
+            // No snapshot has the files that the job has created, so they free their space.
+            Err(FsError::NoSpace) => self
+                .remove_below(top, |_| true, |it| it.is_file() && self.is_newer(it))
+                .and(Err(FsError::NoSpace)),
+            outcome => outcome,
+        }
+    }
+
+    fn is_in_place(&self) -> bool {
+        self.job.kind() == MirrorKind::MirrorInPlace
+    }
+
+    /// Returns whether the entry belongs to Mortar's own repairs, which a restore leaves alone.
+    fn is_exempt(&self, directory: Node, name: &[u8]) -> bool {
+        self.is_in_place()
+            && directory.gfid == Gfid::ROOT
+            && (name == SPLIT_DIR.as_bytes() || name.starts_with(QUARANTINE_DIR.as_bytes()))
+    }
+
+    /// Returns whether this job has created `object`.
+    fn has_created(&self, object: &Object) -> bool {
+        let follows_safety = |volume: &Volume| {
+            volume
+                .ready_snapshots()
+                .any(|it| it.name == self.job.safety_name() && it.number <= object.born)
+        };
+        !self.is_in_place() || self.target.with_volume(follows_safety) == Ok(true)
+    }
+
+    /// Returns whether the job may change `object`. In place, the safety snapshot must cover it.
+    fn owns(&self, object: &Object) -> bool {
+        !self.is_in_place()
+            || self.job.projects.is_empty()
+            || self.job.projects.contains(&object.project)
+    }
+
+    /// Returns whether `object` of the target is certainly not in the snapshot.
+    fn is_newer(&self, object: &Object) -> bool {
+        !self.is_in_place() || object.born >= self.source.snapshot.number
+    }
+
+    /// Records progress. Fails with EINTR once this attempt is no longer wanted.
+    fn count(&self, add: impl FnOnce(&mut MirrorProgress)) -> Result<(), FsError> {
+        add(&mut self.progress.lock());
+        let is_wanted = self.target.with_volume(|volume| {
+            volume.status() == VolumeStatus::VolumeStarted
+                && volume
+                    .mirror(self.job.id)
+                    .is_some_and(|it| it.run <= self.job.run)
+        })?;
+        is_wanted.then_some(()).ok_or(FsError::Interrupted)
+    }
+
+    /// Returns the entries of `from` that belong into `to`.
+    fn wanted(&self, from: Node, to: Node) -> Result<Vec<(DirEntry, Node)>, FsError> {
+        let mut all = Vec::new();
+        self.source.each_entry(from, |entry, node| {
+            all.extend((!self.is_exempt(to, &entry.name)).then(|| (entry.clone(), node)));
+            Ok(())
+        })?;
+        Ok(all)
+    }
+
+    /// Returns `None` if the entry was dangling, or its file was in another quota. Its name is then left alone.
+    fn header(&self, from: &mut Node) -> Result<Option<HealObjectStep>, FsError> {
+        match self.source.header(from) {
+            Err(FsError::Stale | FsError::Access) => Ok(None),
+            header => header.map(Some),
+        }
+    }
+
+    /// Returns the attributes of `from`, if it is a survivor.
+    fn survivor(&self, from: Node) -> Result<Option<Object>, FsError> {
+        if !self.is_in_place() || self.open_files.contains(&from.gfid) {
+            return Ok(None);
+        }
+        Ok(self
+            .existing(from)?
+            .filter(|it| it.nlink > 0 && self.owns(it) && !self.is_newer(it)))
+    }
+
+    /// Returns the pairs of subdirectories.
+    fn add_entries(&mut self, from: Node, to: Node) -> Result<Vec<(Node, Node)>, FsError> {
+        let mut below = Vec::new();
+        for (entry, mut from) in self.wanted(from, to)? {
+            self.count(|it| it.objects += 1)?;
+            let found = self.find(to, &entry.name)?;
+            let is_same = found
+                .is_some_and(|it| it.gfid == entry.gfid && !it.is_dir() && !self.is_newer(&it))
+                && !self.open_files.contains(&from.gfid);
+            if is_same && self.source.changes(&mut from, u64::MAX) == Ok(None) {
+                continue;
+            }
+            match self
+                .header(&mut from)?
+                .filter(|_| found.is_none_or(|it| self.owns(&it)))
+            {
+                Some(header) => {
+                    let placed = self.add_entry((from, &header), (to, &entry.name), found)?;
+                    below.extend(entry.is_dir().then_some((from, placed)));
+                }
+                None => self.count(|it| it.skipped += 1)?,
+            }
+        }
+        Ok(below)
+    }
+
+    /// Gives the entry `name` of `parent` the object `from`. `found` has that name now.
+    fn add_entry(
+        &mut self,
+        (from, header): (Node, &HealObjectStep),
+        (parent, name): (Node, &Bytes),
+        found: Option<Object>,
+    ) -> Result<Node, FsError> {
+        let (wanted, copy) = (
+            header.object.ok_or(FsError::Io)?,
+            self.copies.get(&from.gfid).copied(),
+        );
+        let known = copy.map_or_else(|| self.survivor(from), |it| self.existing(it))?;
+        let is_reusable = |it: &Object| {
+            let gfid = Node::of(it).gfid;
+            // Another name of the file may be outside the target.
+            let fits = it.is_dir() && wanted.is_dir()
+                || it.is_file() && wanted.is_file() && (it.nlink == 1 || self.has_created(it));
+            fits && self.is_newer(it)
+                && !self.open_files.contains(&gfid)
+                && !self.claimed.contains(&gfid)
+        };
+        let mut placed =
+            found.filter(|it| known.map_or_else(|| is_reusable(it), |known| known.gfid == it.gfid));
+        if placed.is_none() {
+            found
+                .iter()
+                .try_for_each(|it| self.set_aside(parent, name, it))?;
+            placed = known.map_or(Ok(None), |it| self.attach(it, parent, name))?;
+        }
+        let placed = match placed {
+            Some(placed) if copy.is_some() => return Ok(Node::of(&placed)),
+            Some(placed) => placed,
+            None => {
+                self.count(|it| it.skipped += u64::from(known.is_some() && wanted.nlink > 1))?;
+                let create = Create {
+                    name: name.clone(),
+                    mode: wanted.mode & !0o7077,
+                    rdev: wanted.rdev,
+                    target: header.target.clone(),
+                    ..Create::default()
+                };
+                let near =
+                    (!wanted.is_dir() && wanted.size < SPREAD_BYTES_MIN).then_some(parent.gfid);
+                self.completed(self.target.create(parent, create, near)?)?
+                    .ok_or(FsError::Stale)?
+            }
+        };
+        let node = Node::of(&placed);
+        if !wanted.is_dir() {
+            self.copy_attributes(header, &self.copy_data((from, &wanted), placed)?)?;
+            if node.gfid != from.gfid && wanted.nlink.max(placed.nlink) > 1 {
+                (self.claimed.len() < LINKED_FILES_MAX)
+                    .then_some(())
+                    .ok_or(FsError::TooManyLinks)?;
+                self.copies.insert(from.gfid, node);
+                self.claimed.insert(node.gfid);
+            }
+        }
+        Ok(node)
+    }
+
+    /// Removes the entries that `from` lacks, and then copies its attributes. Returns the pairs of subdirectories.
+    fn finish_directory(&mut self, mut from: Node, to: Node) -> Result<Vec<(Node, Node)>, FsError> {
+        let Some(header) = self.header(&mut from)? else {
+            return Ok(Vec::new());
+        };
+        let (wanted, mut below) = (self.wanted(from, to)?, Vec::new());
+        let names = BTreeSet::from_iter(wanted.iter().map(|it| &it.0.name));
+        self.remove_below(to, |it| !names.contains(it), |_| true)?;
+        // Users stay out of a copy that has no fence.
+        if self.job.excludes_clients() || to.gfid != node_of(&self.job.to)?.gfid {
+            self.copy_attributes(&header, &self.target.attributes(to)?)?;
+        }
+        for (entry, from) in wanted.iter().filter(|it| it.0.is_dir()) {
+            below.extend(
+                self.find(to, &entry.name)?
+                    .filter(|it| it.is_dir() && self.owns(it))
+                    .map(|it| (*from, Node::of(&it))),
+            );
+        }
+        Ok(below)
+    }
+}

@@ -1,0 +1,142 @@
+//! Estimates the space that a job needs, and compares it with what there is. It changes nothing.
+//!
+//! The space that the job frees does not count, because an undo needs it again.
+
+use std::collections::BTreeMap;
+
+use mortar_common::FsError;
+use mortar_common::placement::SetIndex;
+use mortar_proto::data::op::Op;
+use mortar_proto::data::result::Ok as Answer;
+use mortar_proto::data::{DiskSpace, Object, StatFsOp};
+use mortar_proto::snapshots::{BLOCK_BYTES, SEARCH_BYTES};
+
+use super::{Walk, node_of};
+use crate::volume_tree::Node;
+
+/// What each replica set needs for a fence and a safety snapshot.
+const BASE: DiskSpace = DiskSpace {
+    bytes: 256 << 10,
+    objects: 16,
+};
+/// What a version needs apart from its blocks: a header, and this much for each block, even for a hole.
+const HEADER_BYTES: u64 = 4096;
+const TABLE_ENTRY_BYTES: u64 = 8;
+
+fn add(sum: &mut DiskSpace, more: DiskSpace) {
+    (sum.bytes, sum.objects) = (
+        sum.bytes.saturating_add(more.bytes),
+        sum.objects.saturating_add(more.objects),
+    );
+}
+
+fn shortage(place: &str, needed: DiskSpace, free: DiskSpace) -> Option<String> {
+    let (needed, free, unit) = match (needed.bytes > free.bytes, needed.objects > free.objects) {
+        (true, _) => (needed.bytes.div_ceil(1 << 20), free.bytes >> 20, "MiB"),
+        (false, true) => (needed.objects, free.objects, "inodes"),
+        (false, false) => return None,
+    };
+    Some(format!(
+        "it needs {needed} {unit} in {place}, and only {free} {unit} are free: delete other snapshots, or files that are in none"
+    ))
+}
+
+impl Walk {
+    /// Describes what space is lacking, if any. Counts the objects of the source and the bytes to copy as its progress.
+    pub fn find_shortage(&mut self) -> Result<Option<String>, FsError> {
+        // A survivor needs space in its own set. A new object can be in any.
+        let (mut by_set, mut needed, mut free) =
+            (BTreeMap::new(), DiskSpace::default(), DiskSpace::default());
+        let mut pending = vec![node_of(&self.job.from)?];
+        while let Some(directory) = pending.pop() {
+            self.source.each_entry(directory, |entry, mut from| {
+                let Some(wanted) = self.header(&mut from)?.and_then(|it| it.object) else {
+                    return Ok(());
+                };
+                pending.extend(entry.is_dir().then_some(from));
+                let (sum, mut space) = match self.survivor(from)? {
+                    Some(present) => (
+                        by_set.entry(from.home).or_insert(BASE),
+                        self.space_to_revert(from, &wanted, &present)?,
+                    ),
+                    None => (
+                        &mut needed,
+                        DiskSpace {
+                            bytes: wanted.blocks * 512,
+                            objects: 1 + u64::from(wanted.is_dir()),
+                        },
+                    ),
+                };
+                space.bytes /= u64::from(wanted.nlink.max(1));
+                add(sum, space);
+                self.count(|it| {
+                    (it.objects, it.bytes) = (it.objects + 1, it.bytes.saturating_add(space.bytes))
+                })
+            })?;
+        }
+        for set in self.target.layout()?.sets() {
+            let (own, (left, sharers)) = (
+                by_set.remove(&Some(set)).unwrap_or(BASE),
+                self.free_space(set)?,
+            );
+            if let Some(why) = shortage(&format!("replica set {}", set.0), own, left)
+                .filter(|_| self.is_in_place())
+            {
+                return Ok(Some(why));
+            }
+            add(&mut needed, own);
+            add(
+                &mut free,
+                DiskSpace {
+                    bytes: left.bytes / sharers,
+                    objects: left.objects / sharers,
+                },
+            );
+        }
+        Ok(shortage("the volume", needed, free))
+    }
+
+    /// The safety snapshot saves what is overwritten or cut off.
+    fn space_to_revert(
+        &self,
+        mut from: Node,
+        wanted: &Object,
+        present: &Object,
+    ) -> Result<DiskSpace, FsError> {
+        let mut bytes = present.size.saturating_sub(wanted.size);
+        for window in (0..wanted.size.max(1)).step_by(SEARCH_BYTES as usize) {
+            let Some(blocks) = self.source.changes(&mut from, window)? else {
+                return Ok(DiskSpace::default());
+            };
+            bytes += blocks.len() as u64 * BLOCK_BYTES;
+        }
+        let table = bytes.min(present.size) / BLOCK_BYTES * TABLE_ENTRY_BYTES;
+        Ok(DiskSpace {
+            bytes: HEADER_BYTES + table + bytes.min(wanted.blocks.max(present.blocks) * 512),
+            objects: 1,
+        })
+    }
+
+    /// Also returns how many sets share that disk.
+    fn free_space(&self, set: SetIndex) -> Result<(DiskSpace, u64), FsError> {
+        let Some(Answer::Statfs(disk)) = self.target.call_set(set, &Op::Statfs(StatFsOp {}))?.ok
+        else {
+            return Err(FsError::Io);
+        };
+        let (sharers, inodes) = (
+            u64::from(disk.sharers.max(1)),
+            if disk.files == 0 {
+                u64::MAX
+            } else {
+                disk.files_free
+            },
+        );
+        Ok((
+            DiskSpace {
+                bytes: disk.blocks_available * disk.block_size,
+                objects: inodes,
+            },
+            sharers,
+        ))
+    }
+}

@@ -1,0 +1,319 @@
+//! Drives [`brickd_history`]: keeps the catalog of folders, and orders the steps that it plans.
+
+mod barrier;
+mod changes;
+mod open_files;
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use brickd_history::{Cache, Catalog, History, HistoryError, Round};
+use brickd_namespace::keys::{Key, Keys, Mode, keys_of_all};
+use brickd_namespace::lease_table::{Author, broken_by};
+use brickd_namespace::plan::{OtherSets, PlanError};
+use brickd_store::brick::BrickError;
+use mortar_common::{FsError, Gfid, ProjectId};
+use mortar_proto::data::FsyncStep;
+use mortar_proto::data::change::Step;
+use tracing::warn;
+
+use super::order::ChangeError;
+use super::serve::{NotServed, error_result};
+use crate::{Replica, Tenure};
+
+pub(super) use changes::Delay;
+
+/// A local record that says that this brick's folders must be marked as damaged before they are used.
+const DISTRUST_RECORD: &str = "snapshots-damaged";
+/// A range that is unreadable after this many repairs counts as lost.
+const REPAIRS_MAX: usize = 4;
+/// A write of one page saves a whole block.
+const PAGES_PER_BLOCK: u64 = 16;
+
+/// A primary's state for snapshots. It ends with the tenure.
+#[derive(Default)]
+pub(super) struct HistoryState {
+    barrier: barrier::Barrier,
+    cache: Cache,
+}
+
+/// Why work on the history has failed.
+#[derive(Debug)]
+pub enum HistoryFailure {
+    /// The request fails with this error.
+    Refused(FsError),
+    /// The request must be sent again.
+    NotServed(NotServed),
+}
+
+impl From<FsError> for HistoryFailure {
+    fn from(error: FsError) -> Self {
+        HistoryFailure::Refused(error)
+    }
+}
+
+impl From<NotServed> for HistoryFailure {
+    fn from(status: NotServed) -> Self {
+        HistoryFailure::NotServed(status)
+    }
+}
+
+impl From<PlanError> for HistoryFailure {
+    fn from(error: PlanError) -> Self {
+        let errno = error.fs_error();
+        error_result(error).map_or_else(Self::from, |_| errno.into())
+    }
+}
+
+impl From<BrickError> for HistoryFailure {
+    fn from(error: BrickError) -> Self {
+        PlanError::from(error).into()
+    }
+}
+
+impl From<ChangeError> for HistoryFailure {
+    fn from(error: ChangeError) -> Self {
+        match error {
+            ChangeError::NoSpace => FsError::NoSpace.into(),
+            other => NotServed::from(other).into(),
+        }
+    }
+}
+
+type Outcome<T> = Result<T, HistoryFailure>;
+
+fn catalog_key() -> Keys {
+    let mut keys = Keys::none();
+    keys.add(Key::Object(Gfid::HISTORY), Mode::Change);
+    keys
+}
+
+impl Replica {
+    /// Sets the newest snapshot that was taken before this replica set was added.
+    pub fn set_preceding_snapshot(&self, number: u32) {
+        self.preceding_snapshot.store(number, Ordering::Relaxed);
+    }
+
+    /// Durably notes that this brick is about to serve although its files may be from different moments.
+    pub(crate) fn distrust_history(&self) -> Result<(), BrickError> {
+        match self.object_exists(Gfid::HISTORY) {
+            true => self.store.replace_records(DISTRUST_RECORD, &[vec![1]]),
+            false => Ok(()),
+        }
+    }
+
+    /// Returns how much more space a small write may need than its own.
+    pub(super) fn write_amplification(&self) -> u64 {
+        if self
+            .loaded_catalog()
+            .is_some_and(|it| it.1.newest(..).is_some())
+        {
+            PAGES_PER_BLOCK
+        } else {
+            1
+        }
+    }
+
+    fn loaded_catalog(&self) -> Option<(Arc<Tenure>, Arc<Catalog>)> {
+        let tenure = self.tenure()?;
+        tenure.history.barrier.catalog().map(|it| (tenure, it))
+    }
+
+    /// Returns the folders. The first call of a tenure loads them, so the caller must hold no conflict key.
+    pub fn catalog(self: &Arc<Self>) -> Outcome<Arc<Catalog>> {
+        if let Some((_, catalog)) = self.loaded_catalog() {
+            return Ok(catalog);
+        }
+        let _guard = self.lock_keys(catalog_key());
+        let tenure = self.tenure();
+        self.wait_until_readable()?;
+        let tenure = tenure.ok_or_else(|| NotServed::not_ready("the primary is taking over"))?;
+        if let Some(catalog) = tenure.history.barrier.catalog() {
+            return Ok(catalog);
+        }
+        let stored = Catalog::load(&(&*self.store as &dyn brickd_store::brick::Store))?;
+        let mut catalog = stored.clone();
+        if stored != Catalog::default() && !self.store.read_records(DISTRUST_RECORD)?.is_empty() {
+            catalog.damage(..);
+            let steps = self
+                .with_internal_context(&Keys::none(), None, |it| catalog.steps_from(&stored, it))?;
+            if !steps.is_empty() {
+                warn!(
+                    "the snapshots of this replica set are damaged: a restored or outdated brick has begun to serve"
+                );
+            }
+            steps
+                .into_iter()
+                .try_for_each(|it| self.order_internal(it).map(drop))?;
+            self.store.replace_records(DISTRUST_RECORD, &[])?;
+        }
+        if catalog.numbers(..).next().is_some() {
+            // The last primary may have died between writing a commit mark and syncing it.
+            self.sync_for_history()?;
+        }
+        Ok(tenure.history.barrier.install(catalog))
+    }
+
+    fn sync_for_history(self: &Arc<Self>) -> Result<u64, ChangeError> {
+        self.order_internal(Step::Fsync(FsyncStep {
+            gfid: Some(Gfid::HISTORY),
+            data_only: false,
+            whole_brick: true,
+        }))
+    }
+
+    /// Changes the folders durably, and only then in memory. `edit` may run several times.
+    pub fn edit_catalog(
+        self: &Arc<Self>,
+        others: Option<OtherSets<'_>>,
+        edit: impl Fn(&mut Catalog) -> Result<(), FsError>,
+    ) -> Outcome<()> {
+        let plan = |history: &History<'_>| {
+            history.require(catalog_key())?;
+            let mut catalog = history.catalog.clone();
+            edit(&mut catalog)?;
+            let steps = catalog.steps_from(history.catalog, history.context)?;
+            history.require(keys_of_all(&steps, None))?;
+            Ok((catalog, steps))
+        };
+        self.with_history(
+            (others, ProjectId::NONE),
+            plan,
+            |tenure, (catalog, steps)| {
+                if steps.is_empty() {
+                    return Ok(());
+                }
+                let _recalled = self.recall(broken_by(&steps), Author::Server);
+                let ordered = steps
+                    .into_iter()
+                    .try_for_each(|it| self.order_internal(it).map(drop));
+                match ordered {
+                    Ok(()) => drop(tenure.history.barrier.install(catalog)),
+                    Err(_) => tenure.history.barrier.unload(),
+                }
+                Ok(ordered?)
+            },
+        )
+    }
+
+    /// Calls `read` under the keys that it asks for. It may see only the project `confined_to`.
+    pub fn read_history<T>(
+        self: &Arc<Self>,
+        others: Option<OtherSets<'_>>,
+        confined_to: ProjectId,
+        mut read: impl FnMut(&History<'_>) -> brickd_history::Result<T>,
+    ) -> Outcome<T> {
+        // Another replica may have an intact copy, so a reader does not give up the snapshots.
+        let plan = |history: &History<'_>| {
+            read(history).map_err(|it| match it {
+                HistoryError::Corrupt(_) => {
+                    warn!("{it}");
+                    FsError::Io.into()
+                }
+                other => other,
+            })
+        };
+        self.with_history((others, confined_to), plan, |_, found| Ok(found))
+    }
+
+    /// Orders the rounds that `plan` returns, each under its own keys, until none follows.
+    pub fn run_rounds(
+        self: &Arc<Self>,
+        others: Option<OtherSets<'_>>,
+        plan: impl Fn(&History<'_>, u64) -> brickd_history::Result<Round>,
+    ) -> Outcome<()> {
+        let mut cursor = Some(0);
+        while let Some(at) = cursor {
+            let plan = |history: &History<'_>| {
+                plan(history, at).and_then(|round| {
+                    history
+                        .require(keys_of_all(round.steps.iter().map(|it| &it.0), None))
+                        .map(|()| round)
+                })
+            };
+            let loses_in;
+            (cursor, loses_in) =
+                self.with_history((others, ProjectId::NONE), plan, |_, round| {
+                    let _charge = self.charge(round.space());
+                    round.steps.into_iter().try_for_each(|(step, payload)| {
+                        self.order_with_payload(step, payload).map(drop)
+                    })?;
+                    Ok((round.next, round.loses_in))
+                })?;
+            if let Some(number) = loses_in {
+                self.edit_catalog(others, |it| {
+                    it.record_loss(number);
+                    Ok(())
+                })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Supplies what `plan` asks for until it succeeds, and then runs `execute` under the same keys.
+    fn with_history<P, T>(
+        self: &Arc<Self>,
+        (others, confined_to): (Option<OtherSets<'_>>, ProjectId),
+        mut plan: impl FnMut(&History<'_>) -> brickd_history::Result<P>,
+        execute: impl FnOnce(&Tenure, P) -> Outcome<T>,
+    ) -> Outcome<T> {
+        let (mut keys, mut repaired, mut lost) =
+            (Keys::none(), Vec::<(Gfid, Range<u64>)>::new(), Vec::new());
+        loop {
+            let guard = self.lock_keys(keys.clone());
+            let Some((tenure, catalog)) = self.loaded_catalog() else {
+                drop(guard);
+                self.catalog()?;
+                continue;
+            };
+            let planned = self.with_internal_context(&keys, others, |context| {
+                let context = &brickd_namespace::plan::Context {
+                    confined_to,
+                    ..context.clone()
+                };
+                plan(&History::new(
+                    context,
+                    &catalog,
+                    &tenure.history.cache,
+                    &lost,
+                ))
+            });
+            let error = match planned {
+                Ok(planned) => return execute(&tenure, planned),
+                Err(error) => error,
+            };
+            drop(guard);
+            match error {
+                HistoryError::Plan(error) => return Err(error.into()),
+                HistoryError::MoreKeys(more) => keys = keys.union(&more),
+                HistoryError::Unreadable(gfid, range) => {
+                    let bad = (gfid, range.clone());
+                    let is_repaired = repaired.iter().filter(|it| **it == bad).count()
+                        < REPAIRS_MAX
+                        && self
+                            .read_and_repair(gfid, range)
+                            .map_err(|it| NotServed::not_ready(it.to_string()))?
+                            .is_some();
+                    if is_repaired {
+                        repaired.push(bad)
+                    } else {
+                        lost.push(bad)
+                    }
+                }
+                HistoryError::Corrupt(name) => {
+                    warn!("{error}: this and the older snapshots of the replica set are damaged");
+                    self.damage_folders(name.number)?;
+                }
+            }
+        }
+    }
+
+    /// Marks the folders up to `number` as damaged.
+    pub fn damage_folders(self: &Arc<Self>, number: u32) -> Outcome<()> {
+        self.edit_catalog(None, |it| {
+            it.damage(..=number);
+            Ok(())
+        })
+    }
+}

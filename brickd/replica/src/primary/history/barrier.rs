@@ -1,0 +1,194 @@
+//! The barrier that makes a snapshot crash-consistent across replica sets.
+//!
+//! | phase | effect in each set | the failure that it prevents |
+//! |---|---|---|
+//! | quiesce | renames and rmdirs wait; buffered writes are flushed | a directory has two names; a returned write is missing |
+//! | hold | all changes wait | data goes to a set that is cut, then its commit record to one that is not |
+//! | cut | changes are saved for the new folder, and continue | |
+//! | seal | the bricks are synced, and the folder is marked ready | a power loss changes a ready snapshot |
+//!
+//! The cut is in memory only, so the pause includes no disk write. A phase that lasts too long, or a
+//! failover, ends the attempt. A change waits without its conflict keys, and is then planned again.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use brickd_history::Catalog;
+use mortar_common::FsError;
+use mortar_proto::data::FolderState::{FolderCut, FolderPending, FolderReady};
+use mortar_proto::registry::Snapshot;
+use mortar_sys::{Mutex, MutexGuard, Signal, now_ms};
+
+use super::{Outcome, catalog_key};
+use crate::{Replica, Tenure};
+
+const QUIESCE_MS_MAX: u64 = 2_000;
+const HOLD_MS_MAX: u64 = 500;
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+enum Phase {
+    #[default]
+    Open,
+    Quiesced,
+    Held,
+}
+
+#[derive(Default)]
+pub(super) struct Barrier {
+    state: Mutex<State>,
+    changed: Signal,
+}
+
+#[derive(Default)]
+struct State {
+    catalog: Option<Arc<Catalog>>,
+    /// The snapshot of the last attempt. It gets no second one, in case a delayed duplicate arrives.
+    number: u32,
+    phase: Phase,
+    until_ms: u64,
+    /// The operations in flight, by the phase that must wait for them.
+    running: [usize; 3],
+}
+
+/// Lets one operation through the barrier.
+pub struct Pass(Arc<Tenure>, Phase);
+
+impl Drop for Pass {
+    fn drop(&mut self) {
+        let barrier = &self.0.history.barrier;
+        barrier.state.lock().running[self.1 as usize] -= 1;
+        barrier.changed.notify_all();
+    }
+}
+
+impl Pass {
+    /// Admits a change that was planned with `catalog`, unless that is outdated or changes are held.
+    pub(super) fn for_change(tenure: Arc<Tenure>, catalog: &Arc<Catalog>) -> Option<Pass> {
+        let mut state = tenure.history.barrier.state.lock();
+        state
+            .catalog
+            .as_ref()
+            .filter(|it| Arc::ptr_eq(it, catalog) && state.phase < Phase::Held)?;
+        state.running[Phase::Held as usize] += 1;
+        drop(state);
+        Some(Pass(tenure, Phase::Held))
+    }
+}
+
+impl Barrier {
+    pub fn catalog(&self) -> Option<Arc<Catalog>> {
+        self.state.lock().catalog.clone()
+    }
+
+    pub fn install(&self, catalog: Catalog) -> Arc<Catalog> {
+        self.state.lock().catalog.insert(Arc::new(catalog)).clone()
+    }
+
+    pub fn unload(&self) {
+        self.state.lock().catalog = None;
+    }
+
+    pub fn wait_while_held(&self) {
+        drop(self.wait_while(|it| it.phase == Phase::Held));
+    }
+
+    /// Waits while `is_blocked`, at most until the phase has timed out.
+    fn wait_while(&self, is_blocked: impl Fn(&State) -> bool) -> MutexGuard<'_, State> {
+        let mut state = self.state.lock();
+        while state.phase != Phase::Open {
+            match state.until_ms.saturating_sub(now_ms()) {
+                0 => state.phase = Phase::Open,
+                left_ms if is_blocked(&state) => {
+                    state = self
+                        .changed
+                        .wait_timeout(state, Duration::from_millis(left_ms))
+                }
+                _ => break,
+            }
+        }
+        state
+    }
+
+    /// Waits for the operations that `phase` stops. Fails unless the attempt `number` is still in that phase.
+    fn drain(&self, number: u32, phase: Phase) -> Result<MutexGuard<'_, State>, FsError> {
+        let is_current = |it: &State| (it.number, it.phase) == (number, phase);
+        Some(self.wait_while(|it| is_current(it) && it.running[phase as usize] > 0))
+            .filter(|it| is_current(it))
+            .ok_or(FsError::Busy)
+    }
+}
+
+impl Replica {
+    /// Admits an operation that changes two replica sets, one after the other.
+    pub fn begin_compound_change(&self) -> Option<impl Sized + use<>> {
+        let tenure = self.tenure()?;
+        tenure.history.barrier.wait_while(|_| true).running[Phase::Quiesced as usize] += 1;
+        Some(Pass(tenure, Phase::Quiesced))
+    }
+
+    /// Returns whether a snapshot is waiting for buffered writes.
+    pub(crate) fn is_quiesced(&self) -> bool {
+        self.tenure()
+            .is_some_and(|it| it.history.barrier.wait_while(|_| false).phase != Phase::Open)
+    }
+
+    /// Begins the attempt to take the snapshot `number`.
+    pub fn quiesce(&self, number: u32) -> Result<(), FsError> {
+        let tenure = self.tenure().ok_or(FsError::Busy)?;
+        let mut state = tenure.history.barrier.wait_while(|_| false);
+        if state.phase == Phase::Open && state.number < number {
+            (state.number, state.phase, state.until_ms) =
+                (number, Phase::Quiesced, now_ms() + QUIESCE_MS_MAX);
+        }
+        drop(state);
+        self.flush_write_leases();
+        tenure
+            .history
+            .barrier
+            .drain(number, Phase::Quiesced)
+            .map(drop)
+    }
+
+    /// Stops new changes, and waits for those in flight.
+    pub fn hold(&self, number: u32) -> Result<(), FsError> {
+        let tenure = self.tenure().ok_or(FsError::Busy)?;
+        if let Ok(mut state) = tenure.history.barrier.drain(number, Phase::Quiesced) {
+            (state.phase, state.until_ms) = (Phase::Held, now_ms() + HOLD_MS_MAX);
+            tenure.history.barrier.changed.notify_all();
+        }
+        tenure.history.barrier.drain(number, Phase::Held).map(drop)
+    }
+
+    /// Makes this moment the content of `snapshot`, and lets changes continue.
+    pub fn cut(&self, snapshot: &Snapshot) -> Result<(), FsError> {
+        let _guard = self.lock_keys(catalog_key());
+        let (tenure, catalog) = self.loaded_catalog().ok_or(FsError::Busy)?;
+        let mut next = Catalog::clone(&catalog);
+        next.advance(snapshot, [FolderPending, FolderCut])?;
+        if next != *catalog {
+            tenure
+                .history
+                .barrier
+                .drain(snapshot.number, Phase::Held)?
+                .catalog = Some(Arc::new(next));
+        }
+        self.end_barrier(snapshot.number);
+        Ok(())
+    }
+
+    /// Lets the changes continue that the attempt `number` has stopped.
+    pub fn end_barrier(&self, number: u32) {
+        let Some(tenure) = self.tenure() else { return };
+        let mut state = tenure.history.barrier.state.lock();
+        if state.number == number {
+            state.phase = Phase::Open;
+        }
+        tenure.history.barrier.changed.notify_all();
+    }
+
+    /// Makes the content of `snapshot` durable, and marks it ready.
+    pub fn seal(self: &Arc<Self>, snapshot: &Snapshot) -> Outcome<()> {
+        self.sync_for_history()?;
+        self.edit_catalog(None, |it| it.advance(snapshot, [FolderCut, FolderReady]))
+    }
+}

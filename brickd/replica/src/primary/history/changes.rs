@@ -1,0 +1,175 @@
+//! Keeps a change from being ordered until the snapshots have what it destroys.
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use brickd_history::{History, HistoryError, Need, Part, Round};
+use brickd_namespace::keys::{Keys, keys_of};
+use brickd_namespace::plan::{Context, OtherSets, PlanError, is_internal};
+use brickd_namespace::session_state::SessionTable;
+use brickd_store::steps::is_memory_only;
+use mortar_common::destruction::Site;
+use mortar_common::{FsError, Gfid, ProjectId};
+use mortar_proto::data::FreeStep;
+use mortar_proto::data::change::Step;
+
+use super::barrier::Pass;
+use super::{HistoryFailure, Outcome};
+use crate::Replica;
+
+/// Why a change must release its keys, and be planned again.
+pub enum Delay {
+    Load,
+    Barrier,
+    Keys(Keys),
+    Need(Need),
+    Failed(PlanError),
+}
+
+impl From<HistoryError> for Delay {
+    fn from(error: HistoryError) -> Self {
+        match error {
+            HistoryError::MoreKeys(keys) => Delay::Keys(keys),
+            HistoryError::Plan(error) => Delay::Failed(error),
+            HistoryError::Unreadable(..) | HistoryError::Corrupt(_) => {
+                Delay::Failed(FsError::Io.into())
+            }
+        }
+    }
+}
+
+impl Replica {
+    /// Amends the `steps` of a change for the snapshots. Returns the steps that must follow them, and a
+    /// pass that must live until all are applied.
+    pub(in crate::primary) fn admit_steps<'a>(
+        &self,
+        steps: impl Iterator<Item = &'a mut Step>,
+        context: &Context<'_>,
+    ) -> Result<(Vec<Step>, Option<Pass>), Delay> {
+        let mut steps = steps
+            .filter(|it| !is_memory_only(it) && !matches!(it, Step::Fsync(_)))
+            .peekable();
+        // The copy of a migrating object is nobody's state yet.
+        if steps.peek().is_none() || context.others.is_some_and(|it| it.migration.is_some()) {
+            return Ok((Vec::new(), None));
+        }
+        let (tenure, catalog) = self.loaded_catalog().ok_or(Delay::Load)?;
+        let (born, mut keeps) = (
+            catalog
+                .newest(..)
+                .unwrap_or(0)
+                .max(self.preceding_snapshot.load(Ordering::Relaxed)),
+            Vec::new(),
+        );
+        if born != 0 {
+            let (history, mut steps) = (
+                History::new(context, &catalog, &tenure.history.cache, &[]),
+                Vec::from_iter(steps),
+            );
+            for step in &mut steps {
+                history
+                    .need_of(step)?
+                    .map_or(Ok(()), |it| Err(Delay::Need(it)))?;
+                if let Step::Create(create) = step
+                    && !create.gfid.is_some_and(is_internal)
+                {
+                    create.born = born;
+                }
+            }
+            keeps = history.keep_freed(&mut steps)?;
+        }
+        Ok((
+            keeps,
+            Some(Pass::for_change(tenure, &catalog).ok_or(Delay::Barrier)?),
+        ))
+    }
+
+    /// Removes the cause of `delay`, and returns the further keys that the change needs.
+    pub(in crate::primary) fn resolve_delay(
+        self: &Arc<Self>,
+        delay: Delay,
+        others: Option<OtherSets<'_>>,
+    ) -> Outcome<Keys> {
+        match delay {
+            Delay::Keys(keys) => return Ok(keys),
+            Delay::Failed(error) => return Err(error.into()),
+            Delay::Load => drop(self.catalog()?),
+            Delay::Barrier => self
+                .tenure()
+                .iter()
+                .for_each(|it| it.history.barrier.wait_while_held()),
+            Delay::Need(Need::Join(projects)) => self.edit_catalog(others, |it| {
+                it.join(projects);
+                Ok(())
+            })?,
+            Delay::Need(Need::Save(gfid, part)) => {
+                let save = || self.save(others, gfid, &part);
+                match save() {
+                    Err(HistoryFailure::Refused(FsError::NoSpace)) => {
+                        self.wait_for_fresh_space_reports();
+                        save()?
+                    }
+                    // The object has migrated. The next plan says so, if that concerns the client.
+                    Err(HistoryFailure::Refused(FsError::Stale)) => {}
+                    other => other?,
+                }
+            }
+        }
+        Ok(Keys::none())
+    }
+
+    /// A new snapshot makes a long save start over. It then holds off further snapshots, or it might never end.
+    fn save(
+        self: &Arc<Self>,
+        others: Option<OtherSets<'_>>,
+        gfid: Gfid,
+        part: &Part,
+    ) -> Outcome<()> {
+        let (newest, was_overtaken) = (self.catalog()?.newest(..), Cell::new(false));
+        self.run_rounds(others, |it, cursor| {
+            was_overtaken.set(cursor > 0 && it.catalog.newest(..) > newest);
+            if was_overtaken.get() {
+                Ok(Round::default())
+            } else {
+                it.save(gfid, part, cursor)
+            }
+        })?;
+        if was_overtaken.get() {
+            let _pass = self.begin_compound_change();
+            self.run_rounds(others, |it, cursor| it.save(gfid, part, cursor))?;
+        }
+        Ok(())
+    }
+
+    /// Frees the orphan `file` if it `may_free` it, or keeps it for a snapshot.
+    pub(in crate::primary) fn free_orphan(
+        self: &Arc<Self>,
+        file: Gfid,
+        may_free: fn(&SessionTable, Gfid) -> bool,
+    ) -> Outcome<()> {
+        let free = Step::Free(FreeStep { gfid: Some(file) });
+        let plan = |history: &History<'_>| {
+            history.require(keys_of(&free))?;
+            // The marker of a file that has a name again is only removed.
+            Ok(match history.keep(file)? {
+                Some(keep) if self.store.object(file)?.nlink == 0 => keep,
+                Some(_) | None => free.clone(),
+            })
+        };
+        self.with_history((None, ProjectId::NONE), plan, |_, step| {
+            if !may_free(&self.lock_session_state(), file) {
+                return Ok(());
+            }
+            // Under the order lock, this does not depend on the conflict keys.
+            let mut step_at = |_| {
+                let is_closed = self.lock_session_state().openers(file).is_empty();
+                Site::UnlinkedFile
+                    .confirm(is_closed, file)
+                    .ok()
+                    .map(|()| step.clone())
+            };
+            Ok(self.order_maintenance(&mut step_at, None)?)
+        })
+    }
+}

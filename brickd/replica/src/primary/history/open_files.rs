@@ -1,0 +1,87 @@
+//! Finds and revokes the opens behind the fence of a restore.
+//!
+//! The restore gives the name of each open file to a copy. Freeing the original then makes every old
+//! descriptor fail, in clients of any release and in those that are silent now.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use brickd_namespace::session_state::Reclaim;
+use mortar_common::{FsError, Gfid};
+use mortar_proto::data::change::Step;
+use mortar_proto::data::{Fence, FolderList, ReleaseStep};
+
+use super::Outcome;
+use crate::Replica;
+
+/// More would not fit into a reply.
+const OPEN_FILES_MAX: usize = 40_000;
+/// Maximum number of mounts that are named.
+const HOLDERS_MAX: usize = 20;
+
+impl Replica {
+    /// Returns whether a restore keeps mounts from the objects with the quota tag `project`.
+    pub(crate) fn is_fenced(&self, project: u32) -> bool {
+        self.loaded_catalog()
+            .is_some_and(|it| it.1.fences.raised.iter().any(|it| it.excludes(project)))
+    }
+
+    /// Lists the files behind `fence` that are open. Fails with EAGAIN while
+    /// mounts reclaim their opens.
+    pub fn open_files(&self, fence: &Fence) -> Outcome<FolderList> {
+        let state = self.lock_session_state();
+        if state.reclaim() == Reclaim::Running {
+            return Err(FsError::Again.into());
+        }
+        let sessions = Vec::from_iter(
+            state
+                .sessions()
+                .into_iter()
+                .filter_map(|it| state.session_state(it)),
+        );
+        let mut files = BTreeSet::from_iter(sessions.iter().flat_map(|it| it.opens.clone()));
+        drop(state);
+        let is_inside = |gfid: &Gfid| match self.store.object(*gfid) {
+            Ok(object) => object.is_file() && fence.excludes(object.project),
+            Err(_) => self.object_exists(*gfid),
+        };
+        files.retain(is_inside);
+        if files.len() > OPEN_FILES_MAX {
+            return Err(FsError::TooBig.into());
+        }
+        let holders = sessions
+            .iter()
+            .filter(|it| it.opens.iter().any(|it| files.contains(it)))
+            .take(HOLDERS_MAX);
+        Ok(FolderList {
+            holders: holders
+                .map(|it| format!("{}:{}", it.host, it.mount_point))
+                .collect(),
+            open_files: files.into_iter().collect(),
+            ..FolderList::default()
+        })
+    }
+
+    /// Ends the opens and locks of the files behind `fence` that have no name, and frees them.
+    pub fn revoke_opens(self: &Arc<Self>, fence: &Fence) -> Outcome<()> {
+        if !self.catalog()?.fences.raised.contains(fence) {
+            return Err(FsError::Busy.into());
+        }
+
+        for file in self.open_files(fence)?.open_files {
+            let sessions = self.lock_session_state().openers(file);
+            for session in sessions {
+                let release = Step::Release(ReleaseStep {
+                    session: session.0,
+                    gfid: Some(file),
+                });
+                self.run_internal_step(&release, |it| it.is_orphan(file))?;
+            }
+            // The opens that mounts have made under a lease end too.
+            self.free_orphan(file, |it, file| {
+                it.is_orphan(file) && it.openers(file).is_empty()
+            })?;
+        }
+        Ok(())
+    }
+}

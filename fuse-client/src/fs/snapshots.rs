@@ -1,0 +1,440 @@
+//! The read-only file system below `.snaps`. It needs no opens, locks or leases, because nothing in it changes.
+//!
+//! A node ID mixes in the snapshot, or `cp .snaps/S/f f` would see one file. It also mixes in the directory
+//! that contains `.snaps`, because the kernel allows a directory only one name.
+
+mod content;
+mod listing;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use mortar_client::records::{Kept, Store};
+use mortar_client::session::{Call, Idempotency};
+use mortar_common::placement::{SetIndex, name_hash};
+use mortar_common::{FsError, Gfid};
+use mortar_proto::data::op::Op;
+use mortar_proto::data::result::Ok as Answer;
+use mortar_proto::data::snapshot_read::What;
+use mortar_proto::data::{Caller, HealObjectStep, Object, SnapshotRead, Time};
+use mortar_proto::mount::SnapshotInode;
+use mortar_proto::registry::Snapshot;
+use mortar_sys::{HashMap, Mutex};
+use prost::Message;
+
+use super::{Entry, Fs, FsResult, target_object};
+use crate::cache::{Attrs, NodeId};
+
+const DIRECTORY: &[u8] = b".snaps";
+/// How long the kernel caches what is in a snapshot. It then notices a deletion.
+const TIMEOUT: Duration = Duration::from_secs(1);
+/// How often all replica sets are asked for an object, which may migrate meanwhile.
+const SEARCHES_MAX: usize = 3;
+
+/// The inodes in `.snaps` that the kernel knows.
+#[derive(Debug)]
+pub(super) struct SnapshotInodes(Mutex<HashMap<NodeId, (Kept<SnapshotInode>, Cached)>>);
+
+#[derive(Clone, Debug, Default)]
+struct Cached {
+    header: Option<Arc<HealObjectStep>>,
+    home: Option<SetIndex>,
+}
+
+impl SnapshotInodes {
+    pub fn inherit(store: Store) -> Self {
+        SnapshotInodes(Mutex::new(
+            store
+                .inherit::<SnapshotInode>()
+                .map(|it| (NodeId(it.node), (it, Cached::default())))
+                .collect(),
+        ))
+    }
+
+    pub fn forget(&self, node: NodeId, lookups: u64) {
+        let mut all = self.0.lock();
+        if all.get_mut(&node).is_some_and(|it| {
+            it.0.update(|it| {
+                it.lookups = it.lookups.saturating_sub(lookups);
+                it.lookups == 0
+            })
+        }) {
+            all.remove(&node);
+        }
+    }
+
+    fn get(&self, node: NodeId) -> FsResult<(SnapshotInode, Cached)> {
+        self.0
+            .lock()
+            .get(&node)
+            .map(|it| (*it.0, it.1.clone()))
+            .ok_or(FsError::Stale)
+    }
+
+    fn update(&self, node: u64, change: impl FnOnce(&mut Cached)) {
+        if let Some(known) = self.0.lock().get_mut(&NodeId(node)) {
+            change(&mut known.1);
+        }
+    }
+}
+
+/// Returns the inode of the object `gfid` in the directory `parent`.
+fn child_of(parent: &SnapshotInode, gfid: Option<Gfid>) -> SnapshotInode {
+    let bits = name_hash(
+        gfid.unwrap_or_default(),
+        [parent.id, parent.anchor]
+            .map(u64::to_le_bytes)
+            .as_flattened(),
+    );
+    SnapshotInode {
+        node: NodeId::in_snapshots(bits).0,
+        gfid,
+        parent: parent.node,
+        lookups: 0,
+        ..*parent
+    }
+}
+
+/// Returns the inode of `snapshot` in the directory `snaps`.
+fn root_of(snaps: &SnapshotInode, snapshot: &Snapshot) -> SnapshotInode {
+    child_of(
+        &SnapshotInode {
+            number: snapshot.number,
+            id: snapshot.id,
+            ..*snaps
+        },
+        snaps.gfid,
+    )
+}
+
+fn attrs_of(header: &HealObjectStep, ino: u64) -> FsResult<Attrs> {
+    Ok(Attrs {
+        ino,
+        ..header
+            .object
+            .as_ref()
+            .and_then(Attrs::from_object)
+            .ok_or(FsError::Io)?
+            .1
+    })
+}
+
+impl Fs {
+    /// Returns the directory `path` of the snapshot `name`. Its inode stays for the life of the mount.
+    pub fn pin_snapshot(&self, name: &[u8], path: &[Vec<u8>]) -> FsResult<NodeId> {
+        let (all, caller) = (self.router.snapshots(), Caller::default());
+        let snapshot = all
+            .iter()
+            .find(|it| it.name.as_bytes() == name)
+            .ok_or(FsError::NotFound)?;
+        let above = SnapshotInode {
+            node: NodeId::ROOT.0,
+            gfid: Some(snapshot.root()),
+            ..SnapshotInode::default()
+        };
+        let top = self.snapshot_entry(caller, root_of(&above, snapshot), None, TIMEOUT)?;
+        let found = path.iter().try_fold(top, |parent, name| {
+            self.lookup_in_snapshots(caller, parent.node, name)
+        })?;
+        (found.attrs.file_type() == libc::S_IFDIR)
+            .then_some(found.node)
+            .ok_or(FsError::NotDirectory)
+    }
+
+    /// Makes `node`, a result of [`Fs::pin_snapshot`], the root of the mount.
+    pub fn set_snapshot_root(&self, node: NodeId) {
+        self.snapshot_root.get_or_init(|| node);
+    }
+
+    /// Returns the inode that the kernel means by `node`. A mount of a snapshot has no live ones.
+    pub fn mounted_node(&self, node: NodeId) -> NodeId {
+        self.snapshot_root
+            .get()
+            .copied()
+            .filter(|_| node == NodeId::ROOT)
+            .unwrap_or(node)
+    }
+
+    /// Completes the lookup of a `name` that the live directory `parent` lacks.
+    pub(super) fn lookup_snaps_directory(&self, parent: NodeId, name: &[u8]) -> FsResult<Entry> {
+        if name != DIRECTORY || !self.router.shows_snapshots() {
+            return Err(FsError::NotFound);
+        }
+        let live = SnapshotInode {
+            node: parent.0,
+            anchor: parent.0,
+            ..SnapshotInode::default()
+        };
+        self.snapshot_entry(
+            Caller::default(),
+            child_of(&live, Some(self.inodes.gfid(parent)?)),
+            None,
+            Duration::ZERO,
+        )
+    }
+
+    pub(super) fn lookup_in_snapshots(
+        &self,
+        caller: Caller,
+        parent: NodeId,
+        name: &[u8],
+    ) -> FsResult<Entry> {
+        let (directory, Cached { home, .. }) = self.snapshot_inodes.get(parent)?;
+        match name {
+            b"." => self.snapshot_entry(caller, directory, home, Duration::ZERO),
+            b".." => self.lookup(caller, NodeId(directory.parent), b"."),
+            _ if directory.number == 0 => {
+                let named = |all: &[Snapshot]| {
+                    all.iter()
+                        .find(|it| it.name.as_bytes() == name)
+                        .map(|it| root_of(&directory, it))
+                        .ok_or(FsError::NotFound)
+                };
+                let root = named(&self.router.snapshots())?;
+                if self.snapshot_inodes.get(NodeId(root.node)).is_err() {
+                    named(&self.snapshots_of(caller, &directory)?)?;
+                }
+                // The name may soon be that of another snapshot.
+                self.snapshot_entry(
+                    caller,
+                    root,
+                    directory.gfid.map(|it| self.home_of(it)),
+                    Duration::ZERO,
+                )
+            }
+            _ => {
+                let (Answer::Readdir(page), _, set) = self.ask_snapshot(
+                    caller,
+                    &directory,
+                    home,
+                    What::Name(Bytes::copy_from_slice(name)),
+                )?
+                else {
+                    return Err(FsError::Io);
+                };
+                let found = page.entries.first().ok_or(FsError::Io)?;
+                self.snapshot_entry(
+                    caller,
+                    child_of(&directory, found.gfid),
+                    SetIndex::from_home(found.home).or(Some(set)),
+                    TIMEOUT,
+                )
+            }
+        }
+    }
+
+    pub(super) fn getattr_in_snapshots(
+        &self,
+        caller: Caller,
+        node: NodeId,
+    ) -> FsResult<(Attrs, Duration)> {
+        Ok((
+            attrs_of(&*self.snapshot_header(caller, node)?, node.0)?,
+            TIMEOUT,
+        ))
+    }
+
+    /// Returns the attributes, xattrs and symlink target of `node`.
+    pub fn snapshot_header(&self, caller: Caller, node: NodeId) -> FsResult<Arc<HealObjectStep>> {
+        let (inode, mut cached) = self.snapshot_inodes.get(node)?;
+        self.load_header(caller, &inode, &mut cached)
+            .inspect(|_| self.snapshot_inodes.update(node.0, |it| *it = cached))
+    }
+
+    /// Returns the snapshots that may contain the directory of `snaps`.
+    fn snapshots_of(&self, caller: Caller, snaps: &SnapshotInode) -> FsResult<Vec<Snapshot>> {
+        let live = *target_object(
+            &self
+                .read_op(caller, Op::getattr(snaps.gfid.unwrap_or_default()))?
+                .0,
+        )?;
+        let mut found = Vec::new();
+        for snapshot in self
+            .router
+            .snapshots()
+            .iter()
+            .filter(|it| live.born < it.number)
+        {
+            // The directory may have changed its quota since. Only its history knows.
+            let may_be_retagged = || {
+                live.project != 0
+                    && !self.router.snapshots().iter().any(|it| {
+                        it.number <= snapshot.number && it.projects.contains(&live.project)
+                    })
+            };
+            let header = || {
+                self.load_header(
+                    caller,
+                    &root_of(snaps, snapshot),
+                    &mut Cached {
+                        header: None,
+                        home: snaps.gfid.map(|it| self.home_of(it)),
+                    },
+                )
+            };
+            if snapshot.contains(live.project) || may_be_retagged() && header().is_ok() {
+                found.push(snapshot.clone());
+            }
+        }
+        Ok(found)
+    }
+
+    /// Counts a lookup of `inode`, which is probably in the replica set `home`.
+    fn snapshot_entry(
+        &self,
+        caller: Caller,
+        inode: SnapshotInode,
+        home: Option<SetIndex>,
+        entry_timeout: Duration,
+    ) -> FsResult<Entry> {
+        let known = self.snapshot_inodes.get(NodeId(inode.node));
+        self.count_snapshot_lookup(
+            caller,
+            inode,
+            known.map_or(Cached { header: None, home }, |it| it.1),
+            entry_timeout,
+        )
+    }
+
+    fn count_snapshot_lookup(
+        &self,
+        caller: Caller,
+        inode: SnapshotInode,
+        mut cached: Cached,
+        entry_timeout: Duration,
+    ) -> FsResult<Entry> {
+        let node = NodeId(inode.node);
+        let attrs = attrs_of(&*self.load_header(caller, &inode, &mut cached)?, node.0)?;
+        let mut all = self.snapshot_inodes.0.lock();
+        let (known, _) = all.entry(node).or_insert_with(|| {
+            (
+                self.store().keep(SnapshotInode {
+                    lookups: 0,
+                    ..inode
+                }),
+                cached,
+            )
+        });
+        // Two objects may have the same hash.
+        ((known.gfid, known.id) == (inode.gfid, inode.id))
+            .then(|| known.update(|it| it.lookups += 1))
+            .ok_or(FsError::Io)?;
+        let count = all.len();
+        drop(all);
+        if attrs.file_type() != libc::S_IFDIR {
+            self.invalidations.add_eviction_candidate(
+                node,
+                count + self.inodes.len() > self.settings.inode_limit,
+            );
+        }
+        Ok(Entry {
+            node,
+            attrs,
+            entry_timeout,
+            attr_timeout: TIMEOUT,
+        })
+    }
+
+    fn load_header(
+        &self,
+        caller: Caller,
+        inode: &SnapshotInode,
+        cached: &mut Cached,
+    ) -> FsResult<Arc<HealObjectStep>> {
+        if inode.number == 0 {
+            let time = self.router.snapshots().last().map(|it| Time {
+                secs: it.created_secs,
+                nanos: 0,
+            });
+            let object = Object {
+                gfid: inode.gfid,
+                mode: libc::S_IFDIR | 0o555,
+                nlink: 1,
+                atime: time,
+                mtime: time,
+                ctime: time,
+                ..Object::default()
+            };
+            return Ok(Arc::new(HealObjectStep {
+                object: Some(object),
+                ..HealObjectStep::default()
+            }));
+        }
+        self.check_shown(inode)?;
+        if let Some(header) = &cached.header {
+            return Ok(header.clone());
+        }
+        let (Answer::Bytes(bytes), _, set) =
+            self.ask_snapshot(caller, inode, cached.home, What::Header(true))?
+        else {
+            return Err(FsError::Io);
+        };
+        cached.home = Some(set);
+        Ok(cached
+            .header
+            .insert(Arc::new(
+                HealObjectStep::decode(&bytes[..]).map_err(|_| FsError::Io)?,
+            ))
+            .clone())
+    }
+
+    /// Fails with ESTALE if the snapshot of `inode` has been deleted or deactivated.
+    fn check_shown(&self, inode: &SnapshotInode) -> FsResult<()> {
+        self.router
+            .snapshots()
+            .iter()
+            .any(|it| it.id == inode.id)
+            .then_some(())
+            .ok_or(FsError::Stale)
+    }
+
+    /// Sends a read to the replica set that has the history of `inode`, trying `home` first. An object that no
+    /// set has is EIO, never absent: a set may have lost it.
+    fn ask_snapshot(
+        &self,
+        caller: Caller,
+        inode: &SnapshotInode,
+        home: Option<SetIndex>,
+        what: What,
+    ) -> FsResult<(Answer, Bytes, SetIndex)> {
+        self.check_shown(inode)?;
+        let read = SnapshotRead {
+            number: inode.number,
+            id: inode.id,
+            gfid: inode.gfid,
+            what: Some(what),
+        };
+        let (call, placed) = (
+            Call::new(
+                caller,
+                vec![Op::SnapshotRead(read).into()],
+                Idempotency::Read,
+            ),
+            inode.gfid.map(|it| self.router.home_of(it)),
+        );
+        for search in 0..SEARCHES_MAX {
+            let mut sets = self.router.sets();
+            sets.sort_by_key(|it| (Some(*it) != home, Some(*it) != placed));
+            for set in sets {
+                let session = self.router.session_with(set)?;
+                // A set that is down must not block what another one has.
+                let reply = if search == 0 {
+                    session.call_unless_down(&call)?
+                } else {
+                    Some(session.call(call.clone())?)
+                };
+                let Some(mut reply) = reply else { continue };
+                match reply.take(0) {
+                    Err(FsError::Stale | FsError::Io) => {}
+                    result => {
+                        self.snapshot_inodes
+                            .update(inode.node, |it| it.home = Some(set));
+                        return Ok((result?.ok.ok_or(FsError::Io)?, reply.payload, set));
+                    }
+                }
+            }
+        }
+        self.check_shown(inode).and(Err(FsError::Io))
+    }
+}

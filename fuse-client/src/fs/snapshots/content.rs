@@ -1,0 +1,77 @@
+//! Reads the files of a snapshot. No request needs a handle, so all survive a restart.
+
+use bytes::Bytes;
+use mortar_common::FsError;
+use mortar_proto::data::result::Ok as Answer;
+use mortar_proto::data::snapshot_read::What;
+use mortar_proto::data::{Caller, Extent, Seek, Whence};
+
+use crate::cache::NodeId;
+use crate::fs::{Fs, FsResult};
+
+impl Fs {
+    pub(super) fn ask_about(
+        &self,
+        caller: Caller,
+        node: NodeId,
+        what: What,
+    ) -> FsResult<(Answer, Bytes)> {
+        let (inode, cached) = self.snapshot_inodes.get(node)?;
+        self.ask_snapshot(caller, &inode, cached.home, what)
+            .map(|it| (it.0, it.1))
+    }
+
+    /// Reads from a file in a snapshot.
+    pub fn read_in_snapshots(
+        &self,
+        caller: Caller,
+        node: NodeId,
+        offset: u64,
+        len: u32,
+    ) -> FsResult<Bytes> {
+        Ok(self
+            .ask_about(
+                caller,
+                node,
+                What::Data(Extent {
+                    offset,
+                    len: len.into(),
+                }),
+            )?
+            .1)
+    }
+
+    /// Finds the next hole or data of a file in a snapshot.
+    pub fn seek_in_snapshots(
+        &self,
+        caller: Caller,
+        node: NodeId,
+        offset: i64,
+        whence: i32,
+    ) -> FsResult<i64> {
+        let whence = if whence == libc::SEEK_HOLE {
+            Whence::Hole
+        } else {
+            Whence::Data
+        };
+        let mut offset = u64::try_from(offset).map_err(|_| FsError::NoDevice)?;
+        loop {
+            match self
+                .ask_about(
+                    caller,
+                    node,
+                    What::Seek(Seek {
+                        gfid: None,
+                        offset,
+                        whence: whence.into(),
+                    }),
+                )?
+                .0
+            {
+                Answer::Offset(found) => return Ok(found.cast_signed()),
+                Answer::Count(next) if next > offset => offset = next,
+                _ => return Err(FsError::Io),
+            }
+        }
+    }
+}

@@ -1,0 +1,184 @@
+//! Lists `.snaps` and the directories in it. A cookie needs no handle, so it survives a restart.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use mortar_client::session::{Call, Idempotency};
+use mortar_common::FsError;
+use mortar_common::placement::SetIndex;
+use mortar_proto::data::op::Op;
+use mortar_proto::data::result::Ok as Answer;
+use mortar_proto::data::snapshot_read::What;
+use mortar_proto::data::{Caller, HealObjectStep, SnapshotRead};
+use mortar_proto::mount::SnapshotInode;
+use prost::Message;
+
+use super::{Cached, TIMEOUT, child_of, root_of};
+use crate::cache::NodeId;
+use crate::fs::{AddOutcome, DirSink, Fs, FsResult, ListedEntry, ListingDetail};
+
+/// A cookie has the top bits of a name's hash, and this many bits to number the names that share them.
+const INDEX_BITS: u32 = 4;
+const DROPPED_HASH_BITS: u32 = INDEX_BITS + 2;
+/// The lower cookies are the start, `.` and `..`.
+const FIRST_COOKIE: u64 = 3;
+/// How many headers are fetched at a time. That many entries with attributes fit into a page.
+const HEADERS_MAX: usize = 24;
+
+struct Listed {
+    cookie: u64,
+    name: Bytes,
+    kind: u32,
+    inode: SnapshotInode,
+    cached: Cached,
+}
+
+impl Fs {
+    /// Fills `sink` with the entries of `.snaps`, or of a directory in it, that follow the cookie `offset`.
+    pub fn readdir_in_snapshots(
+        &self,
+        caller: Caller,
+        node: NodeId,
+        offset: u64,
+        detail: ListingDetail,
+        sink: &mut dyn DirSink,
+    ) -> FsResult<()> {
+        let mut entries = self.list_in_snapshots(caller, node, offset)?;
+        entries.retain(|it| it.cookie > offset);
+        if detail == ListingDetail::Attributes {
+            entries.truncate(HEADERS_MAX);
+            self.fetch_headers(caller, &mut entries);
+        }
+        for Listed {
+            cookie,
+            name,
+            kind,
+            inode,
+            cached,
+        } in entries
+        {
+            let counted = cached
+                .header
+                .is_some()
+                .then(|| self.count_snapshot_lookup(caller, inode, cached, TIMEOUT));
+            let plus = counted.and_then(Result::ok).map(|it| (it.node, it.attrs));
+            if sink.add(ListedEntry {
+                name: &name,
+                cookie,
+                ino: inode.node,
+                plus,
+                timeout: TIMEOUT,
+                kind,
+            }) == AddOutcome::Full
+            {
+                plus.iter()
+                    .for_each(|it| self.snapshot_inodes.forget(it.0, 1));
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn list_in_snapshots(
+        &self,
+        caller: Caller,
+        node: NodeId,
+        offset: u64,
+    ) -> FsResult<Vec<Listed>> {
+        let (directory, Cached { home, .. }) = self.snapshot_inodes.get(node)?;
+        let plain = |cookie, name: &str, inode| Listed {
+            cookie,
+            name: name.to_owned().into(),
+            kind: libc::S_IFDIR,
+            inode,
+            cached: Cached::default(),
+        };
+        let mut entries = vec![
+            plain(1, ".", directory),
+            plain(
+                2,
+                "..",
+                SnapshotInode {
+                    node: directory.parent,
+                    ..directory
+                },
+            ),
+        ];
+        if directory.number == 0 {
+            entries.extend(self.snapshots_of(caller, &directory)?.iter().map(|it| {
+                plain(
+                    FIRST_COOKIE + u64::from(it.number),
+                    &it.name,
+                    root_of(&directory, it),
+                )
+            }));
+            return Ok(entries);
+        }
+        let from = offset.saturating_sub(FIRST_COOKIE) >> INDEX_BITS << DROPPED_HASH_BITS;
+        let (Answer::Readdir(page), _) = self.ask_about(caller, node, What::List(from))? else {
+            return Err(FsError::Io);
+        };
+        for group in page
+            .entries
+            .chunk_by(|one, other| (one.hash ^ other.hash) >> DROPPED_HASH_BITS == 0)
+        {
+            if group.len() > 1 << INDEX_BITS {
+                return Err(FsError::Io);
+            }
+            let cookies = FIRST_COOKIE + (group[0].hash >> DROPPED_HASH_BITS << INDEX_BITS)..;
+            entries.extend(cookies.zip(group).map(|(cookie, it)| Listed {
+                cookie,
+                name: it.name.clone(),
+                kind: it.r#type << 12,
+                inode: child_of(&directory, it.gfid),
+                cached: Cached {
+                    header: None,
+                    home: SetIndex::from_home(it.home).or(home),
+                },
+            }));
+        }
+        Ok(entries)
+    }
+
+    /// Sends one request to each replica set. The kernel looks up the entries that get no header.
+    fn fetch_headers(&self, caller: Caller, entries: &mut [Listed]) {
+        let mut by_set = BTreeMap::<_, Vec<_>>::new();
+        entries
+            .iter_mut()
+            .for_each(|it| by_set.entry(it.cached.home).or_default().push(it));
+        for set in self.router.sets() {
+            let Some(group) = by_set.remove(&Some(set)) else {
+                continue;
+            };
+            let read = |it: &SnapshotInode| {
+                Op::SnapshotRead(SnapshotRead {
+                    number: it.number,
+                    id: it.id,
+                    gfid: it.gfid,
+                    what: Some(What::Header(true)),
+                })
+                .into()
+            };
+            let call = Call::new(
+                caller,
+                group.iter().map(|it| read(&it.inode)).collect(),
+                Idempotency::Read,
+            );
+            let Ok(Some(reply)) = self
+                .router
+                .session_with(set)
+                .and_then(|it| it.call_unless_down(&call))
+            else {
+                continue;
+            };
+            for (entry, result) in group.into_iter().zip(reply.results) {
+                entry.cached.header = result
+                    .into_bytes()
+                    .ok()
+                    .and_then(|it| HealObjectStep::decode(&it[..]).ok())
+                    .map(Arc::new);
+            }
+        }
+    }
+}

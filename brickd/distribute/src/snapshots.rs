@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{OnceLock, Weak};
 use std::time::Duration;
 
-use brickd_history::{Catalog, History};
+use brickd_history::{Catalog, History, Part};
 use brickd_namespace::plan::{OtherSets, error_reply};
 use brickd_replica::{Executed, HistoryFailure, NotServed, Operation};
 use mortar_common::history::HistoryName;
@@ -207,13 +207,31 @@ impl Distributor {
                 }
             }
             SnapshotAction::SnapshotCut => replica.cut(snapshot?)?,
-            SnapshotAction::SnapshotSeal => replica.seal(snapshot?)?,
+            SnapshotAction::SnapshotSeal => {
+                self.save_root()?;
+                replica.seal(snapshot?)?
+            }
             SnapshotAction::SnapshotAbort => delete(&[FolderPending, FolderCut])?,
             SnapshotAction::SnapshotDelete => {
                 delete(&[FolderPending, FolderCut, FolderReady, FolderDamaged])?
             }
         }
         Ok(None)
+    }
+
+    /// Mortar's own entries in the root change its times, and save nothing.
+    fn save_root(&self) -> Result<(), HistoryFailure> {
+        if self
+            .layout()
+            .is_some_and(|it| it.home_of(Gfid::ROOT) != self.index())
+        {
+            return Ok(());
+        }
+        self.with_other_sets(|others| {
+            self.replica.run_rounds(others, |it, cursor| {
+                it.save(Gfid::ROOT, &Part::Header, cursor)
+            })
+        })
     }
 
     fn start_reclaimer(&self) {

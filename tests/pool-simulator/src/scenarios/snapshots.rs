@@ -130,6 +130,7 @@ fn snapshots_survive_heals_and_drains(world: &World, random: &mut Random) {
         ["/top/cut", "/top/removed"].map(|it| world.store_in(0, it, &content(1, 5 << 20)));
     churn(world, random, 60);
     let mut all = vec![take(world, "first")];
+    let root_time = app.stat("/.snaps/first").unwrap().mtime;
     pool.while_killed(&[PEERS[1]], || {
         app.store(&cut, b"")
             .and_then(|()| app.remove(&removed))
@@ -152,6 +153,10 @@ fn snapshots_survive_heals_and_drains(world: &World, random: &mut Random) {
     }
     churn(world, random, 30);
     verify(world, &all);
+    assert_eq!(
+        world.apps()[1].stat("/.snaps/first").unwrap().mtime,
+        root_time
+    );
     assert!(!run(world, "info").contains("damaged"));
 }
 
@@ -330,10 +335,9 @@ fn damaged_history_is_eio_and_blocks_no_write(world: &World, _: &mut Random) {
     app.store("/top/rotten", b"new").unwrap();
     let version = std::fs::read_dir(brick.path.join(".mortar-history/1"))
         .unwrap()
-        .next()
-        .unwrap()
-        .unwrap()
-        .path();
+        .map(|it| it.unwrap().path())
+        .max_by_key(|it| it.metadata().unwrap().len())
+        .unwrap();
     corrupt(&version, 100_000);
     (0..200).for_each(|it| bad_blocks::add(brick.host, &brick.path.join("top/bad"), it * 4096));
     app.store("/top/bad", b"new").unwrap();

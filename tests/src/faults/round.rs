@@ -236,10 +236,12 @@ impl Rig {
     ) -> Report {
         let drains = Drains::default();
         std::thread::scope(|scope| {
-            let maintenance = (self.features == Features::Combined)
-                .then(|| Maintenance::start(scope, &self.cluster, history, &drains, random));
+            let (has_unshared, unshared) = std::sync::mpsc::channel();
             let (_running, stopped) = std::sync::mpsc::channel();
             scope.spawn(move || {
+                // A command that inherited a file of a frozen mount would block in exec(2).
+                super::workload::unshare_descriptors();
+                has_unshared.send(()).expect("the round waits");
                 while self.features == Features::Combined
                     && super::maintenance::is_running_after(&stopped, SNAPSHOT_INTERVAL)
                 {
@@ -251,6 +253,9 @@ impl Rig {
                     });
                 }
             });
+            unshared.recv().expect("the thread starts");
+            let maintenance = (self.features == Features::Combined)
+                .then(|| Maintenance::start(scope, &self.cluster, history, &drains, random));
             let nemesis = Nemesis::new(
                 &self.cluster,
                 &self.clients,

@@ -137,7 +137,7 @@ impl Workers {
 ///
 /// # Panics
 /// Panics if `unshare` fails.
-fn unshare_descriptors() {
+pub(super) fn unshare_descriptors() {
     // SAFETY: no other thread closes a descriptor of the old table that this thread uses: the
     // workloads open their own descriptors afterwards.
     let unshared = unsafe { rustix::thread::unshare_unsafe(UnshareFlags::FILES) };

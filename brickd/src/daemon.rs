@@ -345,10 +345,11 @@ fn serve_control(
             access_control::require_web_token,
         ));
     let clients = heartbeats::HeartbeatService::server(Arc::clone(host), limits);
+    let geo = admin::geo::GeoService::server(service.clone());
     let guarded = Arc::clone(host);
     control.spawn(async move {
         let services = Routes::new(raft).add_service(pool).add_service(admin).add_service(security);
-        let services = services.add_service(claims).add_service(clients).into_axum_router();
+        let services = services.add_service(claims).add_service(clients).add_service(geo).into_axum_router();
         let guard = axum::middleware::from_fn_with_state(guarded, access_control::authorize_grpc);
         let services = services.layer(guard);
         let services = services.layer(axum::middleware::from_fn(web::only_http2));

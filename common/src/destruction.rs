@@ -51,6 +51,7 @@ sites! {
     ClaimDirectory: "the directory of a Kubernetes claim",
     DeletedSnapshot: "the history of a deleted snapshot",
     RestoredEntry: "what a restore replaces",
+    ReplicatedEntry: "what a round of geo-replication replaces",
     UnusedBrick: "`.mortar` of a partly initialized brick",
 }
 

@@ -149,6 +149,12 @@ impl Fs {
         // The root directory's gfid is fixed, so it can be mounted before any brick is serving.
         let with_root = router.session_of(Gfid::ROOT);
         let root_names = distribution::root_fallback::RootFallback::default();
+        if let Some(round) = router.shown_round() {
+            let root = snapshots::resolve_in_round(&router, round, subdir)
+                .map_err(|error| format!("cannot look up the subdirectory to mount: {error}"))?;
+            let fs = Fs::with_root(router, settings, root, root_names);
+            return fs.serve_sessions().map(|()| fs);
+        }
         let found = if with_root.is_ok_and(|session| session.is_open())
             || router.confinement().is_some()
             || !subdir.is_empty() && router.root_entries().is_some()
@@ -331,7 +337,7 @@ impl Fs {
         if is_change && let Some(reply) = self.replayed_reply(caller) {
             return reply;
         }
-        needs.check_handles()?;
+        needs.check_handles(self)?;
         // A batch of buffered writes would wait for itself.
         ops.iter()
             .take_while(|op| !matches!(op, op::Op::Update(_)))

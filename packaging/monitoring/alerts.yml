@@ -122,3 +122,19 @@ groups:
         annotations:
           summary: "A restore or clone in volume {{ $labels.volume }} is stalled"
           description: "'mortar snapshot jobs' gives the cause. To give up, run 'mortar snapshot abort {{ $labels.volume }}'."
+
+      - alert: MortarSecondaryBehind
+        expr: min by (volume, other) (mortar_geo_age_seconds - 2 * mortar_geo_interval_seconds) > 600
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The secondary's data is old, between {{ $labels.volume }} and {{ $labels.other }}"
+          description: "'mortar volume geo-replication {{ $labels.volume }} status detail' gives the cause, and the space that the session keeps."
+
+      - alert: MortarGeoReplicationStalled
+        expr: max by (volume, other) (avg_over_time(mortar_geo_stalled[10m])) > 0.5
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Geo-replication between {{ $labels.volume }} and {{ $labels.other }} is stalled"
+          description: "'mortar volume geo-replication {{ $labels.volume }} status' gives the cause and the cure."

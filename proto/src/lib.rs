@@ -5,6 +5,7 @@
 
 mod client;
 pub mod frame;
+mod geo;
 mod latency;
 pub mod layout;
 pub mod lease;

@@ -32,6 +32,7 @@ impl Mirror {
             run: self.run,
             excludes_clients: self.excludes_clients(),
             projects: self.projects.clone(),
+            is_secondary: false,
         }
     }
 

@@ -1,7 +1,7 @@
 //! Queries on the registry's snapshots.
 
 use crate::data::Folder;
-use crate::registry::{Schedule, Snapshot, SnapshotSettings, SnapshotState, Volume};
+use crate::registry::{FolderId, Schedule, Snapshot, SnapshotSettings, SnapshotState, Volume};
 
 /// Maximum number of snapshots of a whole volume, or of one directory.
 pub const PER_SCOPE_MAX: u32 = 256;
@@ -31,6 +31,14 @@ impl Snapshot {
     /// Returns whether it is complete, and has not been deleted.
     pub fn is_ready(&self) -> bool {
         self.state() == SnapshotState::SnapshotReady
+    }
+
+    /// Returns the folder that has its content.
+    pub fn folder(&self) -> FolderId {
+        self.alias_of.unwrap_or(FolderId {
+            number: self.number,
+            id: self.id,
+        })
     }
 
     /// Returns it without the text that only administrators need.
@@ -65,7 +73,16 @@ impl Volume {
 
     /// Returns the snapshots that users see, oldest first.
     pub fn ready_snapshots(&self) -> impl DoubleEndedIterator<Item = &Snapshot> {
-        self.all_snapshots().iter().filter(|it| it.is_ready())
+        self.all_snapshots()
+            .iter()
+            .filter(|it| it.is_ready() && it.round.is_none())
+    }
+
+    /// Returns the ready snapshots that have folders, oldest first.
+    pub fn stored_snapshots(&self) -> impl DoubleEndedIterator<Item = &Snapshot> {
+        self.all_snapshots()
+            .iter()
+            .filter(|it| it.is_ready() && it.alias_of.is_none())
     }
 
     /// Returns the snapshot schedules.

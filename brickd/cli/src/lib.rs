@@ -18,6 +18,7 @@ mod consequences;
 mod doctor;
 mod enrollment;
 mod format;
+mod geo;
 mod gluster;
 mod grammar;
 mod heal;

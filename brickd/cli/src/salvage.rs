@@ -25,8 +25,12 @@ pub fn run(
             &mut report,
         ),
         None => brickd_store::salvage::salvage(bricks, destination, &mut report),
+    };
+    if let Err(why @ brickd_store::salvage::SalvageError::Secondary(round)) = &done {
+        report(&why.to_string());
+        return run(bricks, Some(round), destination);
     }
-    .map_err(|error| Failure(format!("salvage: failed: {error}")))?;
+    let done = done.map_err(|error| Failure(format!("salvage: failed: {error}")))?;
     let verdict = match done.problems {
         0 => "success".to_owned(),
         count => format!("incomplete (problems listed above: {count})"),

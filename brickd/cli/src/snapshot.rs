@@ -126,7 +126,7 @@ pub(crate) async fn run(
 }
 
 /// Sends a command, and returns its note and its measurements.
-async fn send(
+pub async fn send(
     session: &Session<'_>,
     volume: &str,
     what: What,
@@ -157,7 +157,7 @@ async fn call(
     }
 }
 
-fn volumes<'a>(view: &'a View, name: Option<&str>) -> Result<Vec<&'a Volume>, Failure> {
+pub fn volumes<'a>(view: &'a View, name: Option<&str>) -> Result<Vec<&'a Volume>, Failure> {
     let mut found = Vec::from_iter(
         view.volumes
             .values()

@@ -62,6 +62,9 @@ pub async fn run(command: VolumeCommand, session: &Session<'_>) -> Result<Report
         VolumeCommand::Heal { name, words } => heal::run(name, &words, session).await,
         VolumeCommand::Profile { name, words } => profile::run(&name, &words, session).await,
         VolumeCommand::Quota { name, words } => super::quota::run(&name, &words, session).await,
+        VolumeCommand::GeoReplication { words, token, wait } => {
+            super::geo::run(&words, super::geo::Flags { token, wait }, session).await
+        }
         VolumeCommand::Evict { name, mount } => super::locks::evict(&name, &mount, session).await,
         VolumeCommand::Check { name } => check::run(name, session).await,
     }

@@ -1,4 +1,4 @@
-//! Enforces the fences of restores and clones.
+//! Enforces the fences of restores, clones and secondaries.
 //!
 //! | rule | the failure that it prevents |
 //! |---|---|
@@ -29,6 +29,8 @@ pub struct Gate {
     running: [AtomicUsize; 2],
     /// The volume runs only for a job, which may have no fence yet.
     pub is_closed: AtomicBool,
+    /// The volume is a secondary of geo-replication.
+    pub is_secondary: AtomicBool,
 }
 
 pub struct Passage<'a>(&'a AtomicUsize);
@@ -69,6 +71,10 @@ impl Gate {
 }
 
 impl Distributor {
+    pub(crate) fn is_secondary(&self) -> bool {
+        self.gate.is_secondary.load(SeqCst)
+    }
+
     /// Returns the error with which a fence stops `operation`.
     pub(super) fn fence_refusal(
         &self,
@@ -90,7 +96,10 @@ impl Distributor {
             Err(HistoryFailure::NotServed(status)) => return Err(status),
             Err(HistoryFailure::Refused(error)) => return Ok(Some(error)),
         };
-        let (fences, is_closed) = (&catalog.fences.raised, self.gate.is_closed.load(SeqCst));
+        let (fences, is_closed) = (
+            &catalog.fences.raised,
+            self.gate.is_closed.load(SeqCst) || self.is_secondary(),
+        );
         if request.for_set {
             let is_current =
                 fences.iter().any(|it| it.token() == request.mirror) && !self.is_standalone();

@@ -1,5 +1,7 @@
 //! Serves the requests for snapshots, and empties the folders of deleted ones.
 
+mod copying;
+
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{OnceLock, Weak};
@@ -18,6 +20,7 @@ use mortar_proto::registry::Volume;
 use mortar_sys::{Mutex, now_ms};
 use prost::Message;
 
+pub use self::copying::Verifiers;
 use crate::Distributor;
 use crate::core::recovery::IntentKind;
 use crate::core::{each_object, list_entries, migration, other_sets};
@@ -50,10 +53,13 @@ impl Distributor {
             volume.running_mirrors().any(|it| it.stops_volume),
             Ordering::SeqCst,
         );
+        self.gate
+            .is_secondary
+            .store(volume.as_secondary().is_some(), Ordering::SeqCst);
         let earlier = volume
             .all_snapshots()
             .iter()
-            .rfind(|it| !it.sets.contains(&self.index().0));
+            .rfind(|it| it.alias_of.is_none() && !it.sets.contains(&self.index().0));
         self.replica
             .set_preceding_snapshot(earlier.map_or(0, |it| it.number));
         volume.snapshots.iter().for_each(|_| self.start_reclaimer());
@@ -72,6 +78,7 @@ impl Distributor {
     }
 
     fn measure(&self) -> Result<FolderList, HistoryFailure> {
+        self.verifiers.clear();
         let (mut list, began_ms) = (self.folders()?, now_ms());
         for folder in &mut list.folders {
             each_object(self, Gfid::folder(folder.number()), |_, file| {
@@ -98,21 +105,31 @@ impl Distributor {
         operation: &Operation<'_>,
         output: &mut Vec<u8>,
     ) -> Option<Result<Executed, NotServed>> {
+        let mut objects = Vec::new();
         let outcome = if let Some(OpKind::SnapshotRead(read)) = &operation.op.op {
             let confined_to = ProjectId(operation.request.confined_to);
-            self.with_other_sets(|others| {
-                self.replica
-                    .read_history(others, confined_to, |it| it.read(read, output))
-            })
-            .map(Some)
+            let verified = if operation.request.for_set {
+                self.verify_for_copy(read)
+            } else {
+                Ok(())
+            };
+            verified
+                .and_then(|()| {
+                    self.with_other_sets(|others| {
+                        self.replica
+                            .read_history(others, confined_to, |it| it.read(read, output))
+                    })
+                })
+                .map(Some)
         } else if let Some(OpKind::SnapshotOrder(order)) = &operation.op.op {
-            self.obey(order)
+            self.obey(order, &mut objects)
         } else {
             return None;
         };
         Some(match outcome {
             Ok(ok) => Ok(Executed::unconfirmed(data::Result {
                 ok,
+                objects,
                 ..data::Result::default()
             })),
             Err(HistoryFailure::Refused(error)) => Ok(Executed::unconfirmed(error_reply(error))),
@@ -145,7 +162,11 @@ impl Distributor {
         self.with_other_sets(|others| self.replica.edit_catalog(others, edit))
     }
 
-    fn obey(&self, order: &SnapshotOrder) -> Result<Option<Answer>, HistoryFailure> {
+    fn obey(
+        &self,
+        order: &SnapshotOrder,
+        objects: &mut Vec<data::Object>,
+    ) -> Result<Option<Answer>, HistoryFailure> {
         let (replica, this) = (&self.replica, self.index().0);
         let (snapshot, folders) = (
             order
@@ -166,6 +187,12 @@ impl Distributor {
             SnapshotAction::SnapshotList => return answer(self.folders()?),
             SnapshotAction::SnapshotMeasure => return answer(self.measure()?),
             SnapshotAction::SnapshotHolders => return answer(replica.open_files(fence?)?),
+            SnapshotAction::SnapshotCount => return answer(self.folders_with_counters()?),
+            SnapshotAction::SnapshotPage => {
+                let page = order.page.as_ref().ok_or(FsError::Invalid)?;
+                return Ok(Some(Answer::Readdir(self.store().read_dir(page)?)));
+            }
+            SnapshotAction::SnapshotLocate => *objects = self.locate_objects(&order.gfids)?,
             // Any change would count in a split-brain.
             _ if self.is_standalone() => return Err(FsError::SetDown.into()),
             SnapshotAction::SnapshotFence => {
@@ -175,7 +202,13 @@ impl Distributor {
                     replica.flush_write_leases();
                     replica.revoke_leases();
                 }
+                // A rename of an earlier attempt must not complete behind the back of this one.
+                if fence?.is_secondary && self.must_finish_renames()? {
+                    return Err(FsError::Again.into());
+                }
             }
+            SnapshotAction::SnapshotEvict => replica.evict_mounts(fence?)?,
+            SnapshotAction::SnapshotRescue => self.request_quarantine_scan(),
             SnapshotAction::SnapshotLift => {
                 self.try_edit_catalog(|it| fence.map(|fence| it.fences.lift(fence)))?
             }
@@ -191,6 +224,9 @@ impl Distributor {
             }
 
             SnapshotAction::SnapshotPrepare => {
+                if snapshot?.round.is_some_and(|it| it.is_copy) {
+                    self.finish_unlinks();
+                }
                 crate::core::inspect(self, &Default::default(), |it| {
                     it.check_space(FOLDER_BYTES, FOLDER_OBJECTS)
                 })?;
@@ -201,8 +237,7 @@ impl Distributor {
             SnapshotAction::SnapshotQuiesce => replica.quiesce(snapshot?.number)?,
             SnapshotAction::SnapshotHold => {
                 replica.hold(snapshot?.number)?;
-                if !list_entries(self, Gfid::RENAME_INTENTS, Gfid::RENAME_INTENTS)?.is_empty() {
-                    self.recovery.request(IntentKind::Rename);
+                if self.must_finish_renames()? {
                     return Err(FsError::Busy.into());
                 }
             }
@@ -217,6 +252,16 @@ impl Distributor {
             }
         }
         Ok(None)
+    }
+
+    /// Returns whether renames between sets are incomplete, and has them completed.
+    fn must_finish_renames(&self) -> Result<bool, HistoryFailure> {
+        let has_intents =
+            !list_entries(self, Gfid::RENAME_INTENTS, Gfid::RENAME_INTENTS)?.is_empty();
+        if has_intents {
+            self.recovery.request(IntentKind::Rename);
+        }
+        Ok(has_intents)
     }
 
     /// Mortar's own entries in the root change its times, and save nothing.

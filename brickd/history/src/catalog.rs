@@ -382,7 +382,7 @@ impl Catalog {
             .iter()
             .chain([&self.fences])
             .flat_map(|it| &it.raised)
-            .any(|it| it.excludes_clients)
+            .any(|it| it.excludes_clients && !it.is_secondary)
         {
             return Err(FsError::Busy);
         }

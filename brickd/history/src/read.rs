@@ -10,7 +10,7 @@ use mortar_common::name::check_entry_name;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::result::Ok as Answer;
 use mortar_proto::data::snapshot_read::What;
-use mortar_proto::data::{Object, ReadDirPage, Seek, SnapshotRead, Time, Whence};
+use mortar_proto::data::{Extent, Object, ReadDirPage, Seek, SnapshotRead, Time, Whence};
 use mortar_proto::snapshots::SEARCH_BYTES;
 use prost::Message;
 
@@ -21,6 +21,8 @@ use crate::{History, Reader, Result};
 
 /// A client lists from a rounded hash, and skips up to 16 entries that it has had.
 const PAGE_ENTRIES_MIN: usize = 32;
+/// More would not fit into a reply.
+const CHANGED_NAMES_MAX: usize = 2048;
 
 /// The sources of one object in one snapshot.
 struct Chain<'a> {
@@ -31,6 +33,40 @@ struct Chain<'a> {
 }
 
 impl History<'_> {
+    /// Returns the live or kept file from which `request` takes the blocks of `extent` that no version has, if there are any.
+    pub fn base_of(&self, request: &SnapshotRead, extent: Extent) -> Result<Option<Gfid>> {
+        let owner = request.gfid.ok_or(FsError::Invalid)?;
+        self.lock(owner, Mode::Use)?;
+        let mut chain = Chain {
+            history: self,
+            owner,
+            number: request.number,
+            first: None,
+        };
+        let Some(base) = chain.base()?.filter(Object::is_file) else {
+            return Ok(None);
+        };
+        let first = chain.versions_from(request.number).next().transpose()?;
+        let size = first.as_ref().map_or(base.size, |it| it.object().size);
+        chain.first = first;
+        let range = extent.offset
+            ..extent
+                .offset
+                .saturating_add(extent.len.min(READ_BYTES_MAX.into()));
+        let unsaved = chain.each_saved(blocks_of(&range, size), |_, _, _| Ok(()))?;
+        Ok(base.gfid.filter(|_| !unsaved.is_empty()))
+    }
+
+    /// Returns the live object `gfid`, if this replica set is its home.
+    pub fn locate(&self, gfid: Gfid) -> Result<Option<Object>> {
+        match self.lock(gfid, Mode::Use) {
+            Err(crate::HistoryError::Plan(brickd_namespace::plan::PlanError::Refused(
+                FsError::Stale,
+            ))) => Ok(None),
+            locked => locked.and_then(|()| self.live(gfid)),
+        }
+    }
+
     /// Executes `request`, and appends any file data to `output`.
     pub fn read(&self, request: &SnapshotRead, output: &mut Vec<u8>) -> Result<Answer> {
         let (owner, what) = request
@@ -129,7 +165,10 @@ impl Reader<'_> {
                     offsets.into_iter().flat_map(u64::to_le_bytes).collect(),
                 ))
             }
-            What::Name(_) | What::List(_) if !object.is_dir() => Err(FsError::NotDirectory.into()),
+            What::Name(_) | What::List(_) | What::ChangedNames(_) if !object.is_dir() => {
+                Err(FsError::NotDirectory.into())
+            }
+            What::ChangedNames(_) => chain.changed_names().map(Answer::Readdir),
             What::Name(name) => chain.lookup(name).map(Answer::Readdir),
             What::List(hash) => chain.list(*hash).map(Answer::Readdir),
             What::Data(_) | What::Seek(_) if !object.is_file() => Err(FsError::Invalid.into()),
@@ -236,6 +275,20 @@ impl Chain<'_> {
             ],
             end: true,
         })
+    }
+
+    fn changed_names(&self) -> Result<ReadDirPage> {
+        let mut entries = Vec::new();
+        for version in self.versions() {
+            let version = version?;
+            if !version.is_complete {
+                entries.extend(self.history.names(&version)?.values().cloned());
+            }
+            if version.is_complete || entries.len() > CHANGED_NAMES_MAX {
+                return Ok(ReadDirPage::default());
+            }
+        }
+        Ok(ReadDirPage { entries, end: true })
     }
 
     fn list(&self, hash: u64) -> Result<ReadDirPage> {

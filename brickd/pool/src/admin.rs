@@ -15,6 +15,7 @@ mod doctor;
 mod drain;
 mod expand;
 mod force_start;
+pub mod geo;
 mod heal;
 pub mod health;
 mod lost_set;

@@ -151,7 +151,7 @@ impl Peers for AdminPeers {
     }
 }
 
-fn split_port(host: &str) -> Result<(String, u16), Refusal> {
+pub(crate) fn split_port(host: &str) -> Result<(String, u16), Refusal> {
     match host.rsplit_once(':') {
         Some((name, port)) if !name.contains(':') => {
             let port = port

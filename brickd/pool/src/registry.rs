@@ -72,9 +72,11 @@ pub use error::RegistryError;
 pub use generations::{GenerationStatus, NewerGeneration};
 pub use host_names::has_host_name;
 pub use local_bricks::{LocalBricks, RefusedConnections};
+pub(crate) use network::address;
 pub use node::Timing;
 pub use pool::ProbeOutcome;
 pub use serve::{RaftService, RegistryService, services};
+pub use state::geo::check_primary;
 pub use state::quotas_disabled;
 pub use state::{
     BRICKS_MAX, HISTORY_MAX, NOT_SECURED, PEERS_MAX, VOLUMES_MAX, apply, check_client_name,

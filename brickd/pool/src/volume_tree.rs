@@ -1,12 +1,17 @@
 //! A volume's directory tree, as a client sees it through the primaries. Only this module of the control
 //! plane changes files. All calls block.
 
+pub mod changes;
 pub mod claims;
+mod editing;
 pub mod mirror;
+mod patches;
+pub mod round;
 pub mod snapshot;
 mod tagging;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -42,6 +47,14 @@ impl Node {
         Node { gfid, home: None }
     }
 
+    /// `home` is encoded as on the wire.
+    pub fn at(gfid: Gfid, home: u32) -> Self {
+        Node {
+            gfid,
+            home: SetIndex::from_home(home),
+        }
+    }
+
     pub fn of_entry(entry: &DirEntry) -> Self {
         Node {
             gfid: entry.gfid.unwrap_or_default(),
@@ -59,8 +72,10 @@ impl Node {
 
 #[derive(Clone)]
 pub struct Tree {
-    /// The token of the restore or clone for which it works.
+    /// The token of the job for which it works.
     token: Option<u64>,
+    /// Counts the requests of all clones.
+    operations: Arc<AtomicU64>,
     registry: Arc<dyn Registry>,
     local: Arc<dyn LocalBricks>,
     id: VolumeId,
@@ -71,11 +86,40 @@ impl Tree {
     pub fn new(registry: Arc<dyn Registry>, local: Arc<dyn LocalBricks>, volume: &Volume) -> Self {
         Tree {
             token: None,
+            operations: Arc::default(),
             registry,
             local,
             id: VolumeId::from_slice(&volume.id).unwrap_or(VolumeId([0; 16])),
             name: volume.name.clone(),
         }
+    }
+
+    /// Makes its changes pass `fence`.
+    pub fn behind(self, fence: &data::Fence) -> Self {
+        Tree {
+            token: Some(fence.token()),
+            ..self
+        }
+    }
+
+    /// Returns how many requests it and its clones have sent.
+    pub fn operations(&self) -> u64 {
+        self.operations.load(Ordering::Relaxed)
+    }
+
+    fn order(
+        &self,
+        set: SetIndex,
+        action: data::SnapshotAction,
+        rest: data::SnapshotOrder,
+    ) -> Result<data::Result, FsError> {
+        self.call_set(
+            set,
+            &Op::SnapshotOrder(Box::new(data::SnapshotOrder {
+                action: action.into(),
+                ..rest
+            })),
+        )
     }
 
     /// Reads the volume's current definition.
@@ -128,6 +172,7 @@ impl Tree {
     ) -> Result<(data::Result, Bytes), FsError> {
         let began = mortar_sys::now();
         loop {
+            self.operations.fetch_add(1, Ordering::Relaxed);
             let (result, output) = self
                 .local
                 .call_set(
@@ -306,15 +351,19 @@ impl Tree {
         Err(FsError::Loop)
     }
 
-    fn entry_of(&self, directory: Node) -> Result<(Node, Bytes), FsError> {
+    fn parent_of(&self, directory: Node) -> Result<Node, FsError> {
         let parent_of = |node: Node, link_group| {
             let found = self.call(node, &Op::parent_of(node.gfid, link_group))?;
             Ok::<_, FsError>((Node::of(&found.object()?), found.ok))
         };
-        let parent = match parent_of(directory, 0)? {
+        Ok(match parent_of(directory, 0)? {
             (pointer, Some(result::Ok::Count(link_group))) => parent_of(pointer, link_group)?.0,
             (parent, _) => parent,
-        };
+        })
+    }
+
+    fn entry_of(&self, directory: Node) -> Result<(Node, Bytes), FsError> {
+        let parent = self.parent_of(directory)?;
         let name = self.at(parent).name_of(parent.gfid, directory.gfid)?;
         Ok((parent, name.ok_or(FsError::Again)?))
     }
@@ -333,4 +382,9 @@ pub fn is_set_aside(path: &str) -> bool {
         .next()
         .is_some_and(|it| it == SPLIT_DIR || it.starts_with(QUARANTINE_DIR))
         && names.next().is_some()
+}
+
+/// Returns whether `gfid` is that of the root, or of one of Mortar's own objects.
+fn is_internal(gfid: Gfid) -> bool {
+    gfid.is_pointer() || gfid.is_in_every_set()
 }

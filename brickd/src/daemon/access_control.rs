@@ -12,7 +12,7 @@ use brickd_pool::auth::methods::Requirement;
 use brickd_pool::auth::{Principal, security_of};
 use brickd_pool::web;
 use mortar_proto::control::{
-    VolumeName, claims_server, clients_server, pool_server, security_server,
+    VolumeName, claims_server, clients_server, geo_server, pool_server, security_server,
 };
 use mortar_proto::data::Hello;
 use tonic::Status;
@@ -77,7 +77,11 @@ async fn authorize(
         body = bytes.into();
     }
     requirement.check(&principal, &named.volume)?;
-    if let Some(access) = required_access(head.uri.path()).filter(|_| principal != Principal::Peer)
+    // Over TLS, the other site of geo-replication is known by its key.
+    let is_other_site = caller.registration.transport.key().is_some()
+        && head.uri.path().split('/').nth(1) == Some(geo_server::SERVICE_NAME);
+    if let Some(access) =
+        required_access(head.uri.path()).filter(|_| principal != Principal::Peer && !is_other_site)
     {
         admit(host, access, endpoints).await?;
         if let (Access::Claims, Some((address, _))) = (access, endpoints) {

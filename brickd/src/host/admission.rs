@@ -18,7 +18,7 @@ use mortar_common::{BrickId, PeerId};
 use mortar_net::Socket;
 use mortar_proto::data::{Hello, Role};
 use mortar_proto::registry::View;
-use mortar_proto::wire::LEVEL_SERVICES;
+use mortar_proto::wire::{LEVEL_GEO, LEVEL_SERVICES};
 use mortar_sys::Mutex;
 use tracing::{info, warn};
 
@@ -137,6 +137,24 @@ fn check_mount_access(volume: &[u8], from: &Origin<'_>, view: &View) -> Result<(
     )))
 }
 
+/// An older client would ask a secondary for its live files, which may be in the middle of a round.
+fn check_secondary_support(hello: &Hello, view: &View) -> Result<(), AccessDenied> {
+    let is_old = hello.role() == Role::Client && hello.version_support().level < LEVEL_GEO;
+    match is_old
+        && view
+            .volumes
+            .values()
+            .any(|it| it.id == hello.volume && it.as_secondary().is_some())
+    {
+        true => Err(AccessDenied::NotAllowed(
+            "this volume is a secondary of geo-replication, which this client does not support: \
+             upgrade Mortar on the client"
+                .to_owned(),
+        )),
+        false => Ok(()),
+    }
+}
+
 fn check_admin_access(from: &Origin<'_>, view: &View) -> Result<(), AccessDenied> {
     let allowed = |hosts: &String| {
         let list = hosts.parse::<HostList>();
@@ -186,6 +204,7 @@ impl BrickHost {
         let access = Access::Data(role, &hello.volume);
         let admitted = self.privilege(caller, hello).and_then(|privilege| {
             self.may(access, who, endpoints, &view)?;
+            check_secondary_support(hello, &view)?;
             self.check_root_squash_support(hello, endpoints, &view)
                 .map(|()| privilege)
         });

@@ -40,6 +40,9 @@ pub enum SalvageError {
     /// The bricks have only these snapshots.
     #[error("the bricks have no sound snapshot of that name: choose one of {0:?}")]
     NoSnapshot(Vec<String>),
+    /// The live files may be in the middle of a round of geo-replication.
+    #[error("the volume is a secondary, whose last complete state is the snapshot {0}")]
+    Secondary(String),
     /// The destination is not an empty directory.
     #[error("the destination {0} must be a new or empty directory")]
     DestinationInUse(PathBuf),
@@ -81,6 +84,12 @@ pub fn salvage(
     report: &mut dyn FnMut(&str),
 ) -> Result<Summary, SalvageError> {
     let sources = open_sources(bricks)?;
+    let complete = sources
+        .definition()
+        .filter(|it| it.as_secondary().is_some_and(|it| it.report().content != 0));
+    if let Some(round) = complete.and_then(|it| it.shown_round()) {
+        return Err(SalvageError::Secondary(round.name.clone()));
+    }
     let top = open_destination(destination)?;
     let mut walk = Walk::new(&sources, top.as_fd(), report);
     for set in sources.expected_sets() {

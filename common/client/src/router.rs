@@ -131,7 +131,28 @@ impl Router {
 
     /// Returns whether directories have a `.snaps`.
     pub fn shows_snapshots(&self) -> bool {
-        matches!(self.view.current().0, Volume::Present(it) if it.shows_snapshots && !it.snapshots.is_empty())
+        matches!(self.view.current().0, Volume::Present(it) if it.shows_snapshots && it.snapshots.iter().any(|it| it.round.is_none()))
+    }
+
+    /// Returns the snapshot that is the root, if the volume is a secondary of geo-replication.
+    pub fn shown_round(&self) -> Option<mortar_proto::registry::FolderId> {
+        let Volume::Present(volume) = self.view.current().0 else {
+            return None;
+        };
+        let id = volume.shown_round?;
+        volume
+            .snapshots
+            .iter()
+            .rfind(|it| it.id == id)
+            .map(|it| it.folder())
+    }
+
+    /// Returns a number that rises whenever all open files become invalid.
+    pub fn open_era(&self) -> u32 {
+        match self.view.current().0 {
+            Volume::Present(volume) => volume.open_era,
+            Volume::Absent => 0,
+        }
     }
 
     /// Returns whether quotas are enabled.

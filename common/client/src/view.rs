@@ -97,8 +97,12 @@ pub struct VolumeView {
     pub quotas: Option<mortar_proto::registry::Quotas>,
     /// Whether directories have a `.snaps`.
     pub shows_snapshots: bool,
-    /// The active snapshots, oldest first.
+    /// The active snapshots and the rounds of geo-replication, oldest first.
     pub snapshots: Arc<[mortar_proto::registry::Snapshot]>,
+    /// Of a secondary: the id of the one among them that is the root.
+    pub shown_round: Option<u64>,
+    /// Files that were opened under a lower number are invalid.
+    pub open_era: u32,
 }
 
 /// One replica set as described by a registry view.
@@ -464,10 +468,17 @@ fn read_volume(view: &View, hosts: &HashMap<u64, Host>, name: &str) -> Option<Vo
         quotas: volume.enabled_quotas().cloned(),
         shows_snapshots: option("features.uss").and_then(values::switch) != Some(false),
         snapshots: volume
-            .ready_snapshots()
-            .filter(|it| it.is_active)
+            .all_snapshots()
+            .iter()
+            .filter(|it| it.is_ready() && it.is_active)
             .cloned()
             .collect(),
+        shown_round: volume
+            .snapshots
+            .as_ref()
+            .map(|it| it.shown)
+            .filter(|it| *it != 0),
+        open_era: volume.snapshots.as_ref().map_or(0, |it| it.open_era),
         is_read_only: option(READ_ONLY).and_then(values::switch) == Some(true),
     })
 }

@@ -21,5 +21,5 @@ pub use dialer::{Dialer, root_cause};
 pub use key::{Fingerprint, Key, KeyError};
 pub use key_dir::KeyDir;
 pub use socket::Socket;
-pub use token::{EnrollmentToken, Secret, Token};
+pub use token::{EnrollmentToken, GeoToken, Secret, Token};
 pub use verify::Trust;

@@ -14,6 +14,7 @@ use crate::{Fingerprint, KeyError};
 
 const PREFIX: &str = "mortar1.";
 const ENROLLMENT_PREFIX: &str = "mortar-enroll1.";
+const GEO_PREFIX: &str = "mortar-geo1.";
 const SECRET_BYTES: usize = 16;
 /// A mistyped token would otherwise register a key that nobody holds.
 const CHECKSUM_BYTES: usize = 3;
@@ -140,5 +141,26 @@ impl FromStr for EnrollmentToken {
         let invalid = "this is no enrollment token: copy the whole line that 'mortar client token create' prints";
         let (authority, secret) = decode(ENROLLMENT_PREFIX, text).ok_or(invalid)?;
         Ok(EnrollmentToken { authority, secret })
+    }
+}
+
+/// What `volume geo-replication accept` prints. An unsecured pool gives the digest of an empty certificate.
+#[derive(Clone, Copy)]
+pub struct GeoToken(pub EnrollmentToken);
+
+impl fmt::Display for GeoToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&encode(GEO_PREFIX, self.0.authority, self.0.secret))
+    }
+}
+
+impl FromStr for GeoToken {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let invalid =
+            "the token is not valid: copy the whole line that 'accept' prints on the secondary";
+        let (authority, secret) = decode(GEO_PREFIX, text).ok_or(invalid)?;
+        Ok(GeoToken(EnrollmentToken { authority, secret }))
     }
 }

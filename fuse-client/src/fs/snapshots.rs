@@ -5,12 +5,14 @@
 
 mod content;
 mod listing;
+mod secondary;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use mortar_client::records::{Kept, Store};
+use mortar_client::router::Router;
 use mortar_client::session::{Call, Idempotency};
 use mortar_common::placement::{SetIndex, name_hash};
 use mortar_common::{FsError, Gfid};
@@ -19,10 +21,11 @@ use mortar_proto::data::result::Ok as Answer;
 use mortar_proto::data::snapshot_read::What;
 use mortar_proto::data::{Caller, HealObjectStep, Object, SnapshotRead, Time};
 use mortar_proto::mount::SnapshotInode;
-use mortar_proto::registry::Snapshot;
+use mortar_proto::registry::{FolderId, Snapshot};
 use mortar_sys::{HashMap, Mutex};
 use prost::Message;
 
+pub(super) use self::secondary::resolve_in_round;
 use super::{Entry, Fs, FsResult, target_object};
 use crate::cache::{Attrs, NodeId};
 
@@ -147,16 +150,31 @@ impl Fs {
         self.snapshot_root.get_or_init(|| node);
     }
 
-    /// Returns the inode that the kernel means by `node`. A mount of a snapshot has no live ones.
+    /// Returns the inode that the kernel means by `node`. A mount of a snapshot or of a secondary has no live ones.
     pub fn mounted_node(&self, node: NodeId) -> NodeId {
-        self.snapshot_root
-            .get()
-            .copied()
-            .filter(|_| node == NodeId::ROOT)
+        (node == NodeId::ROOT)
+            .then(|| {
+                self.snapshot_root
+                    .get()
+                    .copied()
+                    .or_else(|| self.round_root())
+            })
+            .flatten()
             .unwrap_or(node)
     }
 
-    /// Completes the lookup of a `name` that the live directory `parent` lacks.
+    /// Returns the root that was opened as `handle`. In snapshots, the handle of a directory is its node ID.
+    pub fn opened_root(&self, handle: u64) -> NodeId {
+        let opened = Some(NodeId(handle))
+            .filter(|it| it.is_in_snapshots() && self.handles.dir(handle).is_err());
+        self.snapshot_root
+            .get()
+            .copied()
+            .or(opened)
+            .unwrap_or(NodeId::ROOT)
+    }
+
+    /// Completes the lookup of a `name` that `parent`, a directory outside `.snaps`, lacks.
     pub(super) fn lookup_snaps_directory(&self, parent: NodeId, name: &[u8]) -> FsResult<Entry> {
         if name != DIRECTORY || !self.router.shows_snapshots() {
             return Err(FsError::NotFound);
@@ -168,7 +186,13 @@ impl Fs {
         };
         self.snapshot_entry(
             Caller::default(),
-            child_of(&live, Some(self.inodes.gfid(parent)?)),
+            child_of(
+                &live,
+                match parent.is_in_snapshots() {
+                    true => self.snapshot_inodes.get(parent)?.0.gfid,
+                    false => Some(self.inodes.gfid(parent)?),
+                },
+            ),
             None,
             Duration::ZERO,
         )
@@ -204,13 +228,22 @@ impl Fs {
                 )
             }
             _ => {
-                let (Answer::Readdir(page), _, set) = self.ask_snapshot(
+                let is_root = secondary::is_root(&directory);
+                let reply = match self.ask_snapshot(
                     caller,
                     &directory,
                     home,
                     What::Name(Bytes::copy_from_slice(name)),
-                )?
-                else {
+                ) {
+                    Err(FsError::NotFound) if directory.anchor == secondary::ANCHOR => {
+                        return self.lookup_snaps_directory(
+                            if is_root { NodeId::ROOT } else { parent },
+                            name,
+                        );
+                    }
+                    reply => reply?,
+                };
+                let (Answer::Readdir(page), _, set) = reply else {
                     return Err(FsError::Io);
                 };
                 let found = page.entries.first().ok_or(FsError::Io)?;
@@ -218,7 +251,7 @@ impl Fs {
                     caller,
                     child_of(&directory, found.gfid),
                     SetIndex::from_home(found.home).or(Some(set)),
-                    TIMEOUT,
+                    secondary::timeout_in(&directory),
                 )
             }
         }
@@ -229,9 +262,14 @@ impl Fs {
         caller: Caller,
         node: NodeId,
     ) -> FsResult<(Attrs, Duration)> {
+        let inode = self.snapshot_inodes.get(node)?.0;
+        let ino = inode
+            .gfid
+            .filter(|_| secondary::is_root(&inode))
+            .map_or(node.0, Gfid::ino);
         Ok((
-            attrs_of(&*self.snapshot_header(caller, node)?, node.0)?,
-            TIMEOUT,
+            attrs_of(&*self.snapshot_header(caller, node)?, ino)?,
+            secondary::timeout_in(&inode),
         ))
     }
 
@@ -244,6 +282,9 @@ impl Fs {
 
     /// Returns the snapshots that may contain the directory of `snaps`.
     fn snapshots_of(&self, caller: Caller, snaps: &SnapshotInode) -> FsResult<Vec<Snapshot>> {
+        if self.router.shown_round().is_some() {
+            return Ok(self.snapshots_on_secondary(caller, snaps));
+        }
         let live = *target_object(
             &self
                 .read_op(caller, Op::getattr(snaps.gfid.unwrap_or_default()))?
@@ -254,7 +295,7 @@ impl Fs {
             .router
             .snapshots()
             .iter()
-            .filter(|it| live.born < it.number)
+            .filter(|it| it.round.is_none() && live.born < it.folder().number)
         {
             // The directory may have changed its quota since. Only its history knows.
             let may_be_retagged = || {
@@ -379,18 +420,16 @@ impl Fs {
             .clone())
     }
 
-    /// Fails with ESTALE if the snapshot of `inode` has been deleted or deactivated.
-    fn check_shown(&self, inode: &SnapshotInode) -> FsResult<()> {
+    /// Returns the folder of the snapshot of `inode`. Fails with ESTALE if that has been deleted or deactivated.
+    fn check_shown(&self, inode: &SnapshotInode) -> FsResult<FolderId> {
         self.router
             .snapshots()
             .iter()
-            .any(|it| it.id == inode.id)
-            .then_some(())
+            .find(|it| it.id == inode.id)
+            .map(Snapshot::folder)
             .ok_or(FsError::Stale)
     }
 
-    /// Sends a read to the replica set that has the history of `inode`, trying `home` first. An object that no
-    /// set has is EIO, never absent: a set may have lost it.
     fn ask_snapshot(
         &self,
         caller: Caller,
@@ -398,43 +437,61 @@ impl Fs {
         home: Option<SetIndex>,
         what: What,
     ) -> FsResult<(Answer, Bytes, SetIndex)> {
-        self.check_shown(inode)?;
-        let read = SnapshotRead {
-            number: inode.number,
-            id: inode.id,
-            gfid: inode.gfid,
-            what: Some(what),
-        };
-        let (call, placed) = (
-            Call::new(
-                caller,
-                vec![Op::SnapshotRead(read).into()],
-                Idempotency::Read,
-            ),
-            inode.gfid.map(|it| self.router.home_of(it)),
-        );
-        for search in 0..SEARCHES_MAX {
-            let mut sets = self.router.sets();
-            sets.sort_by_key(|it| (Some(*it) != home, Some(*it) != placed));
-            for set in sets {
-                let session = self.router.session_with(set)?;
-                // A set that is down must not block what another one has.
-                let reply = if search == 0 {
-                    session.call_unless_down(&call)?
-                } else {
-                    Some(session.call(call.clone())?)
-                };
-                let Some(mut reply) = reply else { continue };
-                match reply.take(0) {
-                    Err(FsError::Stale | FsError::Io) => {}
-                    result => {
-                        self.snapshot_inodes
-                            .update(inode.node, |it| it.home = Some(set));
-                        return Ok((result?.ok.ok_or(FsError::Io)?, reply.payload, set));
-                    }
-                }
+        match search(
+            &self.router,
+            caller,
+            read_of(self.check_shown(inode)?, inode.gfid, what),
+            home,
+        ) {
+            Err(FsError::Io) => self.check_shown(inode).and(Err(FsError::Io)),
+            reply => reply.inspect(|found| {
+                self.snapshot_inodes
+                    .update(inode.node, |it| it.home = Some(found.2))
+            }),
+        }
+    }
+}
+
+fn read_of(FolderId { number, id }: FolderId, gfid: Option<Gfid>, what: What) -> SnapshotRead {
+    SnapshotRead {
+        number,
+        id,
+        gfid,
+        what: Some(what),
+    }
+}
+
+/// Sends `read` to the replica set that has the history of its object, trying `home` first. An object that no
+/// set has is EIO, never absent: a set may have lost it.
+fn search(
+    router: &Router,
+    caller: Caller,
+    read: SnapshotRead,
+    home: Option<SetIndex>,
+) -> FsResult<(Answer, Bytes, SetIndex)> {
+    let placed = read.gfid.map(|it| router.home_of(it));
+    let call = Call::new(
+        caller,
+        vec![Op::SnapshotRead(read).into()],
+        Idempotency::Read,
+    );
+    for search in 0..SEARCHES_MAX {
+        let mut sets = router.sets();
+        sets.sort_by_key(|it| (Some(*it) != home, Some(*it) != placed));
+        for set in sets {
+            let session = router.session_with(set)?;
+            // A set that is down must not block what another one has.
+            let reply = if search == 0 {
+                session.call_unless_down(&call)?
+            } else {
+                Some(session.call(call.clone())?)
+            };
+            let Some(mut reply) = reply else { continue };
+            match reply.take(0) {
+                Err(FsError::Stale | FsError::Io) => {}
+                result => return Ok((result?.ok.ok_or(FsError::Io)?, reply.payload, set)),
             }
         }
-        self.check_shown(inode).and(Err(FsError::Io))
     }
+    Err(FsError::Io)
 }

@@ -309,7 +309,7 @@ impl RequestHandler for Handler {
         };
         let response = StaleFilter::new(response, self.fs.retries(), &request);
         let (mut acl, mut request) = (Vec::new(), request);
-        request.node = self.fs.mounted_node(request.node);
+        request.node = self.node_of(&request);
         let translated = self
             .ids
             .map_or(Ok(()), |it| it.translate(&mut request, &mut acl));

@@ -24,6 +24,8 @@ pub enum Excuse {
     Outage(Host),
     /// The client was killed while the kernel retried a call after ESTALE. That call may fail.
     BrokenRetry(Host),
+    /// A client is killed again and again, so its calls may wait.
+    CrashLoop,
     /// The client may see old names and attributes.
     Stall(Host),
     /// Changes that were not synced may be lost.
@@ -38,7 +40,7 @@ impl Excuse {
     /// How long the exception outlasts its fault.
     fn aftermath(self) -> Duration {
         Duration::from_secs(match self {
-            Excuse::Degraded | Excuse::UnsyncedLoss => 0,
+            Excuse::CrashLoop | Excuse::Degraded | Excuse::UnsyncedLoss => 0,
             Excuse::BrokenRetry(_) | Excuse::Stall(_) => 1,
             Excuse::Eviction(_)
             | Excuse::Outage(_)

@@ -7,7 +7,8 @@ use crate::os::disk::{Backup, Disk};
 use crate::os::network::{Cut, while_congested};
 use crate::os::scheduler::{now, set_clock_error, sleep};
 use crate::os::{Host, bad_blocks};
-use crate::plan::{CLIENTS, PEERS};
+use crate::plan::{CLIENTS, FAR_CLIENT, FAR_PEERS, PEERS};
+use crate::pool::Pool;
 use crate::random::Random;
 use crate::world::World;
 
@@ -58,7 +59,10 @@ pub fn both_ways(host: Host, others: &[Host]) -> Cut {
 }
 
 pub fn isolate(host: Host) -> Cut {
-    both_ways(host, &[PEERS, CLIENTS].concat())
+    both_ways(
+        host,
+        &[&PEERS[..], &CLIENTS, &FAR_PEERS, &[FAR_CLIENT]].concat(),
+    )
 }
 
 impl Fault {
@@ -124,31 +128,20 @@ impl Fault {
                     matches!(fault, ServerFault::FullDisk(_))
                         .then(|| checker.excuse(Excuse::NoSpace)),
                 );
-                fault.run(world, host, lasts);
+                fault.run(&world.pool, host, lasts);
             }
             Fault::Blackout => {
                 excuses
                     .extend([Excuse::Degraded, Excuse::UnsyncedLoss].map(|it| checker.excuse(it)));
                 excuses.extend(CLIENTS.map(|it| checker.excuse(Excuse::Eviction(it))));
-                let cuts = PEERS.map(isolate);
-                PEERS.iter().for_each(|it| world.pool.power_off(*it));
-                sleep(lasts);
-                drop(cuts);
-                PEERS.iter().for_each(|it| world.pool.start(*it));
+                black_out(&world.pool, lasts);
             }
             Fault::Restore(host) => {
                 world.pool.wait_healed();
                 let _degraded = checker.excuse(Excuse::Degraded);
-                let pool = &world.pool;
-                let back_up = || Vec::from_iter(Disk(host).bricks().into_iter().map(Backup::of));
-                let backups = pool.while_stopped(&[host], back_up);
-                sleep(lasts + Duration::from_secs(1));
-                pool.wait_healed();
-                pool.while_stopped(&[host], || backups.into_iter().for_each(Backup::restore));
-                sleep(Duration::from_secs(1));
-                pool.wait_healed();
+                restore_bricks(&world.pool, host, lasts);
             }
-            Fault::BadBlocks(host, seed) => wear_out(world, host, lasts, Random::new(seed)),
+            Fault::BadBlocks(host, seed) => wear_out(&world.pool, host, lasts, Random::new(seed)),
             Fault::CutClient(client) => {
                 excuses.push(checker.excuse(match world.has_write_behind() {
                     true => Excuse::Eviction(client),
@@ -173,6 +166,7 @@ impl Fault {
                 world.mount_on(client).thaw();
             }
             Fault::KillClient(client, seed) => {
+                excuses.push(checker.excuse(Excuse::CrashLoop));
                 kill_repeatedly(world, client, lasts, Random::new(seed))
             }
             Fault::WrongClock(host, error_secs) => {
@@ -193,12 +187,30 @@ impl Fault {
     }
 }
 
+pub fn black_out(pool: &Pool, lasts: Duration) {
+    let cuts = Vec::from_iter(pool.hosts.iter().copied().map(isolate));
+    pool.hosts.iter().for_each(|it| pool.power_off(*it));
+    sleep(lasts);
+    drop(cuts);
+    pool.hosts.iter().for_each(|it| pool.start(*it));
+}
+
+pub fn restore_bricks(pool: &Pool, host: Host, lasts: Duration) {
+    let back_up = || Vec::from_iter(Disk(host).bricks().into_iter().map(Backup::of));
+    let backups = pool.while_stopped(&[host], back_up);
+    sleep(lasts + Duration::from_secs(1));
+    pool.wait_healed();
+    pool.while_stopped(&[host], || backups.into_iter().for_each(Backup::restore));
+    sleep(Duration::from_secs(1));
+    pool.wait_healed();
+}
+
 /// Makes blocks of `host` unreadable for the time `lasts`. Then scrubs, which restores the redundancy.
-fn wear_out(world: &World, host: Host, lasts: Duration, mut random: Random) {
+pub fn wear_out(pool: &Pool, host: Host, lasts: Duration, mut random: Random) {
     // A replica that has only just failed still counts as in sync.
     sleep(Duration::from_secs(1));
-    world.pool.wait_healed();
-    for path in world.pool.stored_files() {
+    pool.wait_healed();
+    for path in pool.stored_files() {
         if path.starts_with(Disk(host).path()) && random.percent(50) {
             bad_blocks::add(
                 host,
@@ -209,8 +221,8 @@ fn wear_out(world: &World, host: Host, lasts: Duration, mut random: Random) {
     }
     sleep(lasts);
     bad_blocks::clear();
-    world.pool.scrub();
-    world.pool.wait_healed();
+    pool.scrub();
+    pool.wait_healed();
 }
 
 fn kill_repeatedly(world: &World, client: Host, lasts: Duration, mut random: Random) {
@@ -239,8 +251,7 @@ fn hold(_cut: Cut, lasts: Duration) {
 }
 
 impl ServerFault {
-    pub fn run(self, world: &World, host: Host, lasts: Duration) {
-        let pool = &world.pool;
+    pub fn run(self, pool: &Pool, host: Host, lasts: Duration) {
         match self {
             ServerFault::Stop => pool.while_stopped(&[host], || sleep(lasts)),
             ServerFault::Kill => pool.while_killed(&[host], || sleep(lasts)),
@@ -256,7 +267,7 @@ impl ServerFault {
                 pool.process(host).resume();
             }
             ServerFault::Isolate => hold(isolate(host), lasts),
-            ServerFault::CutFromPeers => hold(both_ways(host, &PEERS), lasts),
+            ServerFault::CutFromPeers => hold(both_ways(host, pool.hosts), lasts),
             ServerFault::CutTo(other) => hold(Cut::new([(host, other)]), lasts),
             ServerFault::FullDisk(left) => {
                 Disk(host).fill(left);

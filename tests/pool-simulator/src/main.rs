@@ -6,6 +6,7 @@
 
 mod checker;
 mod faults;
+mod geo;
 mod kernel;
 mod maintenance;
 mod os;

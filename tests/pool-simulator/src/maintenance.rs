@@ -4,7 +4,7 @@ use crate::checker::Excuse;
 use crate::os::Host;
 use crate::os::network::address_of;
 use crate::plan::PEERS;
-use crate::pool::eventually;
+use crate::pool::{Pool, eventually};
 use crate::random::Random;
 use crate::world::World;
 
@@ -31,7 +31,7 @@ impl Task {
                 return;
             }
             match self {
-                Task::Resize => resize(world, &mut random),
+                Task::Resize => resize(world, (&world.pool, world.plan.replicas), &mut random),
                 Task::Rebalance => drop(world.pool.volume("rebalance v start force")),
                 Task::Scrub => drop(world.pool.volume("heal v full")),
                 Task::DropCaches => random.pick(&world.mounts).drop_caches(),
@@ -40,8 +40,7 @@ impl Task {
     }
 }
 
-fn resize(world: &World, random: &mut Random) {
-    let (pool, replicas) = (&world.pool, world.plan.replicas);
+pub fn resize(world: &World, (pool, replicas): (&Pool, usize), random: &mut Random) {
     let sets = Vec::from_iter(pool.bricks().chunks(replicas).map(|it| it.join(" ")));
     if sets.len() == 1 || (sets.len() < SETS_MAX && random.percent(30)) {
         // The hosts of the first choice may be unreachable.
@@ -63,7 +62,7 @@ fn resize(world: &World, random: &mut Random) {
         };
         let new = pool.new_brick(
             random
-                .any(world.plan.brick_hosts().iter().copied().filter(is_free))
+                .any(pool.brick_hosts.iter().copied().filter(is_free))
                 .unwrap(),
         );
         let _excuse = world.checker.excuse(Excuse::Replacement);

@@ -11,6 +11,9 @@ use crate::workload::Workload;
 
 pub const PEERS: [Host; 3] = [Host(0), Host(1), Host(2)];
 pub const CLIENTS: [Host; 3] = [Host(3), Host(4), Host(5)];
+/// The pool of a secondary, and its client.
+pub const FAR_PEERS: [Host; 3] = [Host(6), Host(7), Host(8)];
+pub const FAR_CLIENT: Host = Host(9);
 /// How long faults are injected.
 pub const DURATION: Duration = Duration::from_secs(40);
 
@@ -31,6 +34,8 @@ pub enum Part {
     Quota,
     Snapshots,
     SnapshotRestores,
+    /// The volume is replicated to a second pool.
+    Geo,
     /// The volume begins with two peers, and a merge.
     SplitBrain,
     /// The last peer gets no bricks.
@@ -92,6 +97,7 @@ impl Plan {
             parts.retain(|it| *it != Part::Workload(Workload::Preallocation));
             parts.push(Part::Snapshots);
             parts.extend(random.percent(60).then_some(Part::SnapshotRestores));
+            parts.extend(random.percent(50).then_some(Part::Geo));
         }
         let numbered = parts
             .into_iter()

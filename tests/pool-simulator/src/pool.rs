@@ -26,7 +26,8 @@ pub struct Pool {
     /// By peer.
     servers: [Mutex<Option<(Process, Server)>>; PEERS.len()],
     peers: AtomicUsize,
-    brick_hosts: &'static [Host],
+    pub hosts: &'static [Host],
+    pub brick_hosts: &'static [Host],
     commands: AtomicUsize,
     bricks: AtomicUsize,
 }
@@ -59,8 +60,9 @@ pub fn eventually<T, E: std::fmt::Debug>(
 }
 
 impl Pool {
-    pub fn new(brick_hosts: &'static [Host]) -> Pool {
+    pub fn new(hosts: &'static [Host], brick_hosts: &'static [Host]) -> Pool {
         Pool {
+            hosts,
             brick_hosts,
             ..Pool::default()
         }
@@ -68,12 +70,14 @@ impl Pool {
 
     /// Starts the next peer, and joins it to the pool.
     pub fn add_peer(&self) {
-        let host = PEERS[self.peers.load(Ordering::Relaxed)];
+        let host = self.hosts[self.peers.load(Ordering::Relaxed)];
         Disk(host).format();
         self.start(host);
-        if host != PEERS[0] {
+        if host != self.hosts[0] {
             let probe = format!("peer probe {}", address_of(host));
-            eventually("a peer has joined", || self.mortar_on(PEERS[0], &probe));
+            eventually("a peer has joined", || {
+                self.mortar_on(self.hosts[0], &probe)
+            });
         }
         self.peers.fetch_add(1, Ordering::Relaxed);
     }
@@ -89,16 +93,25 @@ impl Pool {
         ]);
         let process = Process::new(host);
         let server = process.run(|| Server::start(&config)).unwrap();
-        *self.servers[host.0].lock().unwrap() = Some((process, server));
+        *self.servers[host.0 % PEERS.len()].lock().unwrap() = Some((process, server));
     }
 
     pub fn process(&self, host: Host) -> Process {
-        self.servers[host.0].lock().unwrap().as_ref().unwrap().0
+        self.servers[host.0 % PEERS.len()]
+            .lock()
+            .unwrap()
+            .as_ref()
+            .unwrap()
+            .0
     }
 
     /// Lets `shut_down` act on the server of `host`, and then ends its process.
     fn end(&self, host: Host, shut_down: fn(Server), end_sockets: fn(Process)) {
-        let (process, server) = self.servers[host.0].lock().unwrap().take().unwrap();
+        let (process, server) = self.servers[host.0 % PEERS.len()]
+            .lock()
+            .unwrap()
+            .take()
+            .unwrap();
         process.run(|| shut_down(server));
         process.stop();
         end_sockets(process);
@@ -165,10 +178,11 @@ impl Pool {
     /// Runs `mortar WORDS` on the next running peer in turn.
     pub fn mortar(&self, words: &str) -> Result<String, String> {
         let turn = self.commands.fetch_add(1, Ordering::Relaxed);
-        let mut peers = (turn..turn + PEERS.len()).map(|it| PEERS[it % PEERS.len()]);
-        let joined = &PEERS[..self.peers.load(Ordering::Relaxed)];
-        let is_running =
-            |it: &Host| joined.contains(it) && self.servers[it.0].lock().unwrap().is_some();
+        let mut peers = (turn..turn + PEERS.len()).map(|it| self.hosts[it % PEERS.len()]);
+        let joined = &self.hosts[..self.peers.load(Ordering::Relaxed)];
+        let is_running = |it: &Host| {
+            joined.contains(it) && self.servers[it.0 % PEERS.len()].lock().unwrap().is_some()
+        };
         let host = peers.find(is_running).ok_or("no peer is running")?;
         self.mortar_on(host, words)
     }
@@ -218,7 +232,8 @@ impl Pool {
         let mut bricks = Vec::from_iter(of_set("bricks", "set"));
         bricks.sort_by_key(|it| it["id"] != *primary);
         let replica = |brick: &Value| Replica {
-            host: *PEERS
+            host: *self
+                .hosts
                 .iter()
                 .find(|it| brick["host"] == address_of(**it).to_string())
                 .unwrap(),
@@ -252,7 +267,7 @@ impl Pool {
             .peers
             .load(Ordering::Relaxed)
             .min(self.brick_hosts.len());
-        Vec::from_iter((first..first + replicas).map(|it| self.new_brick(PEERS[it % peers])))
+        Vec::from_iter((first..first + replicas).map(|it| self.new_brick(self.hosts[it % peers])))
             .join(" ")
     }
 

@@ -9,6 +9,7 @@ mod client_restarts;
 mod crashes;
 mod disasters;
 mod failovers;
+mod geo;
 mod links;
 mod losses;
 mod lost_hosts;
@@ -116,6 +117,7 @@ pub fn all() -> impl Iterator<Item = &'static Scenario> {
         crashes::ALL,
         disasters::ALL,
         failovers::ALL,
+        geo::ALL,
         links::ALL,
         losses::ALL,
         lost_hosts::ALL,

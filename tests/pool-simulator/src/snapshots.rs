@@ -19,7 +19,7 @@ use crate::world::{TOP, World};
 pub const OWN: &str = "/top/own";
 const KEPT_MAX: usize = 4;
 /// The data of larger files is not compared.
-const READ_BYTES_MAX: u64 = 16 << 20;
+pub const READ_BYTES_MAX: u64 = 16 << 20;
 /// Three and a half blocks of a version.
 const FILE_BYTES: u64 = 230_000;
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use mortar_common::{CpuLatency, FsError, cpu_latency};
 
 use crate::checker::{Checker, Excuse};
+use crate::geo::{self, Secondary};
 use crate::kernel::{App, Failed, Mount};
 use crate::os::Host;
 use crate::os::log::evictions;
@@ -27,6 +28,7 @@ const BURST: Duration = Duration::from_millis(30);
 pub struct World {
     pub plan: Plan,
     pub pool: Pool,
+    pub secondary: Option<Secondary>,
     pub checker: Checker,
     /// By client.
     pub mounts: Vec<Arc<Mount>>,
@@ -45,7 +47,7 @@ impl World {
             sleep(DURATION + 4 * PATIENCE);
             panic!("a system call hangs");
         });
-        let pool = Pool::new(plan.brick_hosts());
+        let pool = Pool::new(&PEERS, plan.brick_hosts());
         let (first_peers, first_sets) = match plan.has(&Part::SplitBrain) {
             true => (2, 1),
             false => (plan.peers, plan.sets),
@@ -100,7 +102,11 @@ impl World {
             run("quota v enable");
             run(&format!("quota v limit-usage {TOP} 10GB"));
         }
+        let secondary = plan
+            .has(&Part::Geo)
+            .then(|| Secondary::create(&pool, random));
         let mut world = World {
+            secondary,
             plan,
             archive: Archive::default(),
             pool,
@@ -129,6 +135,7 @@ impl World {
                     Part::SnapshotRestores => {
                         _ = scope.spawn(|| crate::snapshot_restores::run(self, random))
                     }
+                    Part::Geo => disturbers.push(scope.spawn(|| geo::run(self, random))),
                     Part::Archive => _ = scope.spawn(|| self.archive.clone().run(self, random)),
                     Part::Workload(workload) => {
                         scope.spawn(move || workload.run(self, &format!("{TOP}/{number}"), random));
@@ -146,6 +153,11 @@ impl World {
             self.pool.wait_healed();
             self.has_recovered.store(true, Ordering::Relaxed);
         });
+        self.plan
+            .parts
+            .iter()
+            .filter(|it| it.1 == Part::Geo)
+            .for_each(|it| geo::fail_over_and_back(self, &mut it.2.clone()));
         self.check_leftovers();
     }
 
@@ -223,6 +235,7 @@ impl World {
 
     /// Checks that the replicas are equal, and that removing everything frees it.
     pub fn check_leftovers(&self) {
+        self.secondary.iter().for_each(|it| it.end(&self.pool));
         self.pool.wait_healed();
         let check = || {
             eventually("'volume check' finds nothing", || {

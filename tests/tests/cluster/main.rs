@@ -19,6 +19,7 @@ mod disks;
 mod distribution;
 mod failover;
 mod fault_suite;
+mod geo;
 mod harness;
 mod heal;
 mod mount;

@@ -9,7 +9,7 @@ use tests::raw_client::RawClient;
 const WITHIN: Duration = Duration::from_secs(60);
 const PEERS: [&str; 3] = ["gfs01", "gfs02", "gfs03"];
 /// Prints what `cp -a` preserves of the working directory.
-const DESCRIBE: &str = "find . -printf '%p %y %m %U %T@ %l\\n' | sort; \
+pub const DESCRIBE: &str = "find . -printf '%p %y %m %U %T@ %l\\n' | sort; \
     find . -type f -printf '%p %s %n\\n' -size -9M -exec cksum {} + | sort";
 
 #[test]

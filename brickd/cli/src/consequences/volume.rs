@@ -154,6 +154,7 @@ pub(super) async fn of(command: &VolumeCommand, session: &Session<'_>) -> Option
         VolumeCommand::Create { .. }
         | VolumeCommand::Info { .. }
         | VolumeCommand::List
+        | VolumeCommand::GeoReplication { .. }
         | VolumeCommand::Status { .. }
         | VolumeCommand::Get { .. }
         | VolumeCommand::Reset { .. }

@@ -32,7 +32,7 @@ const fn top_level(command: &'static str, alternative: &'static str) -> Unsuppor
     }
 }
 
-const COMMANDS: [UnsupportedCommand; 13] = [
+const COMMANDS: [UnsupportedCommand; 12] = [
     volume("top", "'mortar top NAME' shows the activity of each client"),
     volume(
         "inode-quota",
@@ -65,10 +65,6 @@ const COMMANDS: [UnsupportedCommand; 13] = [
         "sync",
         "all peers share one registry, so there is nothing to synchronise; 'mortar registry \
          status' shows which peers lag behind",
-    ),
-    volume(
-        "geo-replication",
-        "to copy a volume to another site, run rsync on a mount",
     ),
     top_level(
         "get-state",

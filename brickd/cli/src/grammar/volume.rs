@@ -105,6 +105,26 @@ pub enum VolumeCommand {
         #[arg(value_name = "WORDS", required = true, allow_negative_numbers = true)]
         words: Vec<String>,
     },
+    /// Keep a consistent copy of a volume in another pool
+    #[command(
+        override_usage = "mortar volume geo-replication [<NAME> [<HOST::VOLUME>]] status [detail]
+       mortar volume geo-replication <NAME> accept <HOST::VOLUME> [force]
+       mortar volume geo-replication <NAME> <HOST::VOLUME> create --token <TOKEN> [force]
+       mortar volume geo-replication <NAME> [<HOST::VOLUME>] {start | stop | pause | resume | delete} [force]
+       mortar volume geo-replication <NAME> [<HOST::VOLUME>] config [[!]<KEY> [<VALUE>]]
+       mortar volume geo-replication <NAME> [<HOST::VOLUME>] {demote | promote [force | as-is]}"
+    )]
+    GeoReplication {
+        /// The volume in this pool, the volume at the other site, the action and its arguments
+        #[arg(value_name = "WORDS", required = true, allow_negative_numbers = true)]
+        words: Vec<String>,
+        /// For 'create': what 'accept' has printed on the secondary
+        #[arg(long)]
+        token: Option<String>,
+        /// For 'config checkpoint now': return once the secondary has all earlier changes
+        #[arg(long)]
+        wait: bool,
+    },
     /// Replace a brick with a new, empty one, which is healed from the in-sync replicas
     #[command(
         override_usage = "mortar volume replace-brick <NAME> <HOST:/PATH> <NEW-HOST:/PATH> commit force"

@@ -156,7 +156,7 @@ pub async fn status(
                 lists.iter().find(|it| it.set == set).map(|list| {
                     list.folders
                         .iter()
-                        .filter(|it| it.id() == snapshot.id)
+                        .filter(|it| it.id() == snapshot.folder().id)
                         .map(|it| it.bytes)
                         .sum::<u64>()
                 })

@@ -314,6 +314,13 @@ impl Admin for MockAdmin {
         Err(Status::unimplemented(""))
     }
 
+    async fn volume_geo(
+        &self,
+        _: Request<mortar_proto::control::VolumeGeoRequest>,
+    ) -> RpcResult<Done> {
+        Err(Status::unimplemented(""))
+    }
+
     async fn set_snapshot_settings(
         &self,
         _: Request<mortar_proto::registry::SnapshotSettings>,

@@ -104,7 +104,12 @@ pub fn scan(set: &Distributor, layout: &Layout) -> Result<(BTreeSet<Bytes>, Cove
     let mut suspects = BTreeSet::new();
     for (remote, existence) in check_pointers(set, layout, pointer_targets(set)?) {
         match existence {
-            Existence::Missing if layout.is_draining(set.index()) || has_content(set, &remote) => {
+            // On a secondary, even an empty one is in the way of the next object with its gfid.
+            Existence::Missing
+                if layout.is_draining(set.index())
+                    || set.is_secondary()
+                    || has_content(set, &remote) =>
+            {
                 suspects.insert(remote.name);
             }
             Existence::Missing | Existence::Exists => {}

@@ -183,10 +183,10 @@ impl Context<'_> {
     /// - the gfid is reserved (the root's or an internal one);
     /// - the gfid maps to this replica set and is already in use; or
     /// - in a single-set volume, the gfid's hash slot is not that of `parent` and `name`. A
-    ///   split-brain merge is exempt from this last rule.
+    ///   split-brain merge is exempt from this last rule, and so is a create that names its `home`.
     pub(super) fn check_new_gfid(
         &self,
-        gfid: Gfid,
+        (gfid, home): (Gfid, u32),
         parent: Gfid,
         name: &[u8],
     ) -> Result<(), PlanError> {
@@ -194,12 +194,17 @@ impl Context<'_> {
         // several sets the client chooses the slot.
         let placed = self.split != SplitWork::SplitNone
             || self.others.is_some()
+            || home != 0
             || gfid.slot() == name_slot(parent, name);
         if !placed || gfid == Gfid::ROOT || gfid.is_pointer() {
             return Err(FsError::Invalid.into());
         }
-        if !self.is_placed_here(gfid) {
+        if !self.has_home_here(gfid, home) {
             return Ok(()); // The home set checks for duplicates.
+        }
+        if home != 0 {
+            // The history of a removed object with this gfid may be migrating.
+            self.check_not_migrating(gfid)?;
         }
         match object_of(self.store, gfid) {
             Err(PlanError::Refused(FsError::Stale)) => Ok(()),

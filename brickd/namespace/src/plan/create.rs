@@ -53,7 +53,7 @@ pub(super) fn create(op: &Create, context: &Context<'_>) -> Result<Planned, Plan
     }
     let mode = with_type(op.mode)?;
     check_target(mode, &op.target)?;
-    context.check_new_gfid(gfid, parent_gfid, &op.name)?;
+    context.check_new_gfid((gfid, op.home), parent_gfid, &op.name)?;
     if mode & S_IFMT == S_IFDIR {
         context.check_links(&parent)?;
     }
@@ -80,7 +80,7 @@ pub(super) fn create(op: &Create, context: &Context<'_>) -> Result<Planned, Plan
         _ => 1,
     };
     // A file without a name cannot have a pointer.
-    let is_local = !has_name || context.is_placed_here(gfid);
+    let is_local = !has_name || context.has_home_here(gfid, op.home);
     match is_local {
         true => context.check_space(bytes, objects)?,
         false => {
@@ -108,7 +108,9 @@ pub(super) fn create(op: &Create, context: &Context<'_>) -> Result<Planned, Plan
         open: op.open,
         opened_by: 0,
         born: 0,
-        project: match parent_gfid == Gfid::SPLIT && context.split != SplitWork::SplitNone {
+        project: match op.home != 0
+            || parent_gfid == Gfid::SPLIT && context.split != SplitWork::SplitNone
+        {
             true => op.project,
             false => parent.project,
         },
@@ -116,7 +118,7 @@ pub(super) fn create(op: &Create, context: &Context<'_>) -> Result<Planned, Plan
         ..Default::default()
     };
     if !is_local {
-        return context.create_remote(step, op.session_there);
+        return context.create_remote(step, op);
     }
     let mut touched = vec![gfid];
     touched.extend(has_name.then_some(parent_gfid));

@@ -24,10 +24,10 @@ pub(super) fn set_project(op: &SetProject, context: &Context<'_>) -> Result<Plan
     let quotas = context
         .quotas
         .as_ref()
-        .filter(|it| it.projects.contains_key(&op.project))
-        .ok_or(FsError::Again)?;
+        .filter(|it| it.projects.contains_key(&op.project));
+    let must_tag = op.is_foreign || quotas.ok_or(FsError::Again)?.must_tag(op.project, &object);
     let is_outdated = op.expected.is_some_and(|it| it != object.project);
-    Ok(match is_outdated || !quotas.must_tag(op.project, &object) {
+    Ok(match is_outdated || !must_tag {
         true => Planned::nothing(vec![gfid]),
         false => {
             // The longer xattr may no longer fit into the inode.

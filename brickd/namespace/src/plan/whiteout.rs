@@ -29,7 +29,7 @@ impl Whiteout {
             | RenameMode::RenameExchange => return Ok(None),
         }
         let gfid = op.whiteout.ok_or(FsError::Invalid)?;
-        context.check_new_gfid(gfid, parent, &op.from_name)?;
+        context.check_new_gfid((gfid, 0), parent, &op.from_name)?;
         context.check_space(METADATA_BYTES, WHITEOUT_OBJECTS)?;
         let directory = context.directory(parent)?;
         Ok(Some(Whiteout {

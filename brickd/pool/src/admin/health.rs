@@ -139,9 +139,14 @@ pub fn snapshot_problems(status: &VolumeStatusReply) -> Vec<String> {
             .filter(|it| !it.failure.is_empty())
             .map(|it| {
                 format!(
-                    "{} is stalled: {}; to give up, run 'mortar snapshot abort {name}'",
+                    "{} is stalled: {}; to give up, run 'mortar snapshot abort {name}{}'",
                     it.title(),
-                    it.failure
+                    it.failure,
+                    if it.kind() == mortar_proto::registry::MirrorKind::MirrorUnknown {
+                        " force"
+                    } else {
+                        ""
+                    }
                 )
             }),
     );
@@ -152,7 +157,17 @@ pub fn snapshot_problems(status: &VolumeStatusReply) -> Vec<String> {
     {
         found.push(format!("{count} snapshots are damaged: see 'mortar snapshot info volume {name}', copy what you need, and delete them"));
     }
+    found.extend(volume.geo_sessions().iter().filter_map(|it| {
+        Some(format!(
+            "geo-replication with {} is stalled: {}",
+            it.other(),
+            super::geo::status::stall_of(volume, it)?
+        ))
+    }));
     let is_low = |it: &BrickState| bytes_usable(it) < it.bytes_total / 100 * FREE_PERCENT_MIN;
+    if !volume.geo_sessions().is_empty() && status.bricks.iter().any(is_low) {
+        found.push(format!("a disk is nearly full, and geo-replication keeps old data for a while: see 'mortar volume geo-replication {name} status detail', and add bricks"));
+    }
     if volume.ready_snapshots().next().is_some() && status.bricks.iter().any(is_low) {
         found.push(format!("a disk is nearly full, and removing files frees nothing that a snapshot contains: see 'mortar snapshot status volume {name}', and delete the oldest"));
     }

@@ -205,6 +205,14 @@ impl Admin for AdminService {
         }))
     }
 
+    async fn volume_geo(
+        &self,
+        request: Request<mortar_proto::control::VolumeGeoRequest>,
+    ) -> RpcResult<Done> {
+        self.run_to_completion(|admin| async move { admin.geo_command(request.into_inner()).await })
+            .await
+    }
+
     async fn snapshot_clone(
         &self,
         request: Request<mortar_proto::control::SnapshotCloneRequest>,

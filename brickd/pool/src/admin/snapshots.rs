@@ -22,6 +22,7 @@ use mortar_proto::registry::{
 use prost::Message;
 
 pub use self::create::check_name;
+pub(super) use self::mirror::explain;
 use super::{AdminService, ProposeError, Refusal};
 
 /// The reply of each replica set, with its index.
@@ -31,8 +32,7 @@ fn order(action: SnapshotAction, snapshot: Option<&Snapshot>) -> SnapshotOrder {
     SnapshotOrder {
         action: action.into(),
         snapshot: snapshot.map(Snapshot::abridged),
-        folders: None,
-        fence: None,
+        ..SnapshotOrder::default()
     }
 }
 
@@ -58,6 +58,11 @@ impl AdminService {
                 return Ok(String::new());
             }
             Request::Create(wanted) => {
+                let wanted = Snapshot {
+                    round: None,
+                    alias_of: None,
+                    ..wanted
+                };
                 create::check_name(&wanted.name)?;
                 self.check_first_snapshot(name, request.force).await?;
                 let note = self.create_snapshot(name, &wanted).await?;
@@ -132,7 +137,11 @@ impl AdminService {
         Ok(String::new())
     }
 
-    async fn change_snapshots(&self, volume: &str, what: What) -> Result<(), ProposeError> {
+    pub(super) async fn change_snapshots(
+        &self,
+        volume: &str,
+        what: What,
+    ) -> Result<(), ProposeError> {
         self.propose(command::What::ChangeSnapshots(ChangeSnapshots {
             volume: volume.to_owned(),
             what: Some(what),
@@ -141,7 +150,11 @@ impl AdminService {
     }
 
     /// Returns a note if a replica set has yet to learn of the deletion.
-    async fn delete_snapshots(&self, volume: &str, ids: Vec<u64>) -> Result<String, Refusal> {
+    pub(super) async fn delete_snapshots(
+        &self,
+        volume: &str,
+        ids: Vec<u64>,
+    ) -> Result<String, Refusal> {
         if ids.is_empty() {
             return Ok(String::new());
         }

@@ -57,6 +57,8 @@ impl Requirement {
             ("Admin", _) | ("Security", "GetSettings") => Requirement::PoolAdmin,
             ("Security", "Report" | "GetPolicy") => Requirement::Peer,
             ("Security", _) => Requirement::AuthenticatedAdmin,
+            // The handler compares the key with those of the other site.
+            ("Geo", _) => Requirement::Nothing,
             ("Pool", "Recall") => Requirement::FormerPeer,
             _ => Requirement::Peer,
         }

@@ -165,6 +165,11 @@ impl Principal {
                 snapshots.schedules.clear();
                 snapshots.mirrors.clear();
             }
+            if let Some(snapshots) = &mut volume.snapshots
+                && self.right_on(name) < Right::Admin
+            {
+                snapshots.sessions.clear();
+            }
             self.right_on(name) != Right::None
         });
         View {

@@ -67,6 +67,14 @@ pub fn level_of(command: &Command) -> u32 {
             | What::NewGeneration(_)
             | What::ReplaceBrick(_),
         ) => 0,
+        Some(What::ChangeSnapshots(it))
+            if matches!(
+                it.what,
+                Some(mortar_proto::registry::change_snapshots::What::Session(_))
+            ) =>
+        {
+            wire::LEVEL_GEO
+        }
         Some(What::ChangeSnapshots(_) | What::SetSnapshotSettings(_)) => wire::LEVEL_SNAPSHOTS,
         Some(What::RollForward(_)) => wire::LEVEL_REVISIONS,
         Some(What::ChangeQuotas(ChangeQuotas {

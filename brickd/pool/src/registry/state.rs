@@ -5,6 +5,7 @@
 mod claims;
 pub mod definition;
 mod drain;
+pub mod geo;
 mod mirrors;
 mod quotas;
 mod replace;

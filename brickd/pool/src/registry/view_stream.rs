@@ -120,12 +120,15 @@ fn for_mount(view: &View, name: &str) -> View {
             .for_each(|it| it.projects.retain(|id, _| confining.contains(id)));
         let list = Vec::from_iter(
             volume
-                .ready_snapshots()
-                .filter(|it| it.is_active)
+                .all_snapshots()
+                .iter()
+                .filter(|it| it.is_ready() && it.is_active)
                 .map(Snapshot::abridged),
         );
-        volume.snapshots = (!list.is_empty()).then(|| Snapshots {
+        volume.snapshots = volume.snapshots.as_ref().map(|all| Snapshots {
             list,
+            open_era: all.open_era,
+            shown: volume.shown_round().map_or(0, |it| it.id),
             ..Snapshots::default()
         });
         (name.to_owned(), volume)

@@ -23,6 +23,7 @@ use mortar_proto::data::{Create, DirEntry, HealObjectStep, Object};
 use mortar_proto::registry::{Mirror, MirrorKind, MirrorProgress, Volume, VolumeStatus};
 use mortar_sys::Mutex;
 
+use super::editing::is_user_xattr;
 use super::snapshot::SnapshotTree;
 use super::{Node, Tree};
 
@@ -51,10 +52,7 @@ fn node_of(gfid: &str) -> Result<Node, FsError> {
 
 impl Walk {
     pub fn new(source: SnapshotTree, target: Tree, job: Mirror) -> Self {
-        let target = Tree {
-            token: Some(job.fence().token()),
-            ..target
-        };
+        let target = target.behind(&job.fence());
         Walk {
             source,
             target,
@@ -83,6 +81,7 @@ impl Walk {
         let top = node_of(&self.job.to)?;
         if !self.is_in_place() {
             return self
+                .target
                 .existing(top)?
                 .map_or(Ok(()), |_| self.remove_below(top, |_| true, |_| true));
         }
@@ -125,7 +124,7 @@ impl Walk {
 
     /// Returns whether `object` of the target is certainly not in the snapshot.
     fn is_newer(&self, object: &Object) -> bool {
-        !self.is_in_place() || object.born >= self.source.snapshot.number
+        !self.is_in_place() || object.born >= self.source.folder.number
     }
 
     /// Records progress. Fails with EINTR once this attempt is no longer wanted.
@@ -164,6 +163,7 @@ impl Walk {
             return Ok(None);
         }
         Ok(self
+            .target
             .existing(from)?
             .filter(|it| it.nlink > 0 && self.owns(it) && !self.is_newer(it)))
     }
@@ -173,7 +173,7 @@ impl Walk {
         let mut below = Vec::new();
         for (entry, mut from) in self.wanted(from, to)? {
             self.count(|it| it.objects += 1)?;
-            let found = self.find(to, &entry.name)?;
+            let found = self.target.find(to, &entry.name)?;
             let is_same = found
                 .is_some_and(|it| it.gfid == entry.gfid && !it.is_dir() && !self.is_newer(&it))
                 && !self.open_files.contains(&from.gfid);
@@ -205,7 +205,7 @@ impl Walk {
             header.object.ok_or(FsError::Io)?,
             self.copies.get(&from.gfid).copied(),
         );
-        let known = copy.map_or_else(|| self.survivor(from), |it| self.existing(it))?;
+        let known = copy.map_or_else(|| self.survivor(from), |it| self.target.existing(it))?;
         let is_reusable = |it: &Object| {
             let gfid = Node::of(it).gfid;
             // Another name of the file may be outside the target.
@@ -220,7 +220,7 @@ impl Walk {
         if placed.is_none() {
             found
                 .iter()
-                .try_for_each(|it| self.set_aside(parent, name, it))?;
+                .try_for_each(|it| self.target.set_aside(parent, name, it).map(drop))?;
             placed = known.map_or(Ok(None), |it| self.attach(it, parent, name))?;
         }
         let placed = match placed {
@@ -237,13 +237,18 @@ impl Walk {
                 };
                 let near =
                     (!wanted.is_dir() && wanted.size < SPREAD_BYTES_MIN).then_some(parent.gfid);
-                self.completed(self.target.create(parent, create, near)?)?
+                self.target
+                    .completed(self.target.create(parent, create, near)?)?
                     .ok_or(FsError::Stale)?
             }
         };
         let node = Node::of(&placed);
         if !wanted.is_dir() {
-            self.copy_attributes(header, &self.copy_data((from, &wanted), placed)?)?;
+            self.target.copy_attributes(
+                header,
+                &self.copy_data((from, &wanted), placed)?,
+                is_user_xattr,
+            )?;
             if node.gfid != from.gfid && wanted.nlink.max(placed.nlink) > 1 {
                 (self.claimed.len() < LINKED_FILES_MAX)
                     .then_some(())
@@ -265,11 +270,13 @@ impl Walk {
         self.remove_below(to, |it| !names.contains(it), |_| true)?;
         // Users stay out of a copy that has no fence.
         if self.job.excludes_clients() || to.gfid != node_of(&self.job.to)?.gfid {
-            self.copy_attributes(&header, &self.target.attributes(to)?)?;
+            self.target
+                .copy_attributes(&header, &self.target.attributes(to)?, is_user_xattr)?;
         }
         for (entry, from) in wanted.iter().filter(|it| it.0.is_dir()) {
             below.extend(
-                self.find(to, &entry.name)?
+                self.target
+                    .find(to, &entry.name)?
                     .filter(|it| it.is_dir() && self.owns(it))
                     .map(|it| (*from, Node::of(&it))),
             );

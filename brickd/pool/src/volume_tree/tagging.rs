@@ -35,6 +35,7 @@ impl Tree {
             let mut has_tagged = false;
             let inner = self.each_untagged(quota, |node, object, _| {
                 let tag = Op::SetProject(SetProject {
+                    is_foreign: false,
                     gfid: Some(node.gfid),
                     project: quota.id,
                     // The scan of a new inner quota may overtake this request.

@@ -156,6 +156,7 @@ function volumePart(volume, now) {
       make("div", {}, sets.map((set) => setPart(volume, set, sets.length > 1, now)), rebalancePart(volume),
         isStarted && clientsPart(volume, now),
         isStarted && quotasPart(volume),
+        geoPart(volume),
         snapshotsPart(volume)),
       make("div", { class: "operations" },
         operationsPart("Client operations", [volume.name, "clients"], volume.clients, now),
@@ -261,6 +262,17 @@ function quotasPart({ quotas }) {
     make("h3", {}, "Quotas"),
     longList(["Directory", "Used", "Limit"], rows),
   ];
+}
+
+function geoPart({ geo_sessions = [] }) {
+  if (geo_sessions.length === 0) return null;
+  const rows = geo_sessions.map(({ other, role, status, stall, age_secs }) => [
+    [state(stall ? WRONG : status === "Active" ? WELL : BUSY, name(other)), stall && note(stall)],
+    role,
+    status,
+    age_secs === null ? "no complete copy" : `${age_secs} s`,
+  ]);
+  return [make("h3", {}, "Geo-replication"), longList(["Other site", "This volume", "Status", "Age"], rows)];
 }
 
 function snapshotsPart({ snapshots = [] }) {

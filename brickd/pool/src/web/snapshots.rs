@@ -3,11 +3,13 @@
 use std::fmt;
 
 use mortar_proto::control::BrickState;
-use mortar_proto::registry::{Snapshot, Volume};
+use mortar_proto::registry::{GeoSession, Snapshot, Volume};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::metrics::MetricType;
 use serde_json::{Value, json};
+
+use crate::admin::geo::status;
 
 /// Maximum number of snapshots whose space is reported. The largest come first.
 const SERIES_MAX: usize = 10_000;
@@ -49,11 +51,32 @@ const COUNTS: [(&str, &str, Count); 4] = [
     ),
 ];
 
+type Gauge = fn(&Volume, &GeoSession) -> Option<i64>;
+const SESSION_GAUGES: [(&str, &str, Gauge); 3] = [
+    (
+        "geo_age_seconds",
+        "Age of the secondary's data; absent during the first copy",
+        |_, it| status::age_secs(it),
+    ),
+    (
+        "geo_interval_seconds",
+        "Time between two rounds of geo-replication",
+        |_, it| Some(it.settings().interval().as_secs() as i64),
+    ),
+    (
+        "geo_stalled",
+        "Whether a geo-replication session cannot advance",
+        |volume, it| Some(status::stall_of(volume, it).is_some().into()),
+    ),
+];
+
+type Labels = [(&'static str, String); 2];
+
 /// Returns the space of `snapshot` in those of `bricks` that have measured it.
 fn bytes_of(snapshot: &Snapshot, bricks: &[BrickState]) -> Option<u64> {
     bricks
         .iter()
-        .filter_map(|it| it.snapshot_bytes.get(&snapshot.id).copied())
+        .filter_map(|it| it.snapshot_bytes.get(&snapshot.folder().id).copied())
         .reduce(u64::saturating_add)
 }
 
@@ -67,10 +90,19 @@ pub fn for_page(volume: &Volume, bricks: &[BrickState]) -> Value {
     volume.ready_snapshots().rev().map(describe).collect()
 }
 
+pub fn sessions_for_page(volume: &Volume) -> Value {
+    volume
+        .geo_sessions()
+        .iter()
+        .map(|it| status::json_of(volume, it))
+        .collect()
+}
+
 #[derive(Clone, Debug, Default)]
 pub struct SnapshotMetrics {
     counts: Vec<(String, [usize; 4])>,
-    spaces: Vec<([(&'static str, String); 2], u64)>,
+    spaces: Vec<(Labels, u64)>,
+    sessions: Vec<(Labels, [Option<i64>; 3])>,
 }
 
 impl SnapshotMetrics {
@@ -87,6 +119,20 @@ impl SnapshotMetrics {
                     bytes_of(it, bricks)?,
                 ))
             }));
+        for session in volume.geo_sessions() {
+            let label = |name, value| [("volume", volume.name.clone()), (name, value)];
+            self.sessions.push((
+                label("other", session.other()),
+                SESSION_GAUGES.map(|it| it.2(volume, session)),
+            ));
+            self.spaces.extend(
+                volume
+                    .rounds(session.id)
+                    .filter_map(|it| bytes_of(it, bricks))
+                    .reduce(u64::saturating_add)
+                    .map(|it| (label("snapshot", session.other()), it)),
+            );
+        }
         self.spaces.sort_by_key(|it| std::cmp::Reverse(it.1));
         self.spaces.truncate(SERIES_MAX);
     }
@@ -100,6 +146,16 @@ impl Collector for SnapshotMetrics {
                 metric
                     .encode_family(&[("volume", volume.as_str())])?
                     .encode_gauge(&(counts[at] as i64))?;
+            }
+        }
+        for (at, (name, help, _)) in SESSION_GAUGES.into_iter().enumerate() {
+            let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+            for (labels, value) in self
+                .sessions
+                .iter()
+                .filter_map(|it| Some((&it.0, it.1[at]?)))
+            {
+                metric.encode_family(labels)?.encode_gauge(&value)?;
             }
         }
         let help = "Space of a snapshot, in the replica sets whose primary is on this host";

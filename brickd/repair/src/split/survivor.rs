@@ -176,6 +176,7 @@ impl<'a> SurvivorOps<'a> {
             target: target.clone(),
             exclusive: true,
             session_there: 0,
+            home: 0,
             project: like.project,
             open: false,
         };

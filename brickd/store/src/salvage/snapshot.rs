@@ -68,6 +68,20 @@ pub fn salvage_snapshot<H: OfflineHistory>(
     }
     let mut all = Vec::from_iter(bricks.iter().flat_map(|it| it.1.snapshots()));
     all.sort_by_key(|it| it.number);
+    for alias in sources
+        .definition()
+        .into_iter()
+        .flat_map(|it| it.ready_snapshots())
+    {
+        let named = all
+            .iter()
+            .find(|it| alias.alias_of == Some(it.folder()))
+            .cloned();
+        all.extend(named.map(|it| Snapshot {
+            name: alias.name.clone(),
+            ..it
+        }));
+    }
     let mut by_name = BTreeMap::from_iter(all.into_iter().map(|it| (it.name.clone(), it)));
     let snapshot = by_name
         .remove(name)

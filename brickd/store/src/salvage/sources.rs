@@ -162,13 +162,26 @@ impl Sources {
             .collect()
     }
 
-    /// Describes a restore or clone that was writing to the volume.
+    /// Returns the definition with the latest list of snapshots.
+    pub fn definition(&self) -> Option<&Volume> {
+        self.definitions
+            .iter()
+            .max_by_key(|it| it.snapshots.as_ref().map(|it| it.version))
+    }
+
+    /// Describes a job that was writing to the volume.
     pub fn unfinished_job(&self) -> Option<String> {
         self.definitions
             .iter()
             .flat_map(Volume::running_mirrors)
             .next()
             .map(|it| it.title())
+            .or_else(|| {
+                Some(format!(
+                    "the copy from {}",
+                    self.definition()?.as_secondary()?.other()
+                ))
+            })
     }
 
     /// Returns the set whose top directory is the volume's root.

@@ -99,13 +99,7 @@ impl Dialer {
         peer: &Endpoint,
     ) -> Result<String, tower::BoxError> {
         let message = |it: tonic::Status| it.message().to_owned();
-        let channel = connect_unverified(&Key::generate()?, peer).await?;
-        let certificate = SecurityClient::new(channel)
-            .get_authority(Empty {})
-            .await
-            .map_err(message)?
-            .into_inner()
-            .certificate;
+        let certificate = Dialer::fetch_authority(peer).await?;
         if Fingerprint::of(certificate.as_bytes()) != token.authority {
             return Err("the enrollment token is for another pool, or predates a rotation of the CA: check the host, or get a new token".into());
         }
@@ -137,6 +131,21 @@ impl Dialer {
         dir.set_authority(Some(&certificate))?;
         dir.set_enrollment_token(None)?;
         Ok(done.message)
+    }
+
+    /// Returns the certificate that `peer` claims for its CA. The caller must verify it.
+    pub async fn fetch_authority(peer: &Endpoint) -> Result<String, tower::BoxError> {
+        let channel = connect_unverified(&Key::generate()?, peer).await?;
+        let reply = SecurityClient::new(channel).get_authority(Empty {}).await;
+        Ok(reply
+            .map_err(|it| it.message().to_owned())?
+            .into_inner()
+            .certificate)
+    }
+
+    /// Returns the key that it presents, unless it uses plaintext.
+    pub fn key(&self) -> Option<Key> {
+        self.credentials().map(|it| it.key.clone())
     }
 
     fn credentials(&self) -> Option<Arc<Credentials>> {

@@ -23,6 +23,13 @@ impl HandleRecord {
         **self.0.lock()
     }
 
+    pub(super) fn in_era(self, era: u32) -> Self {
+        if era != 0 {
+            self.0.lock().update(|it| it.open_era = era);
+        }
+        self
+    }
+
     /// Erases the record of a closed handle. Its locks must have been released.
     pub fn erase(&self) {
         self.0.lock().take_record();

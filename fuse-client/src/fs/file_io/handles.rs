@@ -53,6 +53,8 @@ pub struct File {
     pub range_changes: Arc<RangeChanges>,
     /// Whether the file is open for writing.
     pub is_writable: bool,
+    /// See [`mortar_client::router::Router::open_era`].
+    pub open_era: u32,
 
     /// Set if the file was opened without a request.
     pub local_open: OnceLock<LocalOpen>,
@@ -111,6 +113,7 @@ impl File {
         File {
             gfid,
             locks_lost: Arc::default(),
+            open_era: record.get().open_era,
             pages: match flags & libc::O_DIRECT {
                 0 => PageCacheMode::Keep,
                 _ => PageCacheMode::Direct,

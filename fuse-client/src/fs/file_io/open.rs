@@ -283,7 +283,8 @@ impl Fs {
         let flags = flags | if direct { libc::O_DIRECT } else { 0 };
         let file = File::new(
             self.handles
-                .new_record(gfid, Some(flags), session.loss_count()),
+                .new_record(gfid, Some(flags), session.loss_count())
+                .in_era(self.router.open_era()),
             prefetched,
         );
         let handle = self.handles.add_file(file, attrs.size);

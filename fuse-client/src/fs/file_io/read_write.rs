@@ -130,7 +130,7 @@ impl Fs {
         offset: u64,
         len: u32,
     ) -> FsResult<(Bytes, Option<(Object, Instant)>)> {
-        file.check_locks()?;
+        self.check_handle(file)?;
         self.flush_writes(caller, file.gfid)?;
         let counter = self
             .inodes
@@ -282,7 +282,7 @@ impl Fs {
         (offset, bytes): (u64, &[u8]),
         flags: WriteFlags,
     ) -> FsResult<bool> {
-        file.check_locks()?;
+        self.check_handle(file)?;
         file.check_writes()?;
         let is_plain = !(flags.direct || flags.append || flags.sync)
             && offset < BUFFERED_OFFSET_MAX

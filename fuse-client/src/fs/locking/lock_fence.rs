@@ -41,11 +41,11 @@ impl<'a> NeededLocks<'a> {
     }
 
     /// Fails with EIO if a file lock taken through any of the request's open file handles was lost.
-    pub(in crate::fs) fn check_handles(self) -> FsResult<()> {
+    pub(in crate::fs) fn check_handles(self, fs: &Fs) -> FsResult<()> {
         let (NeededLocks::OfHandles(files) | NeededLocks::OfProcess(files)) = self else {
             return Ok(());
         };
-        files.iter().try_for_each(|file| file.check_locks())
+        files.iter().try_for_each(|file| fs.check_handle(file))
     }
 }
 
@@ -59,7 +59,7 @@ pub(in crate::fs) struct Fence<'a> {
 
 impl Precondition for Fence<'_> {
     fn check(&self) -> FsResult<()> {
-        self.needs.check_handles()?;
+        self.needs.check_handles(self.fs)?;
         match self.needs {
             NeededLocks::OfHandles(_) => Ok(()),
             NeededLocks::ForBuffer(file, since_ms) => self.fs.check_buffer_locks(file, since_ms),
@@ -69,6 +69,14 @@ impl Precondition for Fence<'_> {
 }
 
 impl Fs {
+    /// Fails with EIO if `file` has lost a lock, or its volume has been restored or demoted since the open.
+    pub(in crate::fs) fn check_handle(&self, file: &File) -> FsResult<()> {
+        (file.open_era >= self.router.open_era())
+            .then_some(())
+            .ok_or(FsError::Io)
+            .and(file.check_locks())
+    }
+
     fn check_buffer_locks(&self, file: mortar_common::Gfid, since_ms: u64) -> FsResult<()> {
         if !self.session_of(file)?.has_resumed_since(since_ms) {
             return Ok(());

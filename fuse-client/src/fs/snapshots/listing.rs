@@ -10,11 +10,12 @@ use mortar_common::placement::SetIndex;
 use mortar_proto::data::op::Op;
 use mortar_proto::data::result::Ok as Answer;
 use mortar_proto::data::snapshot_read::What;
-use mortar_proto::data::{Caller, HealObjectStep, SnapshotRead};
+use mortar_proto::data::{Caller, HealObjectStep};
 use mortar_proto::mount::SnapshotInode;
+use mortar_proto::registry::FolderId;
 use prost::Message;
 
-use super::{Cached, TIMEOUT, child_of, root_of};
+use super::{Cached, TIMEOUT, child_of, read_of, root_of};
 use crate::cache::NodeId;
 use crate::fs::{AddOutcome, DirSink, Fs, FsResult, ListedEntry, ListingDetail};
 
@@ -46,9 +47,12 @@ impl Fs {
     ) -> FsResult<()> {
         let mut entries = self.list_in_snapshots(caller, node, offset)?;
         entries.retain(|it| it.cookie > offset);
-        if detail == ListingDetail::Attributes {
+        let directory = self.snapshot_inodes.get(node)?.0;
+        if detail == ListingDetail::Attributes && !super::secondary::is_root(&directory) {
             entries.truncate(HEADERS_MAX);
-            self.fetch_headers(caller, &mut entries);
+            self.check_shown(&directory)
+                .into_iter()
+                .for_each(|it| self.fetch_headers(caller, it, &mut entries));
         }
         for Listed {
             cookie,
@@ -142,7 +146,7 @@ impl Fs {
     }
 
     /// Sends one request to each replica set. The kernel looks up the entries that get no header.
-    fn fetch_headers(&self, caller: Caller, entries: &mut [Listed]) {
+    fn fetch_headers(&self, caller: Caller, folder: FolderId, entries: &mut [Listed]) {
         let mut by_set = BTreeMap::<_, Vec<_>>::new();
         entries
             .iter_mut()
@@ -152,13 +156,7 @@ impl Fs {
                 continue;
             };
             let read = |it: &SnapshotInode| {
-                Op::SnapshotRead(SnapshotRead {
-                    number: it.number,
-                    id: it.id,
-                    gfid: it.gfid,
-                    what: Some(What::Header(true)),
-                })
-                .into()
+                Op::SnapshotRead(read_of(folder, it.gfid, What::Header(true))).into()
             };
             let call = Call::new(
                 caller,

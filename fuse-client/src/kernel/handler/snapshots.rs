@@ -21,6 +21,20 @@ impl Request<'_> {
 }
 
 impl Handler {
+    /// Returns the inode that `request` means. An open root stays what it was when it was opened.
+    pub(super) fn node_of(&self, request: &Request<'_>) -> NodeId {
+        match request.op {
+            Operation::ReadDir { handle, .. }
+            | Operation::ReleaseDir { handle }
+            | Operation::FsyncDir { handle, .. }
+                if request.node == NodeId::ROOT =>
+            {
+                self.fs.opened_root(handle)
+            }
+            _ => self.fs.mounted_node(request.node),
+        }
+    }
+
     pub(super) fn serve_snapshots(&self, request: Request<'_>, mut response: impl Responder) {
         let (fs, Request { caller, node, op }) = (&self.fs, request);
         let reply = match op {
@@ -43,7 +57,7 @@ impl Handler {
                     pages: PageCacheMode::Keep,
                 })
             }
-            Operation::OpenDir => Reply::DirOpened { handle: HANDLE },
+            Operation::OpenDir => Reply::DirOpened { handle: node.0 },
             Operation::Read { offset, len, .. } => {
                 or_error(fs.read_in_snapshots(caller, node, offset, len), Reply::Data)
             }

@@ -56,12 +56,17 @@ fn draw_events(random: &mut Random) -> Vec<Event> {
 }
 
 pub(super) fn restore_registry(pool: &Pool) {
-    pool.while_killed(&PEERS, || {
-        PEERS.map(|it| fs::remove_dir_all(disk::home(it).join("data")).unwrap())
+    pool.while_killed(pool.hosts, || {
+        pool.hosts
+            .iter()
+            .for_each(|&it| fs::remove_dir_all(disk::home(it).join("data")).unwrap())
     });
-    pool.run_on(PEERS[0], &format!("registry restore {REGISTRY_BACKUP}"));
-    for host in &PEERS[1..] {
-        pool.run_on(PEERS[0], &format!("peer probe {}", address_of(*host)));
+    pool.run_on(
+        pool.hosts[0],
+        &format!("registry restore {REGISTRY_BACKUP}"),
+    );
+    for host in &pool.hosts[1..] {
+        pool.run_on(pool.hosts[0], &format!("peer probe {}", address_of(*host)));
     }
 }
 
@@ -93,7 +98,7 @@ fn faults_between_sets_destroy_nothing(world: &World, random: &mut Random) {
             sleep(random.millis(500..2_000));
             tracing::info!("fault: {event:?} for {lasts:?}");
             match event {
-                Event::Server(fault) => fault.run(world, random.pick(&PEERS), lasts),
+                Event::Server(fault) => fault.run(&world.pool, random.pick(&PEERS), lasts),
                 Event::KillSet => while_down(pool, &pool.replicas_of(random.pick(&[0, 1])), || {
                     sleep(lasts)
                 }),

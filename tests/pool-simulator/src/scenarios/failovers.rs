@@ -30,7 +30,7 @@ const OUTAGE: Duration = Duration::from_secs(11);
 
 /// Injects `fault` for the time `lasts`, and waits for the heal and the failback.
 fn fail_and_recover(world: &World, host: Host, fault: ServerFault, lasts: Duration) {
-    fault.run(world, host, lasts);
+    fault.run(&world.pool, host, lasts);
     sleep(Duration::from_secs(1));
     world.pool.wait_healed();
     sleep(Duration::from_secs(2));

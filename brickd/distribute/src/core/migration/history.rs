@@ -155,9 +155,8 @@ impl Run<'_> {
         }
         let arrive = SnapshotOrder {
             action: SnapshotAction::SnapshotArrive.into(),
-            snapshot: None,
-            fence: None,
             folders: Some(folders),
+            ..SnapshotOrder::default()
         };
         let reply = request_one(
             self.set,

@@ -204,6 +204,7 @@ pub fn is_inter_set_op(op: &Op) -> bool {
                 | OpKind::Repoint(_)
                 | OpKind::SetProject(_)
                 | OpKind::SyncBricks(_)
+                | OpKind::Create(mortar_proto::data::Create { home: 1.., .. })
         )
     )
 }
@@ -429,16 +430,15 @@ impl Context<'_> {
     /// the object exists, returns a `Prerequisite` error, which makes the caller ask the other set
     /// to create the object and then plan again.
     ///
-    /// `step` describes the create as if it were local. `remote_session` is the client's session
-    /// with the other set, used if the create also opens the file.
+    /// `step` describes the create `op` as if it were local.
     pub(in crate::plan) fn create_remote(
         &self,
         step: CreateStep,
-        remote_session: u64,
+        op: &mortar_proto::data::Create,
     ) -> Result<Planned, PlanError> {
         let (parent, name) = (step.parent.ok_or(FsError::Invalid)?, step.name.clone());
         let (gfid, mode) = (step.gfid.ok_or(FsError::Invalid)?, step.mode);
-        let session = if step.open { remote_session } else { 0 };
+        let session = if step.open { op.session_there } else { 0 };
         let (pointer_id, away) = self.new_pointer_ids(gfid, parent, &name);
         let step = CreateStep {
             parent: None,
@@ -451,13 +451,14 @@ impl Context<'_> {
             session,
             relocated: false,
             named_durably: false,
+            home: op.home,
         };
         let created = self.remote_reply(RemoteRequest::Create(Box::new(create)))?;
         let pointer = Pointer {
             object: gfid,
             file_type: mode & libc::S_IFMT,
             remote_name: away.to_vec(),
-            home: self.pointer_home(gfid),
+            home: SetIndex::from_home(op.home).or(self.pointer_home(gfid)),
         };
         let mut planned = self
             .plan_pointer((parent, &name), pointer_id, &pointer)?

@@ -72,7 +72,8 @@ impl RemoteRequest {
             RemoteRequest::Rename(set, _) => *set,
             RemoteRequest::Create(create) => {
                 let object = create.step.as_ref().and_then(|step| step.gfid);
-                layout.home_of(object.unwrap_or_default())
+                SetIndex::from_home(create.home)
+                    .unwrap_or_else(|| layout.home_of(object.unwrap_or_default()))
             }
             RemoteRequest::Stat(target, _) | RemoteRequest::Link { target, .. } => {
                 target.home_set(layout)

@@ -10,7 +10,7 @@ use mortar_proto::data::SnapshotAction::{
     SnapshotAbort, SnapshotCut, SnapshotHold, SnapshotPrepare, SnapshotQuiesce, SnapshotSeal,
 };
 use mortar_proto::registry::change_snapshots::What;
-use mortar_proto::registry::{QuotaState, Snapshot, SnapshotIds, Volume};
+use mortar_proto::registry::{QuotaState, Snapshot, SnapshotIds, SnapshotState, Volume};
 
 use super::schedule::now_secs;
 use super::{Replies, order};
@@ -125,7 +125,7 @@ impl AdminService {
     }
 
     /// Checks that the volume `name` can have snapshots, unless it has had one.
-    pub(super) async fn check_first_snapshot(
+    pub(in crate::admin) async fn check_first_snapshot(
         &self,
         name: &str,
         force: bool,
@@ -161,12 +161,58 @@ impl AdminService {
         let volume = self.current_volume(name).await?;
         let quota = self.snapshot_quota(&volume, &wanted.path).await?;
 
-        let taken = self.take_snapshot(name, wanted, quota).await?;
+        let taken = match volume.shown_round() {
+            Some(_)
+                if volume
+                    .as_secondary()
+                    .is_some_and(|it| it.report().content == 0) =>
+            {
+                return Err(Refusal(format!(
+                    "the first copy to volume {name} is incomplete: see 'mortar volume geo-replication status'"
+                )));
+            }
+            Some(round) => self.add_alias(name, round, wanted).await?,
+            None => self.take_snapshot(name, wanted, quota).await?,
+        };
         self.apply_soft_limit(name, &taken).await
     }
 
+    /// Keeps `round` under the name, description and schedule of `wanted`.
+    pub(in crate::admin) async fn add_alias(
+        &self,
+        name: &str,
+        round: &Snapshot,
+        wanted: &Snapshot,
+    ) -> Result<Snapshot, Refusal> {
+        let alias = Snapshot {
+            id: random_id(),
+            name: wanted.name.clone(),
+            description: wanted.description.clone(),
+            schedule: wanted.schedule.clone(),
+            is_claimed: wanted.is_claimed,
+            is_active: !self
+                .registry
+                .view()
+                .snapshot_settings
+                .unwrap_or_default()
+                .starts_inactive,
+            state: SnapshotState::SnapshotReady.into(),
+            round: None,
+            alias_of: Some(round.folder()),
+            ..round.clone()
+        };
+        self.change_snapshots(name, What::Begin(alias.clone()))
+            .await?;
+        Ok(self
+            .volume(name)?
+            .ready_snapshots()
+            .find(|it| it.id == alias.id)
+            .cloned()
+            .unwrap_or(alias))
+    }
+
     /// Takes a snapshot of `quota`, or else of the volume.
-    pub(super) async fn take_snapshot(
+    pub(in crate::admin) async fn take_snapshot(
         &self,
         name: &str,
         wanted: &Snapshot,
@@ -223,12 +269,13 @@ impl AdminService {
             projects,
             outer_projects,
             damaged_sets: Vec::new(),
-            is_active: !self
-                .registry
-                .view()
-                .snapshot_settings
-                .unwrap_or_default()
-                .starts_inactive,
+            is_active: wanted.round.is_some()
+                || !self
+                    .registry
+                    .view()
+                    .snapshot_settings
+                    .unwrap_or_default()
+                    .starts_inactive,
             path: components(&wanted.path).flat_map(|it| ["/", it]).collect(),
             ..wanted.clone()
         };

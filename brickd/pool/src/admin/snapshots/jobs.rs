@@ -19,6 +19,13 @@ const PATROL_MS: u64 = 30_000;
 /// A snapshot that is pending for this long has lost its command. If that still runs, it fails.
 const ABANDONED_MS: u64 = 120_000;
 
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Job {
+    Tend,
+    Mirror(u64),
+    Session(u64),
+}
+
 /// A restored registry may lack snapshots that the bricks have.
 fn has_jobs(volume: &Volume, me: u64) -> bool {
     (volume.snapshots.is_some() || volume.restored.is_some())
@@ -35,13 +42,20 @@ impl AdminService {
                 self.registry.local().id,
             );
             for volume in view.volumes.values().filter(|it| has_jobs(it, me)) {
-                for mirror in volume.running_mirrors().map(|it| Some(it.id)).chain([None]) {
-                    let (admin, job) = (&self, (volume.name.clone(), mirror));
+                let sessions = volume.geo_sessions().iter().map(|it| Job::Session(it.id));
+                for kind in volume
+                    .running_mirrors()
+                    .map(|it| Job::Mirror(it.id))
+                    .chain(sessions)
+                    .chain([Job::Tend])
+                {
+                    let (admin, job) = (&self, (volume.name.clone(), kind));
                     if running.insert(job.clone()) {
                         jobs.push(async move {
-                            match mirror {
-                                Some(id) => admin.run_mirror(&job.0, id, me).await,
-                                None => admin.tend_snapshots(job.0.clone(), me).await,
+                            match kind {
+                                Job::Session(id) => Box::pin(admin.run_session(&job.0, id)).await,
+                                Job::Mirror(id) => admin.run_mirror(&job.0, id, me).await,
+                                Job::Tend => admin.tend_snapshots(job.0.clone(), me).await,
                             }
                             job
                         });
@@ -58,6 +72,7 @@ impl AdminService {
     /// Works on the volume `name` for as long as the peer `me` is responsible.
     async fn tend_snapshots(&self, name: String, me: u64) {
         let (mut pending_since, mut seen_sets, mut patrol_ms) = (HashMap::default(), Vec::new(), 0);
+        let mut expiry = crate::admin::geo::Expiry::default();
         loop {
             tokio::time::sleep(TICK).await;
             let Some(volume) = self.volume(&name).ok().filter(|it| has_jobs(it, me)) else {
@@ -95,6 +110,10 @@ impl AdminService {
             {
                 seen_sets.clone_from(&volume.sets);
             }
+            // The next tick repeats it.
+            let _ = self
+                .delete_snapshots(&name, expiry.expired(&volume, now_ms()))
+                .await;
             for schedule in volume.schedules() {
                 if (is_patrol || schedule.failure.is_empty())
                     && let Some(due) = owed(schedule)

@@ -19,7 +19,7 @@ use mortar_common::{FsError, Gfid};
 use mortar_proto::data::SnapshotAction::{
     self, SnapshotFence, SnapshotHolders, SnapshotLift, SnapshotList, SnapshotRevoke,
 };
-use mortar_proto::data::{FolderList, SnapshotOrder};
+use mortar_proto::data::{Fence, FolderList, SnapshotOrder};
 use mortar_proto::registry::MirrorKind::{
     MirrorBeside, MirrorClaim, MirrorClone, MirrorInPlace, MirrorUnknown,
 };
@@ -53,7 +53,7 @@ struct Attempt<'a> {
     job: Mirror,
 }
 
-fn explain(volume: &str, error: FsError) -> Refusal {
+pub fn explain(volume: &str, error: FsError) -> Refusal {
     Refusal(match error {
         FsError::NoSpace => "a disk is full: delete old snapshots or other files".to_owned(),
         FsError::Io => "a file is unreadable or in split-brain, or the snapshot is damaged: see 'mortar doctor'".to_owned(),
@@ -107,18 +107,18 @@ impl AdminService {
         }
     }
 
-    /// Sends `action` with the fence of `job` to all replica sets. Each must succeed.
-    pub(super) async fn order_for(
+    /// Sends `action` with `fence` to all replica sets. Each must succeed.
+    pub(in crate::admin) async fn order_for(
         &self,
         volume: &Volume,
-        job: &Mirror,
+        fence: Fence,
         action: SnapshotAction,
     ) -> Result<Vec<FolderList>, Refusal> {
         let replies = self
             .order_all(
                 volume,
                 SnapshotOrder {
-                    fence: Some(job.fence()),
+                    fence: Some(fence),
                     ..order(action, None)
                 },
             )
@@ -146,9 +146,17 @@ impl AdminService {
                 path: "/".to_owned(),
                 ..Mirror::default()
             };
-            match volume.mirror(fence.id) {
-                Some(job) if job.is_running() => {}
-                Some(_) => drop(self.order_for(volume, &lost, SnapshotLift).await),
+            let session = volume
+                .geo_sessions()
+                .iter()
+                .find(|it| it.fence_id == fence.id);
+            let is_running = volume
+                .mirror(fence.id)
+                .map(Mirror::is_running)
+                .or(session.map(|it| it.role() != mortar_proto::registry::GeoRole::GeoPrimary));
+            match is_running {
+                Some(true) => {}
+                Some(false) => drop(self.order_for(volume, lost.fence(), SnapshotLift).await),
                 None => drop(
                     self.change_snapshots(&volume.name, What::BeginMirror(lost))
                         .await,
@@ -178,7 +186,9 @@ impl Attempt<'_> {
 
     async fn order(&mut self, action: SnapshotAction) -> Result<Vec<FolderList>, Refusal> {
         self.volume = self.admin.current_volume(&self.volume.name).await?;
-        self.admin.order_for(&self.volume, &self.job, action).await
+        self.admin
+            .order_for(&self.volume, self.job.fence(), action)
+            .await
     }
 
     async fn epochs(&mut self) -> Result<Vec<(u32, u64)>, Refusal> {
@@ -236,7 +246,7 @@ impl Attempt<'_> {
         match self.job.state() {
             MirrorChecking | MirrorCopying | MirrorUndoing if self.job.kind() == MirrorUnknown => {
                 Err(Refusal::new(
-                    "the registry has lost it: abort it with 'force', and then restore the wanted snapshot or the one named before-restore-*",
+                    "the registry has lost it: abort it with 'force', and then restore the wanted snapshot, such as before-restore-* or, if the volume was a secondary, the newest unknown-geo-*",
                 ))
             }
             MirrorChecking if !is_raised => self.check().await,
@@ -297,10 +307,7 @@ impl Attempt<'_> {
         }
         .clone();
         let mut walk = Walk::new(
-            SnapshotTree {
-                tree: tree(&source),
-                snapshot,
-            },
+            SnapshotTree::new(tree(&source), &snapshot),
             tree(&target),
             Mirror {
                 from,

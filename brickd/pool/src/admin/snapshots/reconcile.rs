@@ -20,6 +20,9 @@ use super::{Replies, order};
 use crate::admin::{AdminService, Refusal};
 
 fn folder_of<'a>(list: &'a FolderList, snapshot: &Snapshot) -> Option<&'a Folder> {
+    // The deletion of an alias leaves the folder alone.
+    let snapshot =
+        (snapshot.is_ready() || snapshot.alias_of.is_none()).then(|| snapshot.folder())?;
     let at = list
         .folders
         .binary_search_by_key(&snapshot.number, Folder::number)
@@ -47,12 +50,12 @@ fn orders_for(list: &FolderList, volume: &Volume) -> Vec<SnapshotOrder> {
             .map(|it| order(SnapshotAbort, it.snapshot.as_ref())),
     );
     if let Some(newest) = volume
-        .ready_snapshots()
+        .stored_snapshots()
         .next_back()
         .filter(|it| it.number > list.highest)
     {
         let folders = volume
-            .ready_snapshots()
+            .stored_snapshots()
             .map(|it| Folder {
                 snapshot: Some(it.abridged()),
                 state: FolderReady.into(),
@@ -108,12 +111,24 @@ fn corrected(view: &View, volume: &Volume, replies: &Replies, abandoned: &[u64])
         let path = quota
             .map_or("", |it| it.map_or("(a removed quota)", |it| &it.path))
             .to_owned();
-        all.push(Snapshot {
+        let listed = Snapshot {
             name,
             path,
             state: SnapshotReady.into(),
             ..found.clone()
-        });
+        };
+        // The registry may have lost its aliases too, so it must not expire.
+        if found.round.is_some() {
+            let name = format!("unknown-{}", listed.name);
+            all.push(Snapshot {
+                name,
+                id: mortar_common::ids::random_id(),
+                round: None,
+                alias_of: Some(listed.folder()),
+                ..listed.clone()
+            });
+        }
+        all.push(listed);
     }
     all.sort_by_key(|it| it.number);
     let is_complete = lists.len() == replies.len();
@@ -125,7 +140,8 @@ fn corrected(view: &View, volume: &Volume, replies: &Replies, abandoned: &[u64])
                 .map(Folder::state),
         );
         if snapshot.state() == SnapshotPending && is_complete && abandoned.contains(&snapshot.id) {
-            let is_sealed = !states.is_empty()
+            let is_sealed = snapshot.round.is_none()
+                && !states.is_empty()
                 && states
                     .iter()
                     .all(|it| [FolderReady, FolderDamaged].contains(it));
@@ -155,7 +171,7 @@ fn corrected(view: &View, volume: &Volume, replies: &Replies, abandoned: &[u64])
 
 impl AdminService {
     /// Completes deletions, gives added sets their folders, and records damage. Returns each set's folders.
-    pub(super) async fn reconcile_snapshots(
+    pub(in crate::admin) async fn reconcile_snapshots(
         &self,
         name: &str,
         abandoned: &[u64],

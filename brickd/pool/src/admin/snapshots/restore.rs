@@ -61,6 +61,7 @@ impl AdminService {
     ) -> Result<(Volume, Mirror), Refusal> {
         let volume = self.current_volume(name).await?;
         let (snapshot, mut job) = draft(&volume, request)?;
+        crate::registry::check_primary(&volume).map_err(Refusal)?;
         let options = Options::of(&volume);
         if options.access == Access::ReadOnly {
             return Err(Refusal(format!(
@@ -128,11 +129,8 @@ impl AdminService {
                 };
                 Ok((
                     if_directory(
-                        SnapshotTree {
-                            tree: tree.clone(),
-                            snapshot,
-                        }
-                        .resolve(&below.unwrap_or_default()),
+                        SnapshotTree::new(tree.clone(), &snapshot)
+                            .resolve(&below.unwrap_or_default()),
                     )?,
                     moved_to,
                 ))
@@ -207,7 +205,7 @@ impl AdminService {
         );
         if !job.stops_volume {
             let holders = BTreeSet::from_iter(
-                self.order_for(&volume, &job, SnapshotHolders)
+                self.order_for(&volume, job.fence(), SnapshotHolders)
                     .await?
                     .into_iter()
                     .flat_map(|it| it.holders),
@@ -316,11 +314,8 @@ impl AdminService {
             },
         );
         if let Some(taken) = self
-            .with_tree(&volume, "/", |tree| {
-                reserved_name(&SnapshotTree {
-                    tree: tree.clone(),
-                    snapshot,
-                })
+            .with_tree(&volume, "/", move |tree| {
+                reserved_name(&SnapshotTree::new(tree.clone(), &snapshot))
             })
             .await?
         {
@@ -376,7 +371,7 @@ impl AdminService {
 /// Returns a name at the top of `source` that Mortar needs in the root of a volume.
 fn reserved_name(source: &SnapshotTree) -> Result<Option<String>, FsError> {
     let mut found = None;
-    source.each_entry(Node::new(source.snapshot.root()), |entry, _| {
+    source.each_entry(Node::new(source.root), |entry, _| {
         let name = entry.name.escape_ascii().to_string();
         if [PRIVATE_DIR, SPLIT_DIR, history::DIRECTORY].contains(&&*name)
             || is_reserved(&entry.name) && !name.starts_with(QUARANTINE_DIR)

@@ -26,7 +26,7 @@ pub(super) fn set_old_clients(view: &mut View, command: &SetOldClients) -> Resul
     Ok(())
 }
 
-fn allow(volume: &mut Volume) {
+pub(super) fn allow(volume: &mut Volume) {
     if !volume.moves_directories {
         volume.moves_directories = true;
         volume.exact_layouts = volume.former_layouts.len() as u32 + 1;

@@ -15,6 +15,7 @@ pub fn quotas_disabled(volume: &str) -> String {
 
 pub(super) fn change(view: &mut View, command: &ChangeQuotas) -> Result<(), String> {
     let name = &command.volume;
+    super::geo::check_primary(super::volume_mut(view, name)?)?;
     let old = super::volume_mut(view, name)?
         .quotas
         .clone()

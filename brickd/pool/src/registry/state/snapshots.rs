@@ -12,7 +12,7 @@ const SNAPSHOTS_MAX: usize = 4096;
 const SCHEDULES_MAX: usize = 256;
 
 pub(super) fn change(view: &mut View, command: &ChangeSnapshots) -> Result<(), String> {
-    let volume = super::volume_mut(view, &command.volume)?.clone();
+    let mut volume = super::volume_mut(view, &command.volume)?.clone();
     let mut all = volume.snapshots.clone().unwrap_or_default();
     let mut update = |ids: &[u64], change: fn(&mut Snapshot)| {
         all.list
@@ -33,6 +33,12 @@ pub(super) fn change(view: &mut View, command: &ChangeSnapshots) -> Result<(), S
             });
         }
         What::Commit(id) => {
+            volume
+                .all_snapshots()
+                .iter()
+                .filter(|it| it.id == *id)
+                .flat_map(|it| it.round)
+                .try_for_each(|it| super::geo::check_round(&volume, it))?;
             let is_complete = |it: &Snapshot| {
                 it.id == *id
                     && it.state() != SnapshotState::SnapshotDeleting
@@ -56,7 +62,25 @@ pub(super) fn change(view: &mut View, command: &ChangeSnapshots) -> Result<(), S
                 used.name
             ));
         }
-        What::BeginMirror(new) => super::mirrors::begin(view, &mut all.mirrors, new)?,
+        What::Delete(named)
+            if volume
+                .ready_snapshots()
+                .flat_map(|it| it.alias_of)
+                .any(|it| named.ids.contains(&it.id)) =>
+        {
+            return Err("the snapshot has just been given a name".to_owned());
+        }
+        What::Session(swap) => super::geo::swap(&mut volume, &mut all, swap)?,
+        What::BeginMirror(new) => {
+            if new.source_id != 0 {
+                super::geo::check_primary(&volume)?;
+            }
+            super::mirrors::begin(view, &mut all.mirrors, new)?;
+            if new.stops_volume && volume.mirror(new.id).is_none() {
+                volume.set_status(mortar_proto::registry::VolumeStatus::VolumeStarted);
+                super::geo::end_opens(&mut volume, &mut all);
+            }
+        }
         What::Mirror(swap) => super::mirrors::swap(&mut all.mirrors, swap)?,
         What::AbortMirror(order) => super::mirrors::abort(&mut all.mirrors, *order)?,
         What::Delete(named) => update(&named.ids, |it| {
@@ -75,12 +99,10 @@ pub(super) fn change(view: &mut View, command: &ChangeSnapshots) -> Result<(), S
         .map(|it| it.number)
         .fold(all.highest, u32::max);
     all.version = all.version.saturating_add(1);
-    let stored = super::volume_mut(view, &command.volume)?;
-    stored.snapshots = Some(all);
-    if matches!(&command.what, Some(What::BeginMirror(job)) if job.stops_volume && volume.mirror(job.id).is_none())
-    {
-        stored.set_status(mortar_proto::registry::VolumeStatus::VolumeStarted);
-    }
+    *super::volume_mut(view, &command.volume)? = Volume {
+        snapshots: Some(all),
+        ..volume
+    };
     Ok(())
 }
 
@@ -88,7 +110,11 @@ pub(super) fn change(view: &mut View, command: &ChangeSnapshots) -> Result<(), S
 pub(super) fn is_revision(command: &ChangeSnapshots) -> bool {
     match &command.what {
         Some(What::Schedule(swap)) => swap.old.is_none() || swap.new.is_none(),
-        Some(What::Begin(new)) => new.schedule.is_empty(),
+        // No folder records an alias.
+        Some(What::Begin(new)) => {
+            new.schedule.is_empty() && new.round.is_none() || new.alias_of.is_some()
+        }
+        Some(What::Session(swap)) => swap.is_revision,
         Some(
             What::Activate(_) | What::Deactivate(_) | What::HardLimit(_) | What::AbortMirror(_),
         ) => true,
@@ -108,9 +134,15 @@ pub(super) fn configure(view: &mut View, settings: SnapshotSettings) -> Result<(
     Ok(())
 }
 
-/// Refuses the deletion of a volume that has snapshots.
+/// Refuses the deletion of a volume that has snapshots or secondaries.
 pub(super) fn check_none(volume: &Volume) -> Result<(), String> {
     let name = &volume.name;
+    if let (None, Some(session)) = (volume.as_secondary(), volume.geo_sessions().first()) {
+        return Err(format!(
+            "volume {name} is replicated: run 'mortar volume geo-replication {name} {} delete' first",
+            session.other()
+        ));
+    }
     volume.ready_snapshots().next().map_or(Ok(()), |_| {
         Err(format!(
             "volume {name} has snapshots: run 'mortar snapshot delete volume {name}' first"
@@ -138,9 +170,22 @@ fn check_new(view: &View, volume: &Volume, new: &Snapshot) -> Result<(), String>
             new.name
         ));
     }
+    match (new.round, new.alias_of) {
+        (Some(round), _) => super::geo::check_round(volume, round)?,
+        (None, Some(folder)) => {
+            _ = volume
+                .stored_snapshots()
+                .find(|it| it.folder() == folder)
+                .ok_or("a new round has just ended: try again")?
+        }
+        (None, None) => super::geo::check_primary(volume)?,
+    }
     if volume
         .running_mirrors()
         .any(|it| it.safety_name() == new.name)
+        || volume
+            .as_secondary()
+            .is_some_and(|it| it.safety_name() == new.name)
     {
         return Ok(());
     }
@@ -162,7 +207,7 @@ fn check_new(view: &View, volume: &Volume, new: &Snapshot) -> Result<(), String>
         && volume
             .ready_snapshots()
             .any(|it| it.has_scope_of(new) && !it.is_claimed && view.user_of(it).is_none());
-    let limit = if makes_room {
+    let limit = if makes_room || new.round.is_some() {
         SNAPSHOTS_MAX
     } else {
         settings.hard_limit_of(volume)
@@ -171,7 +216,7 @@ fn check_new(view: &View, volume: &Volume, new: &Snapshot) -> Result<(), String>
         .all_snapshots()
         .iter()
         .filter(exists)
-        .filter(|it| it.has_scope_of(new))
+        .filter(|it| it.has_scope_of(new) && it.round.is_none())
         .count();
     match [
         (in_scope, limit, new.path.as_str()),

@@ -5,102 +5,15 @@ use mortar_common::FsError;
 use mortar_common::destruction::Site;
 use mortar_common::ids::random_id;
 use mortar_common::name::NAME_BYTES_MAX;
-use mortar_proto::Client;
-use mortar_proto::data::RenameMode::{self, RenameExchange, RenameNoreplace};
-use mortar_proto::data::op::Op;
-use mortar_proto::data::{Link, Object, Rename, RmDir, Unlink};
+use mortar_proto::data::Object;
+use mortar_proto::data::RenameMode::{RenameExchange, RenameNoreplace};
 
 use super::{Walk, node_of};
+use crate::volume_tree::editing::is_user_xattr;
 use crate::volume_tree::tagging::unless_removed;
 use crate::volume_tree::{Node, Tree, components};
 
-impl Tree {
-    /// Returns the name of an object that is not yet, or no longer, in its place.
-    pub fn transient_name(id: u64) -> String {
-        format!(".restoring-{id:016x}")
-    }
-
-    /// Removes the entry `name`, which must be that of `object`.
-    pub fn remove(&self, parent: Node, name: &Bytes, object: &Object) -> Result<(), FsError> {
-        let (directory, name, gfid) = (Some(parent.gfid), name.clone(), object.gfid);
-        let removal = match object.is_dir() {
-            true => Op::Rmdir(RmDir {
-                parent: directory,
-                name,
-                gfid,
-            }),
-            false => Op::Unlink(Unlink {
-                parent: directory,
-                name,
-                gfid,
-            }),
-        };
-        self.call(parent, &removal).map(drop)
-    }
-}
-
 impl Walk {
-    pub(super) fn existing(&self, node: Node) -> Result<Option<Object>, FsError> {
-        unless_removed(self.target.attributes(node).map(Some))
-    }
-
-    /// Fetches the attributes of an object that a pointer leads to.
-    pub(super) fn completed(&self, object: Object) -> Result<Option<Object>, FsError> {
-        if object.elsewhere {
-            self.existing(Node::of(&object))
-        } else {
-            Ok(Some(object))
-        }
-    }
-
-    /// Looks up `name`. Removes the entry if no replica set has its object, as after a power loss.
-    pub(super) fn find(&self, parent: Node, name: &Bytes) -> Result<Option<Object>, FsError> {
-        let entry = match self.target.at(parent).child(parent.gfid, name) {
-            Err(FsError::NotFound) => return Ok(None),
-            entry => entry?,
-        };
-        let found = self.completed(entry)?;
-        if found.is_none() {
-            unless_removed(self.target.remove(parent, name, &entry))?;
-        }
-        Ok(found)
-    }
-
-    fn rename(
-        &self,
-        object: &Object,
-        from: (Node, &Bytes),
-        to: (Node, &Bytes),
-        (how, other): (RenameMode, Option<Object>),
-    ) -> Result<(), FsError> {
-        let rename = Rename {
-            from_parent: Some(from.0.gfid),
-            from_name: from.1.clone(),
-            gfid: object.gfid,
-            to_parent: Some(to.0.gfid),
-            to_name: to.1.clone(),
-            to_home: self.target.attributes(to.0)?.home,
-            how: how.into(),
-            to_gfid: other.and_then(|it| it.gfid),
-            ..Rename::default()
-        };
-        self.target.call(from.0, &Op::Rename(rename)).map(drop)
-    }
-
-    pub(super) fn set_aside(
-        &self,
-        parent: Node,
-        name: &Bytes,
-        object: &Object,
-    ) -> Result<(), FsError> {
-        self.rename(
-            object,
-            (parent, name),
-            (parent, &Tree::transient_name(random_id()).into()),
-            (RenameNoreplace, None),
-        )
-    }
-
     /// Links a file, or moves a directory, to a free name. Returns `None` if it must be copied instead.
     pub(super) fn attach(
         &self,
@@ -108,30 +21,12 @@ impl Walk {
         parent: Node,
         name: &Bytes,
     ) -> Result<Option<Object>, FsError> {
-        let outcome = match object.is_dir() {
-            // It has been moved up since, and given a quota.
-            true if object.gfid == Some(node_of(&self.job.to)?.gfid) => return Ok(None),
-            // The ancestors of the new name are in their places already, so no cycle can form.
-            true => self.target.entry_of(Node::of(&object)).and_then(|old| {
-                self.rename(
-                    &object,
-                    (old.0, &old.1),
-                    (parent, name),
-                    (RenameNoreplace, None),
-                )
-            }),
-            false => {
-                let link = Link {
-                    gfid: object.gfid,
-                    parent: Some(parent.gfid),
-                    name: name.clone(),
-                    home: object.home,
-                    ..Link::default()
-                };
-                self.target.call(parent, &Op::Link(link)).map(drop)
-            }
-        };
-        match outcome {
+        // It has been moved up since, and given a quota.
+        if object.gfid == Some(node_of(&self.job.to)?.gfid) {
+            return Ok(None);
+        }
+        // The ancestors of the new name are in their places already, so no cycle can form.
+        match self.target.attach(&object, parent, name) {
             Err(FsError::CrossDevice | FsError::TooManyLinks) => Ok(None),
             // It has lost its name in a power loss.
             Err(FsError::Stale) if object.is_dir() => Ok(None),
@@ -160,7 +55,7 @@ impl Walk {
                     {
                         return Ok(());
                     }
-                    match self.find(directory, &entry.name)? {
+                    match self.target.find(directory, &entry.name)? {
                         Some(object) if self.owns(&object) => {
                             tasks.extend(unwanted(&object).then(|| {
                                 Task::Remove(directory, entry.name.clone(), Box::new(object))
@@ -194,8 +89,8 @@ impl Walk {
             components(&self.job.path).last().ok_or(FsError::Invalid)?,
             node_of(&self.job.to)?,
         );
-        if let Some(made) =
-            unless_removed(self.find(parent, &transient))?.filter(|it| it.gfid == Some(copy.gfid))
+        if let Some(made) = unless_removed(self.target.find(parent, &transient))?
+            .filter(|it| it.gfid == Some(copy.gfid))
         {
             if self.job.is_aborted {
                 return match self.target.remove(parent, &transient, &made) {
@@ -203,20 +98,26 @@ impl Walk {
                     removed => removed,
                 };
             }
-            self.copy_attributes(&self.source.header(&mut node_of(&self.job.from)?)?, &made)?;
+            self.target.copy_attributes(
+                &self.source.header(&mut node_of(&self.job.from)?)?,
+                &made,
+                is_user_xattr,
+            )?;
             let name = Bytes::from(name.to_owned());
             let how = self
+                .target
                 .find(parent, &name)?
                 .map_or((RenameNoreplace, None), |old| (RenameExchange, Some(old)));
-            self.rename(&made, (parent, &transient), (parent, &name), how)?;
+            self.target
+                .rename(&made, (parent, &transient), (parent, &name), how)?;
         }
-        if let Some(old) = unless_removed(self.find(parent, &transient))? {
+        if let Some(old) = unless_removed(self.target.find(parent, &transient))? {
             let keep_as = |suffix: String| {
                 let kept = format!(
                     "{}.{suffix}",
                     &name[..name.floor_char_boundary(NAME_BYTES_MAX - suffix.len() - 1)]
                 );
-                self.rename(
+                self.target.rename(
                     &old,
                     (parent, &transient),
                     (parent, &kept.into()),

@@ -12,7 +12,7 @@ use mortar_proto::data::{DiskSpace, Object, StatFsOp};
 use mortar_proto::snapshots::{BLOCK_BYTES, SEARCH_BYTES};
 
 use super::{Walk, node_of};
-use crate::volume_tree::Node;
+use crate::volume_tree::{Node, Tree};
 
 /// What each replica set needs for a fence and a safety snapshot.
 const BASE: DiskSpace = DiskSpace {
@@ -77,7 +77,7 @@ impl Walk {
         for set in self.target.layout()?.sets() {
             let (own, (left, sharers)) = (
                 by_set.remove(&Some(set)).unwrap_or(BASE),
-                self.free_space(set)?,
+                self.target.free_space(set)?,
             );
             if let Some(why) = shortage(&format!("replica set {}", set.0), own, left)
                 .filter(|_| self.is_in_place())
@@ -116,11 +116,15 @@ impl Walk {
             objects: 1,
         })
     }
+}
 
+impl Tree {
     /// Also returns how many sets share that disk.
-    fn free_space(&self, set: SetIndex) -> Result<(DiskSpace, u64), FsError> {
-        let Some(Answer::Statfs(disk)) = self.target.call_set(set, &Op::Statfs(StatFsOp {}))?.ok
-        else {
+    pub(in crate::volume_tree) fn free_space(
+        &self,
+        set: SetIndex,
+    ) -> Result<(DiskSpace, u64), FsError> {
+        let Some(Answer::Statfs(disk)) = self.call_set(set, &Op::Statfs(StatFsOp {}))?.ok else {
             return Err(FsError::Io);
         };
         let (sharers, inodes) = (

@@ -62,6 +62,25 @@ impl Replica {
         })
     }
 
+    /// Ends the sessions of all mounts, with their opens and locks, unless `fence` has been superseded.
+    pub fn evict_mounts(self: &Arc<Self>, fence: &Fence) -> Outcome<()> {
+        if !self.catalog()?.fences.raised.contains(fence) {
+            return Err(FsError::Busy.into());
+        }
+        let state = self.lock_session_state();
+        let mounts = Vec::from_iter(
+            state
+                .sessions()
+                .into_iter()
+                .filter(|it| !state.is_inter_set_session(*it)),
+        );
+        drop(state);
+        self.suspend_sessions(&mounts);
+        self.evict_sessions(&mounts)
+            .then_some(())
+            .ok_or(FsError::Again.into())
+    }
+
     /// Ends the opens and locks of the files behind `fence` that have no name, and frees them.
     pub fn revoke_opens(self: &Arc<Self>, fence: &Fence) -> Outcome<()> {
         if !self.catalog()?.fences.raised.contains(fence) {

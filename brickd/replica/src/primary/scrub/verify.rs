@@ -93,6 +93,11 @@ impl Verifier {
         Ok(())
     }
 
+    /// Makes the next call read its data again.
+    pub fn forget_verified(&mut self) {
+        self.verified = None;
+    }
+
     fn scrubber<'a>(&mut self, replica: &'a Arc<Replica>) -> Scrubber<'a> {
         let (epoch, others) = replica.others_in_sync();
         if self.epoch.replace(epoch) != Some(epoch) || self.clients.len() != others.len() {

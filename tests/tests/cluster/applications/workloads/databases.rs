@@ -149,15 +149,65 @@ fn check_postgres_consistency(bricks: BrickFault) {
     verify_and_unmount(&cluster, mount);
 }
 
-/// The tables and the small WAL segments are spread over two replica sets, and checkpoints are frequent.
+/// Recovers the crashed database in `pg`, and verifies it. Prints the number of transactions, if the balances add up.
+const RECOVER_AND_COUNT: &str = "rm pg/postmaster.pid; start; \
+    pg pg_amcheck -h $sock --install-missing --heapallindexed postgres; \
+    pg psql -h $sock -qAt postgres -c 'SELECT count(*) FROM pgbench_history HAVING sum(delta) = ALL \
+    (SELECT sum(abalance) FROM pgbench_accounts UNION SELECT sum(bbalance) FROM pgbench_branches \
+    UNION SELECT sum(tbalance) FROM pgbench_tellers)'; \
+    pg pg_ctl -D pg -s -w stop; pg pg_checksums --check -D pg >/dev/null";
+
+#[test(requires("pg_ctlcluster"), long, full_scale)]
+fn postgresql_survives_the_loss_of_its_site() {
+    let sites = crate::geo::Sites::start();
+    let shell = |site: &str, text: &str| {
+        sites.shell(
+            site,
+            &format!(
+                "{} chmod 1777 $sock; cd /mnt; {text}",
+                postgres_prelude(&sites.cluster.scratch_dir(site))
+            ),
+        )
+    };
+    sites.follow("Set-up");
+    shell(
+        "paris",
+        "chmod 755 .; install -d -o postgres -g postgres -m 700 pg; pg initdb -k --no-sync -D pg -A trust; \
+         start; pg pgbench -h $sock -i -q postgres; pg pgbench -h $sock -n -c 3 -T 900 postgres >/dev/null 2>&1 &",
+    );
+    for setting in [
+        "checkpoint now --wait",
+        "interval 1",
+        "checkpoint now --wait",
+        "checkpoint now --wait",
+    ] {
+        shell(
+            "paris",
+            &format!("mortar volume geo-replication v01 config {setting}"),
+        );
+    }
+    sites.while_lost(|| {
+        sites.follow("A disaster");
+        let count: u64 = shell("oslo", RECOVER_AND_COUNT)
+            .trim()
+            .parse()
+            .expect("the balances add up");
+        tests::report::measurement(&format!("transactions at the second site: {count}"));
+    });
+    sites.follow("The way back");
+    sites.follow("A planned switch");
+    let [near, far] = ["paris", "oslo"].map(|it| shell(it, "tar --sort=name -c pg | cksum"));
+    assert_eq!(near, far);
+    sites.assert_equal();
+}
+
+/// The tables are in one replica set, and the small WAL segments in another. Checkpoints are frequent.
 #[test(requires("pg_ctlcluster"), long, full_scale)]
 fn postgresql_recovers_from_each_snapshot() {
     let peers = ["gfs01", "gfs02", "gfs03"];
     let cluster = Cluster::new(&[&peers[..], &["client"]].concat());
     cluster.bootstrap_sets(&peers, 2, 2);
-    cluster
-        .mortar("gfs01", "volume set v01 cluster.placement file")
-        .ok();
+
     let (mount, copies) = (
         cluster.mount("client", "gfs01:/v01", ""),
         cluster.scratch_dir("socket"),
@@ -169,8 +219,12 @@ fn postgresql_recovers_from_each_snapshot() {
             &format!("{} {text}", postgres_prelude(&copies)),
         ))
     };
-    let setup = "chmod 1777 $sock; chmod 755 .; install -d -o postgres -g postgres -m 700 pg; \
-                 pg initdb -k --no-sync --wal-segsize 1 -D pg -A trust; \
+    let setup = "chmod 1777 $sock; chmod 755 .; \
+                 set_of() { getfattr --only-values -n trusted.glusterfs.pathinfo $1 | grep -o 'POSIX([^)]*' | sort; }; \
+                 make() { install -d -o postgres -g postgres -m 700 $1; setfattr -n user.mortar.placement -v together $1; }; \
+                 make pg; for wal in $(seq 99); do make $wal; [ \"$(set_of pg)\" = \"$(set_of $wal)\" ] || break; done; \
+                 pg initdb -k --no-sync --wal-segsize 1 -X $PWD/$wal -D pg -A trust; rm pg/pg_wal; mv $wal pg/pg_wal; \
+                 [ \"$(set_of pg/base/1/1259)\" != \"$(set_of $(ls pg/pg_wal/0* | tail -n 1))\" ]; \
                  echo 'max_wal_size = 8MB' >>pg/postgresql.conf; start; pg pgbench -h $sock -i -q postgres";
     start(mount.path(), setup).finish(workload_timeout()).ok();
     let mut bench = start(mount.path(), "pg pgbench -h $sock -n -c 3 -T 900 postgres");
@@ -189,15 +243,18 @@ fn postgresql_recovers_from_each_snapshot() {
         .ok();
     bench.finish(workload_timeout());
     let counts = Vec::from_iter((0..20).map(|name| {
-cluster.reset_watchdog();
-let check = format!("cp -a {}/.snaps/{name}/pg .; rm pg/postmaster.pid; start; \
-             pg pg_amcheck -h $sock --install-missing --heapallindexed postgres; \
-             pg psql -h $sock -qAt postgres -c 'SELECT count(*) FROM pgbench_history HAVING sum(delta) = ALL \
-             (SELECT sum(abalance) FROM pgbench_accounts UNION SELECT sum(bbalance) FROM pgbench_branches \
-             UNION SELECT sum(tbalance) FROM pgbench_tellers)'; \
-             pg pg_ctl -D pg -s -w stop; pg pg_checksums --check -D pg >/dev/null; rm -r pg", mount.path().display());
-start(&copies, &check).finish(workload_timeout()).ok().trim().parse::<u64>().expect("the balances add up")
-}));
+        cluster.reset_watchdog();
+        let check = format!(
+            "cp -a {}/.snaps/{name}/pg .; {RECOVER_AND_COUNT}; rm -r pg",
+            mount.path().display()
+        );
+        start(&copies, &check)
+            .finish(workload_timeout())
+            .ok()
+            .trim()
+            .parse::<u64>()
+            .expect("the balances add up")
+    }));
     tests::report::measurement(&format!("transactions in the snapshots: {counts:?}"));
     assert!(counts.is_sorted() && counts[0] < counts[19]);
     cluster.assert_logs_clean(&[]);

@@ -1,0 +1,126 @@
+//! Serves the queries of the jobs that copy snapshots: restores, clones and geo-replication.
+
+use std::time::Duration;
+
+use brickd_replica::HistoryFailure;
+use brickd_replica::primary::scrub::{ScrubError, Verifier};
+use mortar_common::history::HistoryName;
+use mortar_common::{FsError, Gfid, ProjectId};
+use mortar_proto::data::snapshot_read::What;
+use mortar_proto::data::{FolderList, Object, SnapshotRead};
+use mortar_sys::{Mutex, now_ms};
+
+use crate::Distributor;
+use crate::core::list_entries;
+use crate::core::recovery::{self, IntentKind};
+
+/// Each has a connection to every backup.
+const IDLE_VERIFIERS_MAX: usize = 32;
+/// Less than the timeout of a request.
+const UNLINKS_MS_MAX: u64 = 7_000;
+const UNLINKS_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+#[derive(Default)]
+pub struct Verifiers(Mutex<Vec<Verifier>>);
+
+impl Verifiers {
+    /// Closes their connections.
+    pub fn clear(&self) {
+        let _idle = std::mem::take(&mut *self.0.lock());
+    }
+}
+
+impl Distributor {
+    /// Repairs the data that `read` returns, or fails with EIO. A scrub saves no version, so a copy would
+    /// keep a rotten block for good. Saved blocks have checksums of their own.
+    pub(super) fn verify_for_copy(&self, read: &SnapshotRead) -> Result<(), HistoryFailure> {
+        let Some(What::Data(extent)) = read.what else {
+            return Ok(());
+        };
+        let replica = &self.replica;
+        let Some(file) = self.with_other_sets(|others| {
+            replica.read_history(others, ProjectId::NONE, |it| it.base_of(read, extent))
+        })?
+        else {
+            return Ok(());
+        };
+        let mut verifier = self.verifiers.0.lock().pop().unwrap_or_default();
+        verifier.forget_verified();
+        match verifier.verify(
+            replica,
+            file,
+            extent.offset..extent.offset.saturating_add(extent.len),
+            None,
+        ) {
+            Ok(()) => {}
+            Err(ScrubError::NoVersions) => return Err(FsError::Io.into()),
+            Err(_) => return Err(FsError::Again.into()),
+        }
+        let mut idle = self.verifiers.0.lock();
+        if idle.len() < IDLE_VERIFIERS_MAX {
+            idle.push(verifier);
+        }
+        drop(idle);
+        match replica.is_damaged(file) {
+            true => Err(FsError::Io.into()),
+            false => Ok(()),
+        }
+    }
+
+    /// A round renames a file by a link and an unlink. Its snapshot would count a link whose removal is deferred.
+    pub(super) fn finish_unlinks(&self) {
+        let until_ms = now_ms() + UNLINKS_MS_MAX;
+        while now_ms() < until_ms && !self.sessions(|it| it.deferred_unlinks().is_empty()) {
+            if recovery::begin_if_due(self, IntentKind::UnlinkTarget) {
+                self.in_background(|this| recovery::recover(this, IntentKind::UnlinkTarget));
+            }
+            mortar_sys::sleep(UNLINKS_POLL_INTERVAL);
+        }
+    }
+
+    /// A version that enters or leaves a migration record meanwhile is seen there, or changes a counter.
+    pub(super) fn folders_with_counters(&self) -> Result<FolderList, HistoryFailure> {
+        let mut list = FolderList {
+            migrating: self.migrating_history()?,
+            ..self.folders()?
+        };
+        for folder in &mut list.folders {
+            folder.counter = self
+                .store()
+                .object(Gfid::folder(folder.number()))
+                .map_err(|_| FsError::Again)?
+                .data_counter;
+        }
+        list.migrating.extend(self.migrating_history()?);
+        Ok(list)
+    }
+
+    fn migrating_history(&self) -> Result<Vec<Gfid>, HistoryFailure> {
+        let mut owners = Vec::new();
+        for record in list_entries(self, Gfid::MIGRATIONS, Gfid::MIGRATIONS)?
+            .iter()
+            .filter(|it| it.is_dir())
+            .flat_map(|it| it.gfid)
+        {
+            owners.extend(
+                list_entries(self, record, record)?
+                    .iter()
+                    .filter_map(|it| Some(HistoryName::from_link(&it.name)?.owner)),
+            );
+        }
+        Ok(owners)
+    }
+
+    pub(super) fn locate_objects(&self, gfids: &[Gfid]) -> Result<Vec<Object>, HistoryFailure> {
+        self.with_other_sets(|others| {
+            gfids
+                .iter()
+                .filter_map(|gfid| {
+                    self.replica
+                        .read_history(others, ProjectId::NONE, |it| it.locate(*gfid))
+                        .transpose()
+                })
+                .collect()
+        })
+    }
+}

@@ -1,0 +1,479 @@
+//! The secondary's work: a demotion, a round or a promotion. Any host can repeat each.
+//!
+//! | rule | the failure that it prevents |
+//! |---|---|
+//! | Each attempt has a new run, which the fences and the registry check. | A stalled host writes into a later round, or takes its snapshot in the middle of one. |
+//! | A fence that any replica set has lifted ends the role. | A registry that was rolled back erases the writes since a promotion. |
+//! | A round counts only if no set has changed its epoch until the sync. | A power loss drops writes, and no later round repeats them. |
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use futures::future::{Either, select};
+use mortar_common::events::{self, Kind};
+use mortar_common::ids::random_id;
+use mortar_common::{FsError, Gfid};
+use mortar_proto::control::{GeoOffer, GeoOfferRequest};
+use mortar_proto::data::FolderList;
+use mortar_proto::data::SnapshotAction::{
+    self, SnapshotEvict, SnapshotFence, SnapshotLift, SnapshotList,
+};
+use mortar_proto::registry::GeoRole::{
+    self, GeoDemoted, GeoDemoting, GeoOpening, GeoPrimary, GeoPromoting, GeoSecondary,
+};
+use mortar_proto::registry::{self, GeoCost, GeoReport, GeoSession, GeoState, Snapshot, Volume};
+use mortar_sys::now_ms;
+use prost::Message;
+
+use super::link::{self, Link};
+use super::session::TICK;
+use crate::admin::snapshots::explain;
+use crate::admin::snapshots::schedule::now_secs;
+use crate::admin::{AdminService, Refusal};
+use crate::volume_tree::round::{Base, Progress, Purpose, Round};
+use crate::volume_tree::snapshot::SnapshotTree;
+use crate::volume_tree::{Node, Tree};
+
+const REPORT_TICKS: u32 = 12;
+
+pub(super) struct Attempt<'a> {
+    admin: &'a AdminService,
+    name: &'a str,
+    /// As at the start of the attempt.
+    session: GeoSession,
+    progress: Arc<Progress>,
+    began_ms: u64,
+}
+
+impl Drop for Attempt<'_> {
+    fn drop(&mut self) {
+        self.progress.is_cancelled.store(true, Relaxed);
+    }
+}
+
+fn superseded() -> Refusal {
+    Refusal::new("the volume has changed its role, or another host has taken over")
+}
+
+impl Attempt<'_> {
+    /// Raises the fences, and does what the role requires. Records any failure.
+    pub async fn run(
+        admin: &AdminService,
+        name: &str,
+        id: u64,
+        is_round_due: bool,
+    ) -> Result<(), Refusal> {
+        let session = admin.current_session(name, id).await?.1;
+        let mut attempt = Attempt {
+            admin,
+            name,
+            session,
+            progress: Arc::default(),
+            began_ms: now_ms(),
+        };
+        let outcome = attempt.advance(is_round_due).await;
+        let failure = outcome
+            .clone()
+            .err()
+            .filter(|_| attempt.is_wanted())
+            .map(|it| it.0)
+            .unwrap_or_default();
+        // Without a quorum, or after a takeover, there is nothing to report.
+        let _ = attempt.report(&failure, None).await;
+        outcome
+    }
+
+    async fn advance(&mut self, is_round_due: bool) -> Result<(), Refusal> {
+        if self.session.role() == GeoPrimary {
+            return Ok(());
+        }
+        let all = Vec::from_iter(
+            self.order(SnapshotList)
+                .await?
+                .into_iter()
+                .flat_map(|it| it.fences),
+        );
+        if self.session.role() == GeoOpening
+            || all.iter().any(|it| it.has_lifted(&self.session.fence()))
+        {
+            return self.open().await;
+        }
+        let run = all
+            .iter()
+            .flat_map(|it| &it.raised)
+            .filter(|it| it.id == self.session.fence_id)
+            .map(|it| it.run)
+            .fold(self.session.run, u32::max);
+        self.session = self.update(&|it| it.run = run.saturating_add(1)).await?;
+        self.order(SnapshotFence).await?;
+        // This finds damage, and the rounds that the registry has lost.
+        let pending = Vec::from_iter(
+            self.admin
+                .volume(self.name)?
+                .all_snapshots()
+                .iter()
+                .filter(|it| it.round.is_some_and(|it| it.run < self.session.run))
+                .map(|it| it.id),
+        );
+        self.admin.reconcile_snapshots(self.name, &pending).await?;
+        let volume = self.admin.current_volume(self.name).await?;
+        let work = async {
+            match self.session.role() {
+                GeoDemoting => self.demote(&volume).await,
+                GeoPromoting => self.promote(&volume).await,
+                GeoDemoted | GeoSecondary if is_round_due => self.pull(&volume).await,
+                GeoDemoted | GeoSecondary | GeoOpening | GeoPrimary => Ok(()),
+            }
+        };
+        match select(Box::pin(work), pin!(self.supervise())).await {
+            Either::Left((outcome, _)) => outcome,
+            // A round that no longer needs the other site completes.
+            Either::Right(((), work)) => work.await,
+        }
+    }
+
+    fn is_wanted(&self) -> bool {
+        self.admin
+            .with_own_session(self.name, self.session.id, |_, now| {
+                now.run <= self.session.run
+                    && match self.session.role() {
+                        GeoDemoted | GeoSecondary => {
+                            [GeoDemoted, GeoSecondary].contains(&now.role())
+                                && now.site.is_some()
+                                && (now.other_role() != GeoPrimary
+                                    || now.settings().state() != GeoState::GeoStopped)
+                        }
+                        GeoDemoting | GeoPromoting | GeoOpening | GeoPrimary => {
+                            now.role == self.session.role
+                        }
+                    }
+            })
+            == Some(true)
+    }
+
+    /// Reports the progress until the attempt is no longer wanted, and then cancels it.
+    async fn supervise(&self) {
+        for tick in (1..=REPORT_TICKS).cycle().take_while(|_| self.is_wanted()) {
+            if tick == REPORT_TICKS {
+                let (delay, cost) = (
+                    self.progress.delay.lock().clone(),
+                    *self.progress.cost.lock(),
+                );
+                // The work needs no quorum.
+                let _ = self.report(&delay.unwrap_or_default(), Some(cost)).await;
+            }
+            tokio::time::sleep(TICK).await;
+        }
+        self.progress.is_cancelled.store(true, Relaxed);
+    }
+
+    async fn update(
+        &self,
+        change: &(dyn Fn(&mut GeoSession) + Sync),
+    ) -> Result<GeoSession, Refusal> {
+        self.admin
+            .update_session(self.name, self.session.id, &|it| {
+                (it.fence() == self.session.fence())
+                    .then(|| change(it))
+                    .ok_or_else(superseded)
+            })
+            .await
+    }
+
+    async fn report(&self, failure: &str, running: Option<GeoCost>) -> Result<GeoSession, Refusal> {
+        self.update(&|it| {
+            it.report = Some(GeoReport {
+                failure: failure.to_owned(),
+                running,
+                ..it.report()
+            })
+        })
+        .await
+    }
+
+    /// Fails if a command has changed the role meanwhile.
+    async fn enter(&self, role: GeoRole) -> Result<(), Refusal> {
+        let session = self
+            .update(&|it| {
+                if it.role == self.session.role {
+                    it.set_role(role)
+                }
+            })
+            .await?;
+        (session.role() == role)
+            .then_some(())
+            .ok_or_else(superseded)
+    }
+
+    async fn order(&self, action: SnapshotAction) -> Result<Vec<FolderList>, Refusal> {
+        self.admin
+            .order_for(
+                &self.admin.current_volume(self.name).await?,
+                self.session.fence(),
+                action,
+            )
+            .await
+    }
+
+    async fn take_round(&self, copy_of: Option<u64>) -> Result<Snapshot, Refusal> {
+        self.admin
+            .take_round(
+                self.name,
+                registry::Round {
+                    session: self.session.id,
+                    content: copy_of.unwrap_or_else(random_id),
+                    run: self.session.run,
+                    is_copy: copy_of.is_some(),
+                },
+            )
+            .await
+    }
+
+    /// Gives `round` the name `name`, unless a snapshot has that.
+    async fn keep(
+        &self,
+        volume: &Volume,
+        round: &Snapshot,
+        name: String,
+        event: &str,
+    ) -> Result<(), Refusal> {
+        if volume.ready_snapshots().any(|it| it.name == name) {
+            return Ok(());
+        }
+        let wanted = Snapshot {
+            name,
+
+            is_claimed: true,
+            description: format!("the state before {event} {}", self.session.other()),
+            ..Snapshot::default()
+        };
+        self.admin
+            .add_alias(self.name, round, &wanted)
+            .await
+            .map(drop)
+    }
+
+    async fn demote(&self, volume: &Volume) -> Result<(), Refusal> {
+        // The buffered writes of a session would pass the fence.
+        self.order(SnapshotEvict).await?;
+        let last = self.take_round(None).await?;
+        if !self
+            .admin
+            .with_tree(volume, "/", |it| it.is_empty(Node::new(Gfid::ROOT)))
+            .await?
+        {
+            self.keep(
+                volume,
+                &last,
+                self.session.safety_name(),
+                "it became a secondary of",
+            )
+            .await?;
+        }
+        self.enter(GeoDemoted).await
+    }
+
+    /// Undoes an incomplete round.
+    async fn promote(&self, volume: &Volume) -> Result<(), Refusal> {
+        let last = volume.shown_round().filter(|it| it.damaged_sets.is_empty());
+        let last = last.ok_or_else(|| {
+            Refusal::new(
+                "the last round is damaged: run 'promote as-is' to use the files as they are",
+            )
+        })?;
+        let tree = SnapshotTree::new(self.tree(volume), last);
+        self.copy(
+            volume,
+            tree.clone(),
+            Some((
+                Base {
+                    tree,
+                    changed: Default::default(),
+                },
+                last.clone(),
+            )),
+        )
+        .await?;
+        self.enter(GeoOpening).await
+    }
+
+    async fn open(&self) -> Result<(), Refusal> {
+        let (volume, session) = (self.admin.volume(self.name)?, &self.session);
+        let is_planned =
+            session.other_role() == GeoDemoted && session.other_final == session.report().content;
+        if let Some(last) = volume
+            .shown_round()
+            .filter(|it| !is_planned && it.round.is_some_and(|it| it.is_copy))
+        {
+            // The primary may be lost during a drill. The limit on snapshots must not stop a promotion.
+            let _ = self
+                .keep(
+                    &volume,
+                    last,
+                    format!("before-promote-{:08x}", last.id as u32),
+                    "it ceased to follow",
+                )
+                .await;
+        }
+        self.order(SnapshotLift).await?;
+        self.enter(GeoPrimary).await?;
+        events::record(
+            Kind::Command,
+            &format!(
+                "{} is promoted, and no longer follows {}",
+                self.name,
+                self.session.other()
+            ),
+        );
+        Ok(())
+    }
+
+    fn tree(&self, volume: &Volume) -> Tree {
+        Tree::new(
+            self.admin.registry.clone(),
+            self.admin.local.clone(),
+            volume,
+        )
+        .behind(&self.session.fence())
+    }
+
+    async fn copy(
+        &self,
+        volume: &Volume,
+        source: SnapshotTree,
+        base: Option<(Base, Snapshot)>,
+    ) -> Result<(), Refusal> {
+        let epochs =
+            |lists: Vec<FolderList>| Vec::from_iter(lists.iter().map(|it| (it.set, it.epoch)));
+        let (before, target) = (epochs(self.order(SnapshotList).await?), self.tree(volume));
+        let purpose = if self.session.role() == GeoPromoting {
+            Purpose::Undo
+        } else {
+            Purpose::Follow
+        };
+        let round = Round {
+            purpose,
+            source,
+            target: target.clone(),
+            newest: volume.shown_round().map_or(0, |it| it.number),
+            progress: self.progress.clone(),
+        };
+        let outcome = self
+            .admin
+            .with_tree(volume, "/", move |_| Ok(round.run(base)))
+            .await?;
+        self.progress.cost.lock().operations += target.operations();
+        outcome.map_err(|error| Refusal(self.progress.failure.lock().take().unwrap_or_else(|| match error {
+FsError::NoSpace => format!("the secondary is full: add bricks to {0} there and rebalance, or delete snapshots of {0}", self.name),
+FsError::Stale | FsError::NotFound | FsError::Exists => "a round was disturbed: wait for the next one".to_owned(),
+error => format!("on the secondary, {}", explain(self.name, error)),
+})))?;
+        (epochs(self.order(SnapshotList).await?) == before).then_some(()).ok_or_else(|| Refusal::new("a replica set of the secondary has changed: wait while the round is compared again"))
+    }
+
+    async fn fetch_offer(&self, link: &Link, bases: Vec<u64>) -> Result<GeoOffer, Refusal> {
+        let request = &GeoOfferRequest {
+            call: Some(link.call.clone()),
+            run: self.session.run,
+            role: self.session.role,
+            bases,
+            report: self.session.report.clone(),
+        };
+        let offer = async {
+            link.send(&|mut it| Box::pin(async move { it.offer(request.clone()).await }))
+                .await
+        };
+        let Either::Left((offer, _)) =
+            select(pin!(offer), pin!(link::cancellation(&self.progress))).await
+        else {
+            return Err(superseded());
+        };
+        offer
+            .inspect(|it| self.progress.count_request(it.encoded_len(), it.operations))
+            .map_err(|it| link::explain(&self.session.host, &it))
+    }
+
+    async fn pull(&self, volume: &Volume) -> Result<(), Refusal> {
+        let (link, shown) = (
+            Arc::new(self.admin.link(&self.session)?),
+            volume.shown_round().ok_or_else(superseded)?,
+        );
+        // A primary that lacks the newest copy has gone back in time.
+        let is_copy = shown.round.is_some_and(|it| it.is_copy);
+        let bases = Vec::from_iter(
+            volume
+                .rounds(self.session.id)
+                .filter(|it| it.damaged_sets.is_empty() && (!is_copy || *it == shown)),
+        );
+        let offer = self
+            .fetch_offer(&link, Vec::from_iter(bases.iter().map(|it| it.content())))
+            .await?;
+        let (wanted, settings) = (
+            offer.wanted.ok_or_else(superseded)?,
+            offer.settings.unwrap_or_default(),
+        );
+        self.enter(GeoSecondary).await?;
+        let own = shown.clone();
+        let is_idle = offer.base.is_some()
+            && wanted.content() == shown.content()
+            && self
+                .admin
+                .with_tree(volume, "/", move |it| it.is_unchanged_since(&own))
+                .await?;
+        if !is_idle {
+            if is_copy && settings.resync > self.session.report().resync {
+                self.keep(
+                    volume,
+                    shown,
+                    format!("before-resync-{:08x}", shown.id as u32),
+                    "a full comparison with",
+                )
+                .await?;
+            }
+            let base = offer.base.and_then(|theirs| {
+                let changed = offer
+                    .changed
+                    .into_iter()
+                    .filter_map(|it| Some((it.gfid?, it.home)))
+                    .collect();
+                Some((
+                    Base {
+                        tree: link.tree(&theirs, &self.progress),
+                        changed,
+                    },
+                    (*bases.iter().rfind(|it| it.content() == theirs.content())?).clone(),
+                ))
+            });
+            self.copy(volume, link.tree(&wanted, &self.progress), base)
+                .await?;
+            self.take_round(Some(wanted.content())).await?;
+        }
+        let cost = GeoCost {
+            millis: now_ms() - self.began_ms,
+            ..*self.progress.cost.lock()
+        };
+        self.update(&|it| {
+            let old = it.report();
+            it.quotas.clone_from(&offer.quotas);
+            it.settings = Some(settings)
+                .filter(|_| it.settings == self.session.settings)
+                .or(it.settings);
+            it.report = Some(GeoReport {
+                content: wanted.content(),
+                synced_secs: offer.secs,
+                checkpoint: settings.checkpoint,
+                checkpoint_secs: if old.checkpoint == settings.checkpoint {
+                    old.checkpoint_secs
+                } else {
+                    now_secs()
+                },
+                resync: settings.resync.max(old.resync),
+                last: if is_idle { old.last } else { Some(cost) },
+                ..GeoReport::default()
+            });
+        })
+        .await
+        .map(drop)
+    }
+}

@@ -1,0 +1,98 @@
+//! Decides when a round's snapshot is deleted on a secondary, or after its session.
+
+use std::collections::BTreeMap;
+
+use mortar_proto::registry::{Snapshot, Volume};
+
+/// Readers may stay in a superseded round for this long.
+const GRACE_MS: u64 = 600_000;
+/// Maximum number of superseded rounds. Only a short interval reaches it.
+const SUPERSEDED_MAX: usize = 64;
+
+/// When this host has first seen each round superseded, by id.
+#[derive(Default)]
+pub struct Expiry(BTreeMap<u64, u64>);
+
+/// Returns whether no snapshot of a user keeps `round`.
+pub(super) fn is_unnamed(volume: &Volume, round: &Snapshot) -> bool {
+    volume
+        .ready_snapshots()
+        .all(|it| it.alias_of != Some(round.folder()))
+}
+
+impl Expiry {
+    /// Returns the ids of the snapshots to delete.
+    pub fn expired(&mut self, volume: &Volume, now_ms: u64) -> Vec<u64> {
+        let ended = volume.stored_snapshots().filter(|it| {
+            it.round
+                .is_some_and(|it| volume.geo_session(it.session).is_none())
+                && is_unnamed(volume, it)
+        });
+        let (mut expired, seen) = (
+            Vec::from_iter(ended.map(|it| it.id)),
+            std::mem::take(&mut self.0),
+        );
+        for session in volume.geo_sessions() {
+            // The other site is known to have the newest copy, so no older round is needed as a base.
+            let superseded = volume
+                .rounds(session.id)
+                .rev()
+                .skip_while(|it| it.round.is_some_and(|it| !it.is_copy))
+                .skip(1);
+            for (newer, round) in superseded.filter(|it| is_unnamed(volume, it)).enumerate() {
+                let since_ms = seen.get(&round.id).copied().unwrap_or(now_ms);
+                self.0.insert(round.id, since_ms);
+                expired.extend(
+                    (newer >= SUPERSEDED_MAX || now_ms >= since_ms + GRACE_MS).then_some(round.id),
+                );
+            }
+        }
+        expired
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mortar_proto::registry::{GeoSession, Round, SnapshotState, Snapshots};
+
+    use super::*;
+
+    #[test]
+    fn only_unnamed_rounds_before_the_newest_copy_expire_after_the_grace_period() {
+        let round = |id: u64, is_copy| Snapshot {
+            id,
+            number: id as u32,
+            state: SnapshotState::SnapshotReady.into(),
+            round: Some(Round {
+                is_copy,
+                ..Round::default()
+            }),
+            ..Snapshot::default()
+        };
+        let alias = Snapshot {
+            round: None,
+            alias_of: Some(round(2, true).folder()),
+            ..round(5, true)
+        };
+        let list = vec![
+            round(1, true),
+            round(2, true),
+            round(3, true),
+            round(4, false),
+            alias,
+        ];
+        let volume = Volume {
+            snapshots: Some(Snapshots {
+                list,
+                sessions: vec![GeoSession::default()],
+                ..Snapshots::default()
+            }),
+            ..Volume::default()
+        };
+        let mut expiry = Expiry::default();
+        assert_eq!(
+            [1, GRACE_MS, GRACE_MS + 1].map(|it| expiry.expired(&volume, it)),
+            [vec![], vec![], vec![1]]
+        );
+    }
+}

@@ -1,0 +1,231 @@
+//! The changes of entries and attributes with which a job makes a tree equal to another.
+
+use bytes::Bytes;
+use mortar_common::FsError;
+use mortar_common::ids::random_id;
+use mortar_proto::Client;
+use mortar_proto::data::RenameMode::{self, RenameNoreplace};
+use mortar_proto::data::op::Op;
+use mortar_proto::data::set_time::When;
+use mortar_proto::data::{
+    HealObjectStep, Link, ListXattr, Object, RemoveXattr, Rename, RmDir, SetAttr, SetTime,
+    SetXattr, Time, Unlink,
+};
+
+use super::tagging::unless_removed;
+use super::{Node, Tree};
+
+/// Returns whether an xattr is not one of Mortar's own, such as the mark of a claim.
+pub(super) fn is_user_xattr(name: &[u8]) -> bool {
+    !name.starts_with(b"trusted.mortar")
+}
+
+impl Tree {
+    /// Returns the name of an object that is not yet, or no longer, in its place.
+    pub fn transient_name(id: u64) -> String {
+        format!(".restoring-{id:016x}")
+    }
+
+    /// Removes the entry `name`, which must be that of `object`.
+    pub fn remove(&self, parent: Node, name: &Bytes, object: &Object) -> Result<(), FsError> {
+        let (directory, name, gfid) = (Some(parent.gfid), name.clone(), object.gfid);
+        let removal = match object.is_dir() {
+            true => Op::Rmdir(RmDir {
+                parent: directory,
+                name,
+                gfid,
+            }),
+            false => Op::Unlink(Unlink {
+                parent: directory,
+                name,
+                gfid,
+            }),
+        };
+        self.call(parent, &removal).map(drop)
+    }
+
+    pub(super) fn existing(&self, node: Node) -> Result<Option<Object>, FsError> {
+        unless_removed(self.attributes(node).map(Some))
+    }
+
+    /// Fetches the attributes of an object that a pointer leads to.
+    pub(super) fn completed(&self, object: Object) -> Result<Option<Object>, FsError> {
+        if object.elsewhere {
+            self.existing(Node::of(&object))
+        } else {
+            Ok(Some(object))
+        }
+    }
+
+    /// Looks up `name`. Removes the entry if no replica set has its object, as after a power loss.
+    pub(super) fn find(&self, parent: Node, name: &Bytes) -> Result<Option<Object>, FsError> {
+        let entry = match self.at(parent).child(parent.gfid, name) {
+            Err(FsError::NotFound) => return Ok(None),
+            entry => entry?,
+        };
+        if entry.gfid.is_some_and(super::is_internal) {
+            return Err(FsError::NotPermitted);
+        }
+        let found = self.completed(entry)?;
+        if found.is_none() {
+            unless_removed(self.remove(parent, name, &entry))?;
+        }
+        Ok(found)
+    }
+
+    pub(super) fn rename(
+        &self,
+        object: &Object,
+        from: (Node, &Bytes),
+        to: (Node, &Bytes),
+        (how, other): (RenameMode, Option<Object>),
+    ) -> Result<(), FsError> {
+        let rename = Rename {
+            from_parent: Some(from.0.gfid),
+            from_name: from.1.clone(),
+            gfid: object.gfid,
+            to_parent: Some(to.0.gfid),
+            to_name: to.1.clone(),
+            to_home: self.attributes(to.0)?.home,
+            how: how.into(),
+            to_gfid: other.and_then(|it| it.gfid),
+            ..Rename::default()
+        };
+        self.call(from.0, &Op::Rename(rename)).map(drop)
+    }
+
+    /// Frees `name`, and returns the new name of `object`.
+    pub(super) fn set_aside(
+        &self,
+        parent: Node,
+        name: &Bytes,
+        object: &Object,
+    ) -> Result<Bytes, FsError> {
+        let aside = Tree::transient_name(random_id()).into();
+        self.rename(
+            object,
+            (parent, name),
+            (parent, &aside),
+            (RenameNoreplace, None),
+        )
+        .map(|()| aside)
+    }
+
+    pub(super) fn copy_attributes(
+        &self,
+        header: &HealObjectStep,
+        present: &Object,
+        is_copied: fn(&[u8]) -> bool,
+    ) -> Result<(), FsError> {
+        let (wanted, gfid, client) = (
+            header.object.ok_or(FsError::Io)?,
+            present.gfid,
+            self.at(Node::of(present)),
+        );
+        let at = |time: Option<Time>| {
+            Some(SetTime {
+                when: Some(When::At(time?)),
+            })
+        };
+        let mut present = *present;
+        // A change of the owner clears setuid and capabilities, and an ACL sets the mode.
+        if (present.uid, present.gid) != (wanted.uid, wanted.gid) {
+            present = client
+                .call(Op::Setattr(SetAttr {
+                    gfid,
+                    uid: Some(wanted.uid),
+                    gid: Some(wanted.gid),
+                    ..SetAttr::default()
+                }))?
+                .object()?;
+        }
+        let listed = if present.presence == 0 {
+            Bytes::new()
+        } else {
+            client
+                .call(Op::Listxattr(ListXattr { gfid }))?
+                .into_bytes()?
+        };
+        let mut missing = Vec::from_iter(header.xattrs.iter().filter(|it| is_copied(&it.name)));
+        for name in listed
+            .split(|it| *it == 0)
+            .filter(|it| !it.is_empty() && is_copied(it))
+        {
+            let value = client.xattr(Node::of(&present).gfid, name)?;
+            match missing.iter().position(|it| it.name == name) {
+                Some(at) if missing[at].value == value => _ = missing.swap_remove(at),
+                // A security module may not let its label be removed.
+                Some(_) if name.starts_with(b"security.") => {}
+                Some(_) | None => {
+                    _ = client.call(Op::Removexattr(RemoveXattr {
+                        gfid,
+                        name: listed.slice_ref(name),
+                        by_name: false,
+                    }))?
+                }
+            }
+        }
+        for xattr in missing {
+            present = client
+                .call(Op::Setxattr(SetXattr {
+                    gfid,
+                    name: xattr.name.clone(),
+                    value: xattr.value.clone(),
+                    ..SetXattr::default()
+                }))?
+                .object()?;
+        }
+        if (present.mode, present.mtime, present.atime) != (wanted.mode, wanted.mtime, wanted.atime)
+        {
+            let mode = (!wanted.is_symlink()).then_some(wanted.mode);
+            client.call(Op::Setattr(SetAttr {
+                gfid,
+                mode,
+                atime: at(wanted.atime),
+                mtime: at(wanted.mtime),
+                ..SetAttr::default()
+            }))?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn set_mtime(&self, node: Node, time: Option<Time>) -> Result<(), FsError> {
+        self.call(
+            node,
+            &Op::Setattr(SetAttr {
+                gfid: Some(node.gfid),
+                mtime: Some(SetTime {
+                    when: time.map(When::At),
+                }),
+                ..SetAttr::default()
+            }),
+        )
+        .map(drop)
+    }
+
+    /// Links a file, or moves a directory, to a free name. The caller must rule out a cycle.
+    pub(super) fn attach(
+        &self,
+        object: &Object,
+        parent: Node,
+        name: &Bytes,
+    ) -> Result<(), FsError> {
+        if object.is_dir() {
+            let old = self.entry_of(Node::of(object))?;
+            return self.rename(
+                object,
+                (old.0, &old.1),
+                (parent, name),
+                (RenameNoreplace, None),
+            );
+        }
+        let link = Link {
+            gfid: object.gfid,
+            parent: Some(parent.gfid),
+            name: name.clone(),
+            home: object.home,
+            ..Link::default()
+        };
+        self.call(parent, &Op::Link(link)).map(drop)
+    }
+}

@@ -1,0 +1,201 @@
+//! Copies the blocks of files that differ. Each read carries the checksums of what the target has, so equal blocks do not travel.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use mortar_common::FsError;
+use mortar_proto::data::Extent;
+use mortar_proto::data::result::Ok as Answer;
+use mortar_proto::data::snapshot_read::What;
+use mortar_proto::snapshots::{BLOCK_BYTES, SEARCH_BYTES};
+
+use super::{Known, Pair, Pass, Task, Tasks};
+use crate::volume_tree::snapshot::{read_of, result_of};
+
+/// The most data that one request asks for.
+pub const PIECE_BYTES: u64 = 4 * BLOCK_BYTES;
+/// This much is compared after each search for data.
+const RUN_BYTES: u64 = 32 * PIECE_BYTES;
+
+/// Packs `pieces` into tasks, of which the first runs first.
+pub(super) fn add_pieces(pieces: Vec<(Arc<Pair>, Range<u64>)>, tasks: &Tasks<Task>) {
+    let (mut batch, mut bytes) = (Vec::new(), 0);
+    for piece in pieces.into_iter().rev() {
+        let len = piece.1.end - piece.1.start;
+        bytes += len;
+        if bytes > PIECE_BYTES {
+            tasks.add(Task::Pieces(std::mem::take(&mut batch)));
+            bytes = len;
+        }
+        batch.push(piece);
+    }
+    if !batch.is_empty() {
+        tasks.add(Task::Pieces(batch));
+    }
+}
+
+impl Pass<'_> {
+    /// Returns the range of a small file, which shares a request with others. Adds tasks for a large one.
+    pub(super) fn begin_file(
+        &self,
+        pair: &Arc<Pair>,
+        tasks: &Tasks<Task>,
+    ) -> Result<Option<Range<u64>>, FsError> {
+        let size = pair.wanted().size;
+        let own = self
+            .bases
+            .as_ref()
+            .filter(|_| pair.known == Known::Changes && size.max(pair.present.size) > PIECE_BYTES);
+        let base = own
+            .map(|[_, own]| own.tree.header(&mut pair.to()))
+            .transpose()?
+            .and_then(|it| it.object);
+        if pair.present.born < self.round.newest {
+            self.owe(
+                pair.present.home,
+                512 * base
+                    .unwrap_or(pair.present)
+                    .blocks
+                    .saturating_sub(pair.wanted().blocks),
+            );
+            self.spend(
+                pair.present.home,
+                if size < pair.present.size {
+                    BLOCK_BYTES
+                } else {
+                    0
+                },
+            )?;
+        }
+        if size < pair.present.size || size > pair.present.size.max(PIECE_BYTES) {
+            self.target.resize(pair.to(), size)?;
+            pair.is_modified.store(true, Relaxed);
+        }
+        if size <= PIECE_BYTES {
+            return Ok((size > 0).then_some(0..size));
+        }
+        // Nothing beyond the size in the base is saved.
+        let based = base.map_or(0, |it| it.size);
+        let end = if based < size {
+            based - based % BLOCK_BYTES
+        } else {
+            size
+        };
+        if end < size {
+            tasks.add(Task::Scan(pair.clone(), end));
+        }
+        if end > 0 {
+            tasks.add(Task::Changes(pair.clone(), 0..end));
+        }
+        Ok(None)
+    }
+
+    pub(super) fn find_changes(
+        &self,
+        pair: &Arc<Pair>,
+        range: Range<u64>,
+        tasks: &Tasks<Task>,
+    ) -> Result<(), FsError> {
+        if range.end - range.start > SEARCH_BYTES {
+            tasks.add(Task::Changes(
+                pair.clone(),
+                range.start + SEARCH_BYTES..range.end,
+            ));
+        }
+        let mut blocks = BTreeSet::new();
+        for (base, mut node) in self.bases.iter().flatten().zip([pair.from, pair.to()]) {
+            if base.changed.contains_key(&node.gfid) {
+                blocks.extend(
+                    base.tree
+                        .changes(&mut node, range.start)?
+                        .unwrap_or_default(),
+                );
+            }
+        }
+        let blocks = Vec::from_iter(blocks.range(range.clone()).copied());
+        let runs =
+            blocks.chunk_by(|one, next| one + BLOCK_BYTES == *next && next % PIECE_BYTES != 0);
+        add_pieces(
+            runs.map(|run| {
+                (
+                    pair.clone(),
+                    run[0]..range.end.min(run[0] + run.len() as u64 * BLOCK_BYTES),
+                )
+            })
+            .collect(),
+            tasks,
+        );
+        Ok(())
+    }
+
+    /// Skips what is a hole on both sides.
+    pub(super) fn find_data(
+        &self,
+        pair: &Arc<Pair>,
+        mut offset: u64,
+        tasks: &Tasks<Task>,
+    ) -> Result<(), FsError> {
+        let size = pair.wanted().size;
+        if size - offset > RUN_BYTES {
+            let next = self
+                .source
+                .next_data(&mut { pair.from }, offset)?
+                .min(self.target.next_data(pair.to(), offset)?);
+            offset = offset.max(next - next % BLOCK_BYTES);
+        }
+        let end = size.min(offset.saturating_add(RUN_BYTES));
+        if end < size {
+            tasks.add(Task::Scan(pair.clone(), end));
+        }
+        add_pieces(
+            (offset..end)
+                .step_by(PIECE_BYTES as usize)
+                .map(|it| (pair.clone(), it..end.min(it + PIECE_BYTES)))
+                .collect(),
+            tasks,
+        );
+        Ok(())
+    }
+
+    pub(super) fn copy_pieces(&self, pieces: Vec<(Arc<Pair>, Range<u64>)>) -> Result<(), FsError> {
+        let mut reads = Vec::new();
+        for (pair, range) in &pieces {
+            reads.push(read_of(
+                pair.from,
+                What::Data(Extent {
+                    offset: range.start,
+                    len: range.end - range.start,
+                }),
+                self.target.sums(&pair.present, range)?,
+            ));
+        }
+        for ((pair, range), mut answer) in pieces.into_iter().zip(self.source.ask_all(&reads)?) {
+            if result_of(&mut answer, &mut { pair.from })?.ok
+                != Some(Answer::PayloadLen((range.end - range.start) as u32))
+            {
+                return Err(FsError::Io);
+            }
+            // An overwritten block is saved first.
+            self.spend(
+                pair.present.home,
+                answer
+                    .patches
+                    .iter()
+                    .map(|it| it.len.min(PIECE_BYTES) + it.data.len() as u64)
+                    .sum(),
+            )?;
+            let (mut patched, size) = (
+                self.target.patch(pair.to(), &answer.patches)?,
+                pair.wanted().size,
+            );
+            if size <= PIECE_BYTES && patched.unwrap_or(pair.present).size < size {
+                patched = Some(self.target.resize(pair.to(), size)?);
+            }
+            pair.is_modified.fetch_or(patched.is_some(), Relaxed);
+            self.release(pair)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,173 @@
+//! The last passes of a round: moves directories, removes what the source lacks, and syncs.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use mortar_common::destruction::Site;
+use mortar_common::name::QUARANTINE_DIR;
+use mortar_common::{FsError, Gfid};
+use mortar_proto::Client;
+use mortar_proto::data::{Object, ReadDir, SnapshotAction, SnapshotOrder};
+use mortar_sys::Mutex;
+
+use super::{Later, Pass, Tasks};
+use crate::volume_tree::Node;
+use crate::volume_tree::tagging::unless_removed;
+
+/// A directory with more ancestors is in a cycle.
+const DEPTH_MAX: usize = 1 << 20;
+
+impl Pass<'_> {
+    pub(super) fn end(&self) -> Result<(), FsError> {
+        let Later {
+            names,
+            surplus,
+            vanished,
+            ..
+        } = std::mem::take(&mut *self.later.lock());
+        let root = Node::new(Gfid::ROOT);
+        let touched = BTreeMap::from_iter(
+            names
+                .iter()
+                .map(|it| it.0)
+                .chain(surplus.iter().map(|it| it.0))
+                .chain([root])
+                .map(|it| (it.gfid, it)),
+        );
+        self.attach_all(names)?;
+        let headers = self.source.headers(touched.keys().map(|it| {
+            Node::at(
+                *it,
+                self.bases
+                    .as_ref()
+                    .and_then(|[base, _]| base.changed.get(it).copied())
+                    .unwrap_or(0),
+            )
+        }))?;
+        let quarantines = BTreeSet::from_iter(
+            self.target
+                .layout()?
+                .sets()
+                .map(|it| Bytes::from(format!("{QUARANTINE_DIR}{}", it.0))),
+        );
+        let copied = BTreeMap::from_iter(
+            self.source
+                .lookups(root, &quarantines)?
+                .into_iter()
+                .map(|it| (it.0, it.1.gfid)),
+        );
+        self.remove(surplus, |_| true)?;
+        for directory in self.locate(vanished.iter().map(|it| it.gfid))?.values() {
+            if let Some((parent, name)) =
+                unless_removed(self.target.entry_of(Node::of(directory)).map(Some))?
+            {
+                let mtime = self.target.attributes(parent)?.mtime;
+                self.remove(vec![(parent, name)], |_| true)?;
+                self.target.set_mtime(parent, mtime)?;
+            }
+        }
+        Tasks::run(
+            touched.into_values().zip(headers).collect(),
+            |(node, wanted), _| match wanted.zip(self.target.existing(node)?) {
+                Some(((_, header), present)) => self.copy_attributes(&header, &present),
+                None => Ok(()),
+            },
+        )?;
+        self.target.sync()?;
+        // A replica set may have quarantined what an earlier attempt has left without a name.
+        self.lookups(root, &quarantines)?
+            .iter()
+            .all(|it| copied.get(it.0) == Some(it.1))
+            .then_some(())
+            .ok_or(FsError::Again)
+    }
+
+    /// Links the files, and moves each directory once that forms no cycle. The highest in the source's tree always can move.
+    fn attach_all(&self, names: Vec<(Node, Bytes, Gfid)>) -> Result<(), FsError> {
+        let directories = Mutex::new(Vec::new());
+        Tasks::run(names.chunks(super::CHANGED_BATCH).collect(), |batch, _| {
+            let found = self.locate(batch.iter().map(|it| it.2))?;
+            for (parent, name, gfid) in batch {
+                match *found.get(gfid).ok_or(FsError::Again)? {
+                    object if object.is_dir() => directories.lock().push((object, *parent, name)),
+                    file => self.target.attach(&file, *parent, name)?,
+                }
+            }
+            Ok(())
+        })?;
+        let mut left = std::mem::take(&mut *directories.lock());
+        while let count @ 1.. = left.len() {
+            for (object, parent, name) in std::mem::take(&mut left) {
+                match self.try_move(&object, parent, name) {
+                    Err(FsError::Loop) => left.push((object, parent, name)),
+                    Err(FsError::Stale | FsError::NotFound) => return self.await_rescue(),
+                    moved => moved?,
+                }
+            }
+            if left.len() == count {
+                return Err(FsError::Loop);
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails with ELOOP while `parent` is below `directory`.
+    fn try_move(&self, directory: &Object, parent: Node, name: &Bytes) -> Result<(), FsError> {
+        let mut at = parent;
+        for _ in 0..DEPTH_MAX {
+            match at.gfid {
+                Gfid::ROOT => return self.target.attach(directory, parent, name),
+                gfid if directory.gfid == Some(gfid) => break,
+                _ => at = self.target.parent_of(at)?,
+            }
+        }
+        Err(FsError::Loop)
+    }
+
+    /// An interrupted mkdir has left a directory without a name. The quarantine gives it one.
+    fn await_rescue(&self) -> Result<(), FsError> {
+        self.target.layout()?.sets().try_for_each(|it| {
+            self.target
+                .order(it, SnapshotAction::SnapshotRescue, SnapshotOrder::default())
+                .map(drop)
+        })?;
+        *self.round.progress.failure.lock() = Some(
+            "the secondary is recovering from an interrupted round: wait a few minutes".to_owned(),
+        );
+        Err(FsError::Again)
+    }
+
+    /// Walks the trees of `entries`, and removes the objects that are `unwanted`.
+    pub(super) fn remove(
+        &self,
+        entries: Vec<(Node, Bytes)>,
+        unwanted: impl Fn(&Object) -> bool + Sync,
+    ) -> Result<(), FsError> {
+        let remove = |parent, name: &Bytes, object: &Object| {
+            Site::ReplicatedEntry.record(Node::of(object).gfid);
+            unless_removed(self.target.remove(parent, name, object))
+        };
+        let directories = Mutex::new(Vec::new());
+        Tasks::run(entries, |(parent, name), tasks| {
+            match unless_removed(self.target.find(parent, &name))? {
+                Some(object) if object.is_dir() => {
+                    let node = Node::of(&object);
+                    directories
+                        .lock()
+                        .extend(unwanted(&object).then_some((parent, name, object)));
+                    self.target
+                        .at(node)
+                        .entries(ReadDir::first(node.gfid))
+                        .try_for_each(|it| it.map(|it| tasks.add((node, it.name))))
+                }
+                Some(object) if unwanted(&object) => remove(parent, &name, &object),
+                Some(_) | None => Ok(()),
+            }
+        })?;
+        let directories = std::mem::take(&mut *directories.lock());
+        directories
+            .iter()
+            .rev()
+            .try_for_each(|(parent, name, object)| remove(*parent, name, object))
+    }
+}

@@ -1,0 +1,96 @@
+//! Mounts of a secondary of geo-replication. Their root leads to the snapshot of the last complete round.
+//!
+//! A path that starts at the root gets the newest round. An open file or directory stays in its own.
+
+use std::time::Duration;
+
+use mortar_client::router::Router;
+use mortar_common::{FsError, Gfid};
+use mortar_proto::data::Caller;
+use mortar_proto::data::result::Ok as Answer;
+use mortar_proto::data::snapshot_read::What;
+use mortar_proto::mount::SnapshotInode;
+use mortar_proto::registry::{FolderId, Snapshot};
+
+use super::{Cached, TIMEOUT, child_of, read_of, root_of, search};
+use crate::cache::NodeId;
+use crate::fs::{Fs, FsResult};
+
+/// The anchor of all inodes in rounds. It is the node ID of no live directory.
+pub(super) const ANCHOR: u64 = 5;
+
+pub(super) fn is_root(inode: &SnapshotInode) -> bool {
+    (inode.anchor, inode.parent) == (ANCHOR, NodeId::ROOT.0)
+}
+
+/// The kernel must not cache the entries of the root, or one path could lead to an older round than another.
+pub(super) fn timeout_in(directory: &SnapshotInode) -> Duration {
+    if is_root(directory) {
+        Duration::ZERO
+    } else {
+        TIMEOUT
+    }
+}
+
+/// Returns the directory at `path`.
+pub fn resolve_in_round(router: &Router, round: FolderId, path: &[Vec<u8>]) -> FsResult<Gfid> {
+    path.iter().try_fold(Gfid::ROOT, |parent, name| {
+        let read = read_of(round, Some(parent), What::Name(name.clone().into()));
+        let Answer::Readdir(page) = search(router, Caller::default(), read, None)?.0 else {
+            return Err(FsError::Io);
+        };
+        page.entries
+            .first()
+            .filter(|it| it.is_dir())
+            .and_then(|it| it.gfid)
+            .ok_or(FsError::NotDirectory)
+    })
+}
+
+impl Fs {
+    /// Returns the mounted directory in the newest round, if the volume is a secondary.
+    pub(super) fn round_root(&self) -> Option<NodeId> {
+        let FolderId { number, id } = self.router.shown_round()?;
+        let above = SnapshotInode {
+            node: NodeId::ROOT.0,
+            anchor: ANCHOR,
+            number,
+            id,
+            ..SnapshotInode::default()
+        };
+        let (root, shown) = (child_of(&above, self.root()), self.router.snapshots());
+        let mut all = self.snapshot_inodes.0.lock();
+        if !all.contains_key(&NodeId(root.node)) {
+            // The kernel does not know these inodes, so it never forgets them.
+            all.retain(|_, (old, _)| !is_root(old) || shown.iter().any(|it| it.id == old.id));
+            all.insert(
+                NodeId(root.node),
+                (
+                    self.store().keep(SnapshotInode { lookups: 1, ..root }),
+                    Cached::default(),
+                ),
+            );
+        }
+        Some(NodeId(root.node))
+    }
+
+    /// Returns the snapshots that contain the directory of `snaps`. The live directory may be in the middle of a round.
+    pub(super) fn snapshots_on_secondary(
+        &self,
+        caller: Caller,
+        snaps: &SnapshotInode,
+    ) -> Vec<Snapshot> {
+        let has_it = |it: &Snapshot| {
+            snaps.gfid == Some(it.root())
+                || self
+                    .load_header(caller, &root_of(snaps, it), &mut Cached::default())
+                    .is_ok()
+        };
+        self.router
+            .snapshots()
+            .iter()
+            .filter(|it| it.round.is_none() && has_it(it))
+            .cloned()
+            .collect()
+    }
+}

@@ -19,6 +19,7 @@ use crate::workload::content;
 use crate::world::{TOP, World};
 
 scenarios! {
+    an_open_file_with_history_blocks_no_drain_of_its_directory { sets: 2 }
     snapshots_survive_the_deletion_of_others { reaches: &[Site::DeletedSnapshot] }
     snapshots_survive_the_deletion_of_others as spread { sets: 3, parts: &[SPREAD] }
     snapshots_survive_power_losses {}
@@ -456,4 +457,16 @@ fn a_reader_of_a_snapshot_outlives_its_client(world: &World, _: &mut Random) {
     run(world, "deactivate s");
     sleep(Duration::from_secs(2));
     assert_fails(app.stat(&file.path), FsError::NotFound);
+}
+
+fn an_open_file_with_history_blocks_no_drain_of_its_directory(world: &World, _: &mut Random) {
+    let ([app, ..], directory) = (world.apps(), world.mkdir_in(1, "/top/d"));
+    let path = |at| format!("{directory}/{at}");
+    for turn in 0..7 {
+        (0..4).for_each(|it| app.store(&path(it), &[turn]).unwrap());
+        create(world, &format!("s{turn}"), "");
+    }
+    let _open = app.open(&path(0), libc::O_RDWR).unwrap();
+    world.remove_set(1);
+    assert_eq!(app.load(&format!("{directory}/.snaps/s2/0")).unwrap(), [2]);
 }

@@ -91,9 +91,11 @@ impl<'a> Copier<'a> {
         self.deadline = Some(deadline);
     }
 
-    /// Extends the cutover for one more link.
-    pub fn allow_for_link(&mut self) {
-        self.deadline = self.deadline.map(|it| it + super::cutover::TIME_PER_LINK);
+    /// Extends the cutover for one more link, which is expected to take `time`.
+    pub fn allow_for_link(&mut self, time: Duration) {
+        self.deadline = self
+            .deadline
+            .map(|it| it + time.max(super::cutover::TIME_PER_LINK));
     }
 
     /// Leaves little of the copy of `file` for the fsync of the cutover.

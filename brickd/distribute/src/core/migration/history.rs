@@ -20,6 +20,10 @@ use crate::core::{op, order_planned, request_one};
 
 /// Maximum number of passes that copy the history before the cutover.
 const CATCH_UPS_MAX: u32 = 12;
+/// The cutover starts when no more than this many files of the history are left to copy.
+const CUTOVER_FILES: u64 = 16;
+/// The cutover is extended by this multiple of the time that it takes to move one of them.
+const STEPS_PER_FILE: u32 = 4;
 
 /// Returns the member that stands for the owner of the record's `link`, if that is a file of the history.
 pub(super) fn owner_of(link: &[u8]) -> Option<Member> {
@@ -100,12 +104,21 @@ impl Run<'_> {
     /// Verifies the history, and copies it until the rest is small enough for the cutover.
     pub(super) fn precopy_history(&mut self, copier: &mut Copier<'_>) -> Result<(), SkipReason> {
         for _ in 0..CATCH_UPS_MAX {
-            let (files, mut left) = (self.list_history()?, (0, 0));
-            for (name, file) in &files {
-                let gfid = file.gfid.unwrap_or_default();
+            let (mut files, mut left) = (self.list_history()?, (0, 0));
+            for gfid in files.values().flat_map(|it| it.gfid) {
                 if !self.tracked.contains(&gfid) {
                     self.track(gfid)?;
                 }
+            }
+            // A child that is open at the cutover stays behind, so a copy of its history would abort every attempt.
+            files.retain(|name, _| {
+                self.roots
+                    .iter()
+                    .flat_map(|it| &it.children)
+                    .all(|it| it.1 != name.owner)
+            });
+            for (name, file) in &files {
+                let gfid = file.gfid.unwrap_or_default();
                 let dirty = self.set.writes().take(gfid);
                 left = match self.copied_history.contains_key(name) {
                     true => (left.0, left.1 + dirty.bytes(file.size)),
@@ -113,7 +126,7 @@ impl Run<'_> {
                 };
                 self.set.writes().put_back(gfid, dirty);
             }
-            if left.0 <= 2 * BATCH_OBJECTS_MAX && left.1 <= BATCH_BYTES_MAX {
+            if left.0 <= CUTOVER_FILES && left.1 <= BATCH_BYTES_MAX {
                 break;
             }
             self.copy_history(copier, &files)?;
@@ -170,19 +183,20 @@ impl Run<'_> {
         let files = self.list_history()?;
         self.copy_history(copier, &files)?;
         for (name, file) in files {
-            copier.allow_for_link();
             copier.take_over(self.take_over(file.gfid.unwrap_or_default())?)?;
             let step = unseen_rename(
                 &file,
                 (name.folder(), &name.entry().into()),
                 (self.record.id, &name.link().into()),
             );
+            let began = self.set.now();
             self.order(Keys::none(), |it| {
                 Ok(it
                     .store
                     .lookup(name.folder(), name.entry().as_bytes())
                     .map(|_| vec![step.clone()])?)
             })?;
+            copier.allow_for_link((self.set.now() - began) * STEPS_PER_FILE);
         }
         Ok(())
     }

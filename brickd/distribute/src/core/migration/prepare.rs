@@ -150,7 +150,7 @@ impl Run<'_> {
 
     /// Chooses the files that the directory `root` takes along, and detaches its other entries.
     fn choose_children(&mut self, root: &mut Root) -> Result<(), SkipReason> {
-        let mut bytes = 0;
+        let (mut bytes, mut saved) = (0, 0);
         for (name, object) in list_objects(self.set, root.gfid)? {
             let gfid = object.gfid.unwrap_or_default();
             if is_internal(gfid) {
@@ -159,8 +159,22 @@ impl Run<'_> {
             let has_room = (self.tracked.len() as u64) < 2 * BATCH_OBJECTS_MAX
                 && bytes + object.size <= BATCH_BYTES_MAX;
             let accompanies = root.gfid != Gfid::ROOT && has_room && can_accompany(&object);
-            if accompanies && self.track(gfid).is_ok() {
-                bytes += object.size;
+            // Its history is copied during the cutover too.
+            let history = if accompanies {
+                self.set.history_of(gfid)?
+            } else {
+                Vec::new()
+            };
+            let with_history = (
+                bytes + object.size + history.iter().map(|it| it.1.blocks * 512).sum::<u64>(),
+                saved + history.len() as u64,
+            );
+            if accompanies
+                && with_history.0 <= BATCH_BYTES_MAX
+                && with_history.1 <= BATCH_OBJECTS_MAX
+                && self.track(gfid).is_ok()
+            {
+                (bytes, saved) = with_history;
                 root.children.push((name, gfid));
             } else {
                 self.detach(root.gfid, &name, self.batch.to)?;

@@ -6,7 +6,9 @@ use mortar_net::tls::Protocol;
 use mortar_net::{Dialer, Key};
 use mortar_proto::control::clients_client::ClientsClient;
 use mortar_proto::control::pool_client::PoolClient;
-use mortar_proto::control::{Heartbeat, RootNamesRequest, VolumeName, WatchViewRequest};
+use mortar_proto::control::{
+    GeoCall, GeoReadRequest, Heartbeat, RootNamesRequest, VolumeName, WatchViewRequest,
+};
 use mortar_proto::data::{Hello, KeepAlive, Op, Open, ReplyStatus, Request, Role, op};
 use mortar_proto::frame::{self, Kind};
 use prost::Message;
@@ -149,6 +151,15 @@ fn every_method_is_open_only_to_its_callers() {
             .encode_to_vec(),
             "Pool/GetRootNames" => RootNamesRequest {
                 volume: volume.id.clone(),
+            }
+            .encode_to_vec(),
+            // Their first field is a `GeoCall`, and their handlers check the caller.
+            "Geo/Offer" | "Geo/Read" => GeoReadRequest {
+                call: Some(GeoCall {
+                    volume: VOLUME.to_owned(),
+                    session: 1,
+                }),
+                ..GeoReadRequest::default()
             }
             .encode_to_vec(),
             _ => named(VOLUME),

@@ -6,6 +6,7 @@
 //! attributes older than those it has.
 
 mod callbacks;
+mod change_log;
 mod coherence;
 pub(crate) mod credentials;
 mod distribution;
@@ -26,8 +27,8 @@ use mortar_client::session::{Call, CallReply, Idempotency, Session, WaitPolicy};
 use mortar_common::ids::GfidGenerator;
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid};
-use mortar_proto::data::{Caller, GetAttr, Object, Op, Result as OpResult, SplitWork, op};
-use mortar_proto::{Requester, routing_target};
+use mortar_proto::data::{Caller, GetAttr, Object, Op, Result as OpResult, op};
+use mortar_proto::routing_target;
 
 use crate::cache::{Attrs, Inodes, KernelNames, NodeId, XattrCache};
 use crate::options::{ListingAttributes, PageCache, RootSquash, WriteBehind};
@@ -115,6 +116,8 @@ pub struct Fs {
     unsynced: file_io::data_losses::UnsyncedChanges,
     write_behind: file_io::write_behind::WriteBuffers,
     listings: ListingCache,
+    change_logs: change_log::ChangeLogs,
+    small_files: file_io::small_files::SmallFiles,
     gfids: GfidGenerator,
     invalidations: Arc<InvalidationQueue>,
     /// A queue of their own, because a lookup that holds a directory's lock may wait for `invalidations`.
@@ -202,6 +205,8 @@ impl Fs {
             unsynced: file_io::data_losses::UnsyncedChanges::new(store),
             write_behind: Default::default(),
             listings: ListingCache::default(),
+            change_logs: Default::default(),
+            small_files: Default::default(),
             gfids: GfidGenerator::default(),
             invalidations: InvalidationQueue::new(store),
             dentry_invalidations: InvalidationQueue::new(store),
@@ -234,6 +239,8 @@ impl Fs {
             });
             let releases = releases.clone();
             session.set_callback_handler(callbacks::MountCallbacks::new(releases, weak.clone()));
+            weak.upgrade()
+                .map_or(Ok(()), |it| it.start_change_log(session))?;
             file_io::deferred_release::spawn_release_thread(&weak, session)
         });
         started.map_err(|error| format!("cannot start a background thread of the mount: {error}"))
@@ -279,6 +286,7 @@ impl Fs {
         let _ = self.write_behind.flush(None, |_| {
             WaitPolicy::until(mortar_sys::now() + UNMOUNT_FLUSH_TIMEOUT)
         });
+        self.stop_change_logs(UNMOUNT_FLUSH_TIMEOUT);
         self.invalidations.stop();
         self.dentry_invalidations.stop();
         self.router.close();
@@ -369,23 +377,22 @@ impl Fs {
             needs,
         };
         let call = |ops| Call {
-            caller,
-            ops,
             payload,
-            idempotency: effect,
-            split_work: SplitWork::SplitNone,
-            requester: Requester::Client,
             precondition: Some(&fence),
             journal: request.as_ref().map(|it| &it.journal),
+            ..Call::new(caller, ops, effect)
         };
         let session = self.session_of(home)?;
-        let mut reply = self.root_fallback.call(&self.router, &session, call(ops))?;
+        let mut reply = self.log_or_send(&session, call(ops), |it| {
+            self.root_fallback.call(&self.router, &session, it)
+        })?;
         for _ in 0..MIGRATIONS_FOLLOWED_MAX {
             if !self.needs_resend_after_migration(caller, &mut reply)? {
                 break;
             }
             let ops = std::mem::take(&mut reply.ops);
-            reply = self.session_of(home)?.call(call(ops))?;
+            let session = self.session_of(home)?;
+            reply = self.log_or_send(&session, call(ops), |it| session.call(it))?;
         }
         if is_change {
             self.record_unsynced(&reply);

@@ -37,6 +37,7 @@ Mount options (-o), in addition to the generic ones (ro, noatime, nosuid, …):
                                 volume [0: wait forever]
   inode-limit=N                 maximum number of inodes in the kernel's cache [500000]
   write-behind=off              buffer no writes, even with performance.write-behind
+  write-behind=full             with it, also buffer creates, renames and removals until fsync
   direct-io-mode=enable         bypass the kernel's page cache
   use-readdirp=no               list directories without attributes (no READDIRPLUS)
   fuse-loop=own|fuser           FUSE request loop: built-in, or the fuser library [own]
@@ -168,6 +169,8 @@ pub enum WriteBehind {
     VolumeDefault,
     /// Every write is on all in-sync replicas when it returns.
     Never,
+    /// With that option, also changes of names in the directories that only this mount uses.
+    Full,
 }
 
 /// Which changes a mount allows.
@@ -375,6 +378,12 @@ impl MountOptions {
                 Err(ParseError::Value(message)) => return Err(OptionError(message)),
             }
         }
+        if (options.write_behind, options.caching) == (WriteBehind::Full, Caching::Timeouts) {
+            return Err(OptionError(
+                "write-behind=full needs leases: remove attribute-timeout and entry-timeout"
+                    .to_owned(),
+            ));
+        }
         if (options.inode_width, options.fuse_loop) == (InodeWidth::Bits32, FuseLoop::Fuser) {
             // fuser uses the inode number as the node ID.
             options.inode_width = InodeWidth::Bits64;
@@ -455,8 +464,14 @@ impl MountOptions {
                     false => RootSquash::VolumeDefault,
                 }
             }
+            "write-behind" if value == Some("full") => self.write_behind = WriteBehind::Full,
             "write-behind" => {
-                self.write_behind = match parse_switch(key, value)? {
+                let invalid = |_| {
+                    ParseError::Value(
+                        "the mount option 'write-behind' must be on, off or full".to_owned(),
+                    )
+                };
+                self.write_behind = match parse_switch(key, value).map_err(invalid)? {
                     true => WriteBehind::VolumeDefault,
                     false => WriteBehind::Never,
                 }

@@ -32,6 +32,7 @@ pub enum KeyKind {
     /// All `Name` keys of a directory, which are granted only together with this key.
     Names = 3,
     /// The right to buffer changes to a file. Any use of the file by another session recalls it.
+    /// For a directory, its recall is that of the delegation. The root stands for all delegations.
     Write = 4,
     /// One name in a directory, present or absent.
     Name = 5,

@@ -25,6 +25,7 @@ impl OpClass {
     pub fn of(op: &Op) -> OpClass {
         match op {
             Op::Open(open) if open.truncate => OpClass::Change,
+            Op::Delegate(it) if it.directory.is_some() => OpClass::Change,
             Op::Lookup(_)
             | Op::Getattr(_)
             | Op::Readlink(_)
@@ -44,6 +45,7 @@ impl OpClass {
             | Op::Release(_)
             | Op::Setlock(_)
             | Op::ReleaseOwner(_)
+            | Op::Delegate(_)
             | Op::Keepalive(_) => OpClass::Session,
             Op::Create(_)
             | Op::Link(_)

@@ -41,6 +41,7 @@ pub fn routing_target(op: &Op) -> Option<Gfid> {
         Op::GetQuota(op) => op.gfid,
         Op::SnapshotRead(op) => op.gfid,
         Op::SetProject(op) => op.gfid,
+        Op::Delegate(op) => op.directory,
         Op::Statfs(_)
         | Op::ListUsage(_)
         | Op::SyncBricks(_)

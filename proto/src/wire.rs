@@ -26,7 +26,7 @@ pub const NEWEST: u32 = 1;
 pub const OLDEST: u32 = 1;
 /// The highest pool level that this release supports. Level 0 is release 0.1.0, and level 1 adds
 /// reporting the level. The later ones follow.
-pub const LEVEL: u32 = LEVEL_GEO;
+pub const LEVEL: u32 = LEVEL_DELEGATIONS;
 /// New directories inherit their parent's placement policy: `CreateStep.placement`.
 pub const LEVEL_PLACEMENT: u32 = 2;
 /// A volume's replica count can change: the registry command `ChangeCopies`.
@@ -85,6 +85,8 @@ pub const LEVEL_SILENT_SESSIONS: u32 = 24;
 pub const LEVEL_SNAPSHOTS: u32 = 25;
 /// Geo-replication: `SwapSession`, and snapshots that are rounds or aliases.
 pub const LEVEL_GEO: u32 = 26;
+/// Directory delegations and change logs: `DelegateStep` and `Change.logged`.
+pub const LEVEL_DELEGATIONS: u32 = 27;
 /// The release that sends no [`Program`].
 const FIRST_RELEASE: &str = "0.1.0";
 

@@ -7,10 +7,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use brickd_replica::NotServed;
+use brickd_replica::{NotServed, Operation};
 use mortar_common::ids::later;
 use mortar_common::placement::Layout;
-use mortar_proto::data::Op;
+
 use mortar_proto::data::op::Op as OpKind;
 use mortar_sys::{Mutex, MutexGuard, Signal};
 
@@ -68,18 +68,31 @@ impl CurrentLayout {
     /// Returns the layout with which to execute the mutating operation `op`. A client's create first
     /// waits for any fence to be lifted. A create that another set forwards has passed that set's
     /// fence.
-    pub fn for_change(&self, op: &Op) -> Result<Option<Arc<Layout>>, NotServed> {
-        let created = match &op.op {
+    pub fn for_change(&self, operation: &Operation<'_>) -> Result<Option<Arc<Layout>>, NotServed> {
+        let is_open = |state: &State| !state.layout.as_ref().is_some_and(|it| it.is_fenced());
+        let paused = || {
+            NotServed::not_ready("creates are paused while the volume's layout is being changed")
+        };
+        let created = match &operation.op.op {
+            Some(OpKind::Delegate(it)) if it.directory.is_some() => {
+                drop(
+                    self.wait_until(LAYOUT_TIMEOUT, is_open)
+                        .ok_or_else(paused)?,
+                );
+                None
+            }
             Some(OpKind::Create(create)) => create.gfid.filter(|gfid| gfid.is_placed()),
             _ => None,
         };
         let Some(gfid) = created else {
             return Ok(self.get());
         };
-        let is_open = |state: &State| !state.layout.as_ref().is_some_and(|it| it.is_fenced());
-        let mut state = self.wait_until(LAYOUT_TIMEOUT, is_open).ok_or_else(|| {
-            NotServed::not_ready("creates are paused while the volume's layout is being changed")
-        })?;
+        // The change logs are flushed behind the fence.
+        let mut state = self
+            .wait_until(LAYOUT_TIMEOUT, |it| {
+                is_open(it) || operation.logged().is_some()
+            })
+            .ok_or_else(paused)?;
         let timestamps = state.newest_create_us.into_iter().chain([gfid.clock_us()]);
         state.newest_create_us = timestamps.reduce(later);
         Ok(state.layout.clone())

@@ -8,6 +8,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 
 mod alias_schedule;
+mod batches;
 mod core;
 mod fence;
 mod layout;
@@ -146,6 +147,10 @@ impl Distributor {
     /// # Errors
     /// Fails if `layout_version` does not arrive in time.
     pub fn newest_create_us(&self, layout_version: u64) -> Result<Option<u64>, String> {
+        self.layout.newest_create_us(layout_version)?;
+        if self.is_primary() {
+            self.replica.flush_change_logs().map_err(|it| it.reason)?;
+        }
         self.layout.newest_create_us(layout_version)
     }
 

@@ -10,11 +10,11 @@ use brickd_namespace::session_state::SessionTable;
 use brickd_namespace::write_tracker::WriteTracker;
 use brickd_replica::core::Role;
 use brickd_replica::primary::conflict_scheduler::KeyGuard;
-use brickd_replica::{Attempt, HistoryFailure, NotServed, Operation};
+use brickd_replica::{Attempt, HistoryFailure, NotServed, Operation, SilentHolder};
 use brickd_store::brick::HealSource;
 use mortar_common::history::HistoryName;
 use mortar_common::placement::{Layout, SetIndex};
-use mortar_common::{Gfid, ProjectId, SessionId};
+use mortar_common::{FsError, Gfid, ProjectId, SessionId};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{self, Op};
 
@@ -109,6 +109,18 @@ impl Distributor {
     /// clients have registered their opens by then.
     pub(crate) fn recall_leases(&self, objects: Vec<Gfid>) -> impl Sized {
         self.replica.recall_for_migration(&objects)
+    }
+
+    /// Waits until none of `objects` is delegated. Only a drain evicts a silent holder.
+    pub(crate) fn recall_delegations(&self, objects: &[Gfid]) -> Result<(), FsError> {
+        let silent = if self.migrations.is_draining() {
+            SilentHolder::Evict
+        } else {
+            SilentHolder::Spare
+        };
+        self.replica
+            .recall_delegations(objects, silent)
+            .map_err(|_| FsError::Busy)
     }
 
     /// Replicates an internal step, and waits until all in-sync replicas have applied it. Releases

@@ -83,6 +83,37 @@ impl Distributor {
         }
     }
 
+    /// Completes the result of a granted delegation, so that the mount can compute the hints of new directories.
+    pub(super) fn attach_delegation_terms(&self, ops: &[Op], results: &mut [data::Result]) {
+        if let (
+            [
+                Op {
+                    op: Some(OpKind::Delegate(op)),
+                },
+            ],
+            [result],
+        ) = (ops, results)
+            && result.errno == 0
+            && let Some((gfid, directory)) = op.directory.zip(result.objects.first())
+        {
+            let own = self
+                .layout
+                .get()
+                .and_then(|_| self.placement_policy_of(gfid, directory));
+            let placement = match own.unwrap_or_else(|| *self.placement_hints.default_policy.lock())
+            {
+                PlacementPolicy::None => "",
+                PlacementPolicy::Together => "together",
+                PlacementPolicy::Spread => "spread",
+            };
+            result.ok = Some(data::result::Ok::Terms(data::DelegationTerms {
+                links_max: self.replica.links_max(),
+                placement: placement.into(),
+                is_inherited: own.is_some(),
+            }));
+        }
+    }
+
     /// Returns what decides the placement of new entries of `object`, if it is a client-visible
     /// directory of this set.
     fn placement_inputs(&self, layout: &Layout, object: &Object) -> Option<ParentInfo> {

@@ -2,7 +2,7 @@
 //! reply what only a distributed volume needs.
 
 use brickd_namespace::plan;
-use brickd_replica::{Executed, NotServed, Operation, RequestHandler};
+use brickd_replica::{Executed, NotServed, Operation, Pipeline, RequestHandler};
 use brickd_store::brick::offline::handle_path;
 use bytes::Bytes;
 use mortar_common::name::PATHINFO_XATTR;
@@ -74,9 +74,17 @@ impl RequestHandler for Distributor {
             return Ok(vec![plan::error_reply(FsError::NotPermitted)]);
         }
         let unlink_count = self.replica.lock_session_state().completed_unlink_count();
-        let execute = |operation: &Operation<'_>| self.execute(operation, output);
+        let mut pipeline = Pipeline::new(&self.replica);
+        let execute = move |operation: &Operation<'_>| match operation.logged() {
+            Some(_) => self.execute_logged(operation, &mut pipeline),
+            None => self.execute(operation, output),
+        };
         self.replica
             .run_request(request, input, execute, |results| {
+                if !request.logged.is_empty() {
+                    plan::describe_batch(&request.ops, results, self.store());
+                }
+                self.attach_delegation_terms(&request.ops, results);
                 if let Some(layout) = self.layout.get() {
                     self.fix_link_counts(&layout, results, unlink_count);
                     self.attach_placement_hints(&layout, &request.ops, results);
@@ -92,6 +100,12 @@ impl Distributor {
         operation: &Operation<'_>,
         output: &mut Vec<u8>,
     ) -> Result<Executed, NotServed> {
+        if operation.request.for_set && matches!(operation.op.op, Some(OpKind::Delegate(_))) {
+            return self
+                .replica
+                .drain_mounts()
+                .map(|()| Executed::unconfirmed(data::Result::default()));
+        }
         if self.is_write_protected(operation) {
             return Ok(Executed::unconfirmed(plan::error_reply(FsError::ReadOnly)));
         }
@@ -111,20 +125,25 @@ impl Distributor {
         self.execute_once(operation, output)
     }
 
+    /// Waits until this primary knows which objects it serves. The caller must hold no conflict key.
+    pub(super) fn admit(&self, operation: &Operation<'_>) -> Result<(), NotServed> {
+        if self.layout.get().is_some_and(|it| it.has_migrated()) {
+            migration::load_table(self)?;
+        }
+        generation::admit(self, operation.op)
+    }
+
     fn execute_once(
         &self,
         operation: &Operation<'_>,
         output: &mut Vec<u8>,
     ) -> Result<Executed, NotServed> {
-        if self.layout.get().is_some_and(|it| it.has_migrated()) {
-            migration::load_table(self)?;
-        }
-        generation::admit(self, operation.op)?;
+        self.admit(operation)?;
         if let Some(served) = self.serve_snapshots(operation, output) {
             return served;
         }
         if !plan::is_read(operation.op) {
-            let layout = self.layout.for_change(operation.op)?;
+            let layout = self.layout.for_change(operation)?;
             let is_compound = layout.is_some()
                 && !operation.request.for_set
                 && matches!(operation.op.op, Some(OpKind::Rename(_) | OpKind::Rmdir(_)));

@@ -201,6 +201,7 @@ impl Distributor {
                 if fence?.excludes_clients {
                     replica.flush_write_leases();
                     replica.revoke_leases();
+                    replica.end_delegations_behind(fence?)?;
                 }
                 // A rename of an earlier attempt must not complete behind the back of this one.
                 if fence?.is_secondary && self.must_finish_renames()? {
@@ -233,6 +234,7 @@ impl Distributor {
                 self.try_edit_catalog(|it| it.prepare(snapshot?))?;
                 // An unreachable writer would outlast the barrier.
                 replica.flush_write_leases();
+                replica.flush_change_logs()?;
             }
             SnapshotAction::SnapshotQuiesce => replica.quiesce(snapshot?.number)?,
             SnapshotAction::SnapshotHold => {

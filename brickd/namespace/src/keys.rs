@@ -42,7 +42,7 @@ use mortar_common::placement::name_hash;
 use mortar_common::{Gfid, SessionId};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{Change, Op};
+use mortar_proto::data::{Change, Logged, Op};
 
 pub use queue::KeyQueue;
 
@@ -60,6 +60,8 @@ pub enum Key {
     Locks(Gfid),
     /// The start and end of a session.
     Session(SessionId),
+    /// The change log of a session. Only a backup uses it, to apply the entries in order.
+    Log(SessionId),
     /// The directory hierarchy of the whole replica set.
     Tree,
 }
@@ -272,6 +274,11 @@ pub fn keys_of_op(op: &Op, session: Option<SessionId>, previous: Option<Gfid>) -
         OpKind::Removexattr(op) => keys.add_object(op.gfid.or(previous), Mode::Change),
         OpKind::Fsync(op) => keys.add_object(op.gfid.or(previous), Mode::Sync),
         OpKind::SessionOpen(_) | OpKind::SessionClose(_) => keys.add_session(session, Mode::Change),
+        OpKind::Delegate(op) if op.directory.is_none() => keys.add_session(session, Mode::Change),
+        OpKind::Delegate(op) => {
+            keys.add_opens(session, op.directory);
+            keys.add_object(op.directory, Mode::Change);
+        }
         OpKind::Open(op) => {
             if op.truncate {
                 keys.add_object(op.gfid.or(previous), Mode::Change);
@@ -335,7 +342,22 @@ pub fn keys_of_op(op: &Op, session: Option<SessionId>, previous: Option<Gfid>) -
 /// The set is empty for a no-op change, and for a `SyncStep`, which waits for all earlier changes
 /// anyway.
 pub fn keys_of_step(change: &Change) -> Keys {
-    keys_of_all(&change.step, SessionId::from_wire(change.session))
+    let mut keys = keys_of_all(&change.step, SessionId::from_wire(change.session));
+    if let Some(stamp) = change.logged {
+        keys.add(Key::Log(SessionId(stamp.session)), Mode::Change);
+    }
+    keys
+}
+
+/// Like [`keys_of_op`], for an entry of a change log. The session's delegations do not end under these keys.
+pub fn keys_of_logged(op: &Op, logged: &Logged, session: Option<SessionId>) -> Keys {
+    let mut keys = keys_of_op(op, session, None);
+    keys.add_session(session, Mode::Use);
+    if let Some(OpKind::Create(create)) = &op.op {
+        keys.add_new_entry(create.parent, &logged.renamed_to);
+        keys.add_opens(session, create.gfid.filter(|_| create.open));
+    }
+    keys
 }
 
 /// Returns the conflict keys needed to apply `step`, which no client has requested.

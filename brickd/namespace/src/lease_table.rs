@@ -19,7 +19,7 @@ use std::collections::VecDeque;
 
 use mortar_common::{Gfid, SessionId};
 use mortar_proto::data::{LeaseRequest, Recall, RecallCause};
-use mortar_proto::lease::{LeaseKey, TERM_MS};
+use mortar_proto::lease::{KeyKind, LeaseKey, TERM_MS};
 use mortar_sys::{HashMap, HashSet};
 
 use changes::Changes;
@@ -236,7 +236,8 @@ impl LeaseTable {
                     self.changes.mark_contended(key);
                 }
             }
-            if let Some(own) = own {
+            // Only a delegation recalls `Names` for a session, and it changes no name.
+            if let Some(own) = own.filter(|_| key.kind() != KeyKind::Names) {
                 self.push(own, recall(RecallCause::RecallOwn));
             }
         }

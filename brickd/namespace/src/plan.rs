@@ -17,6 +17,7 @@ mod context;
 mod copy_range;
 mod create;
 mod cross_set;
+mod delegation;
 mod fallocate;
 mod link;
 mod lock;
@@ -61,6 +62,7 @@ pub use cross_set::remote::{
 };
 pub use cross_set::remote_request::{RemoteObject, RemoteRequest, RemoteResult};
 pub use cross_set::rename_decision::Decision;
+pub use delegation::{describe_batch, plan_logged};
 pub use project::growth_of;
 pub use read::{READ_BYTES_MAX, read};
 pub use reply::{build_reply, error_reply, rebuild_reply, returned_gfid};
@@ -278,6 +280,17 @@ impl Planned {
         }
     }
 
+    /// Returns whether the operation succeeds with its steps, and involves no other replica set.
+    pub fn is_self_contained(&self) -> bool {
+        matches!(
+            (&self.work, &self.reply),
+            (Work::Disk(_), PlannedReply::Done { .. })
+        ) && self.dir_to_sync.is_none()
+            && self.removed_pointers.is_empty()
+            && self.renamed.is_empty()
+            && self.remote_objects.is_empty()
+    }
+
     /// Returns all steps, in sequence.
     pub fn steps(&self) -> impl Iterator<Item = &Step> {
         self.step().into_iter().chain(&self.next_steps)
@@ -433,6 +446,7 @@ fn plan_op(op: &Op, context: &Context<'_>) -> Result<Plan, PlanError> {
         OpKind::SessionOpen(op) => session::begin(op, context),
         OpKind::SessionClose(_) => session::close(context),
         OpKind::Keepalive(_) => Ok(Planned::nothing(Vec::new())),
+        OpKind::Delegate(op) => delegation::delegate(op, context),
         OpKind::Open(op) => session::open(op, context),
         OpKind::Release(op) => session::release(op, context),
         OpKind::Setlock(op) => lock::set(op, context),

@@ -6,6 +6,7 @@
 //! [`SessionTable::import`]. The rest (each session's last activity, the requests seen, lock waiters) is
 //! local to the primary and starts empty on the next one.
 
+mod delegations;
 mod locks;
 mod opens;
 mod owners;
@@ -61,6 +62,8 @@ pub struct Holders {
 pub struct SessionTable {
     /// What the sessions cache. Only the primary uses it.
     pub leases: LeaseTable,
+    /// The directories that only one session may use.
+    pub delegations: delegations::Delegations,
     sessions: sessions::Sessions,
     opens: opens::Opens,
     locks: locks::Locks,
@@ -84,6 +87,7 @@ impl SessionTable {
         let session = SessionId(change.session);
         match &change.step {
             Some(Step::SessionOpen(step)) => self.sessions.open(step),
+            Some(Step::Delegate(step)) => self.change_delegations(step),
             Some(Step::Silence(step)) => self.set_silence(step),
             Some(Step::SessionEnd(step)) => self.end(SessionId(step.session)),
             Some(Step::Open(step)) => self.open(SessionId(step.session), step.gfid),
@@ -102,6 +106,12 @@ impl SessionTable {
                 }
                 if step.opened_by != 0 {
                     self.open(SessionId(step.opened_by), step.gfid);
+                }
+                if let Some((stamp, gfid)) = change.logged.zip(step.gfid)
+                    && step.mode & libc::S_IFMT == libc::S_IFDIR
+                    && !crate::plan::is_internal(gfid)
+                {
+                    self.delegate(SessionId(stamp.session), gfid);
                 }
                 if step.name.is_empty() {
                     self.orphans.extend(step.gfid);
@@ -177,6 +187,7 @@ impl SessionTable {
         self.sessions.end(session);
         self.leases.end_session(session);
         self.opens.end_session(session);
+        self.delegations.end_session(session);
         self.locks.end_session(session);
     }
 

@@ -246,6 +246,12 @@ impl Tree {
         })
     }
 
+    /// Makes the mounts send what they have buffered or logged for `set`, and buffer nothing for some seconds.
+    pub fn drain_mounts(&self, set: SetIndex) -> Result<(), FsError> {
+        self.call_set(set, &Op::Delegate(data::Delegate::default()))
+            .map(drop)
+    }
+
     /// Returns the directory at `path`. Does not follow symlinks.
     pub fn resolve(&self, path: &str) -> Result<Node, FsError> {
         components(path).try_fold(Node::new(Gfid::ROOT), |parent, name| {

@@ -2,3 +2,4 @@
 
 pub(crate) mod apply_pool;
 pub(crate) mod follow;
+mod standby;

@@ -22,6 +22,11 @@ impl Replica {
         self.change_clock.lock().next(position, read_clocks())
     }
 
+    /// Returns the timestamp that a change would get now.
+    pub(super) fn present_time(&self) -> Time {
+        self.change_clock.lock().read(read_clocks())
+    }
+
     /// Records the timestamp of a replicated change, from which this replica continues as primary.
     pub(super) fn observe_change_time(&self, change: &Change) {
         let position = Position {

@@ -64,9 +64,10 @@ use crate::link::StopFlag;
 pub use self::ports::Ports;
 pub use self::primary::heal_driver::BrickMove;
 pub use self::primary::history::HistoryFailure;
+pub use self::primary::leases::SilentHolder;
 pub use self::primary::quota::{Freshness, OtherUsage};
 pub use self::primary::serve::{
-    Attempt, Executed, Lease, NotServed, Operation, RequestHandler, Summons, error_result,
+    Attempt, Executed, Lease, NotServed, Operation, Pipeline, RequestHandler, Summons, error_result,
 };
 pub use self::primary::space::SelfFenceReason;
 pub use self::primary::tenure::Tenure;

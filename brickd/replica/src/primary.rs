@@ -26,7 +26,7 @@ pub(crate) mod history;
 pub(crate) mod leases;
 pub(crate) mod order;
 pub(crate) mod pending;
-pub(crate) mod prefetch;
+
 pub(crate) mod quota;
 pub(crate) mod recover;
 mod replica_client;

@@ -100,6 +100,7 @@ impl BrickHost {
             payload,
             // Each operation is idempotent.
             idempotency: Idempotency::Repeatable,
+            logged: Vec::new(),
             split_work: SplitWork::SplitNone,
             requester,
             precondition: None,

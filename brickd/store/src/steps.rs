@@ -218,6 +218,14 @@ fn describe<'a, 'b>(step: &'a Step, info: &'b mut StepInfo<'a>) -> &'b mut StepI
         Step::Silence(step) => info
             .called("silence or resume session")
             .and(Effect::Session(SessionId(step.session))),
+        Step::Delegate(step) => {
+            let (session, granted) = (
+                SessionId(step.session),
+                step.op.as_ref().and_then(|it| it.directory),
+            );
+            let effect = granted.map_or(Effect::Session(session), |it| Effect::Opens(session, it));
+            info.called("delegate").with_outcome(granted).and(effect)
+        }
         Step::SessionEnd(step) => info
             .called("end session")
             .and(Effect::Session(SessionId(step.session))),
@@ -516,6 +524,7 @@ pub fn kind_of(step: &Step) -> StepKind {
         Step::SessionOpen(_)
         | Step::SessionEnd(_)
         | Step::Silence(_)
+        | Step::Delegate(_)
         | Step::Lock(_)
         | Step::Settled(_) => StepKind::Memory,
         Step::HealObject(_) | Step::HealData(_) | Step::HealName(_) | Step::HealFile(_) => {

@@ -19,7 +19,9 @@ mod cache;
 mod directory;
 mod kernel;
 mod local_opens;
+mod overlay;
 
-pub use cache::{DirTimes, LeaseCache, Ticket};
+pub use cache::{DirTimes, KeyTenure, LeaseCache, Ticket};
 pub use kernel::{KernelAction, KernelDentry, KernelTask, KernelView};
 pub use local_opens::{LocalOpenId, LocalOpens, OpenFilter};
+pub use overlay::{Overlay, Pending};

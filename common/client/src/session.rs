@@ -305,6 +305,11 @@ impl Session {
         self.resumed_ms.load(Ordering::Acquire) >= since_ms
     }
 
+    /// Returns the replica set.
+    pub fn set(&self) -> SetIndex {
+        self.set
+    }
+
     /// Returns the open files and locks that this session holds at the primary.
     pub fn open_state(&self) -> &Arc<OpenState> {
         &self.open_state

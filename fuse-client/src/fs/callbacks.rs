@@ -51,6 +51,10 @@ impl CallbackHandler for MountCallbacks {
         }
     }
 
+    fn return_delegations(&self) {
+        self.fs.upgrade().inspect(|it| it.change_logs.wake());
+    }
+
     fn session_with(&self, set: SetIndex) -> Option<u64> {
         let session = self.fs.upgrade()?.router.session_with(set).ok()?;
         let waiting = WaitPolicy::until(mortar_sys::now() + SESSION_OPEN_TIMEOUT);

@@ -8,4 +8,5 @@ pub(super) mod handles;
 pub(super) mod open;
 pub(super) mod range_ops;
 pub(super) mod read_write;
+pub(super) mod small_files;
 pub(super) mod write_behind;

@@ -64,6 +64,7 @@ impl Fs {
             .lock()
             .inherit(|node| fs.inodes.gfid(node).ok(), mortar_sys::now());
         fs.inherit_handles(unanswered);
+        fs.inherit_change_logs();
         for queued in fs.store().inherit::<mount::Invalidation>() {
             let node = NodeId(queued.node);
             match &queued.name {

@@ -15,8 +15,12 @@ use rustix::fs::{FallocateFlags, MemfdFlags};
 use rustix::mm::{Advice, MapFlags, ProtFlags};
 use rustix::process::Resource;
 
+use crate::options::WriteBehind;
+
 /// The version of this layout and of the records. It is fixed when the volume is mounted.
 const FORMAT: u64 = 1;
+/// That of a mount with change logs. An older release would overlook their loss, and refuses it.
+const FORMAT_WITH_LOGS: u64 = 2;
 const LAUNCH_AT: u64 = 4096;
 const CELLS_AT: usize = 4 << 20;
 /// Enough for every thread, every blocked lock request, and as many other deferred replies.
@@ -89,7 +93,7 @@ pub enum Seat {
 }
 
 impl Memory {
-    pub fn create() -> io::Result<&'static Memory> {
+    pub fn create(write_behind: WriteBehind) -> io::Result<&'static Memory> {
         // ftruncate would raise SIGXFSZ.
         if rustix::process::getrlimit(Resource::Fsize)
             .current
@@ -102,14 +106,21 @@ impl Memory {
             MemfdFlags::CLOEXEC,
         )?);
         file.set_len(BYTES as u64)?;
-        file.write_all_at(&FORMAT.to_le_bytes(), 0)?;
+        let format = if write_behind == WriteBehind::Full {
+            FORMAT_WITH_LOGS
+        } else {
+            FORMAT
+        };
+        file.write_all_at(&format.to_le_bytes(), 0)?;
         Memory::open(file.into())
     }
 
     pub fn open(memfd: OwnedFd) -> io::Result<&'static Memory> {
         let (file, mut format) = (File::from(memfd), [0; 8]);
         file.read_exact_at(&mut format, 0)?;
-        if format != FORMAT.to_le_bytes() || file.metadata()?.len() != BYTES as u64 {
+        if ![FORMAT, FORMAT_WITH_LOGS].contains(&u64::from_le_bytes(format))
+            || file.metadata()?.len() != BYTES as u64
+        {
             return Err(io::Error::other(
                 "this release cannot read the state of the mount, and needs a new one",
             ));

@@ -26,8 +26,8 @@ const ZERO_TIMEOUT: Timespec = Timespec {
     tv_sec: 0,
     tv_nsec: 0,
 };
-/// Kernel read-ahead in KiB, chosen so that READ requests are as large as WRITE requests.
-const READ_AHEAD_KB: &str = "1024";
+/// Kernel read-ahead in KiB. Several READ requests are then in flight.
+const READ_AHEAD_KB: &str = "4096";
 
 /// A failure to mount or to initialize FUSE, as a message for the user.
 #[derive(Debug, thiserror::Error)]

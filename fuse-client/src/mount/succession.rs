@@ -28,7 +28,7 @@ pub fn prepare(options: &MountOptions) -> io::Result<&'static Memory> {
         true => Err(io::Error::other(
             "it hides the key directory; choose another key-dir",
         )),
-        false => Memory::create(),
+        false => Memory::create(options.write_behind),
     }
 }
 

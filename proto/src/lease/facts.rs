@@ -1,10 +1,12 @@
 //! Derives what a reply states about the file system. The primary grants keys for these facts, and
 //! the client caches those whose keys it is granted.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use mortar_common::Gfid;
 
 use crate::data::op::Op as OpKind;
-use crate::data::{self, DirEntry, Object, Op, ReadDir, ReadDirPage, RenameMode, result};
+use crate::data::{self, DirEntry, Object, ReadDir, ReadDirPage, RenameMode, Request, result};
 
 /// The object that a name refers to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -65,10 +67,13 @@ impl Target {
     }
 }
 
-/// Returns the facts in the `results` of `ops`. Omits results that a later operation may outdate.
-pub fn facts_of<'a>(ops: &'a [Op], results: &'a [data::Result]) -> Vec<Fact<'a>> {
+/// Returns the facts in the `results` of `request`. Omits results that a later operation may outdate.
+pub fn facts_of<'a>(request: &'a Request, results: &'a [data::Result]) -> Vec<Fact<'a>> {
+    if !request.logged.is_empty() {
+        return facts_of_batch(request, results).unwrap_or_default();
+    }
     let mut facts = Vec::new();
-    for (op, result) in ops.iter().zip(results).rev() {
+    for (op, result) in request.ops.iter().zip(results).rev() {
         let Some(op) = &op.op else { break };
         add_names(op, result, &mut facts);
         if result.errno == 0 {
@@ -85,6 +90,69 @@ pub fn facts_of<'a>(ops: &'a [Op], results: &'a [data::Result]) -> Vec<Fact<'a>>
         }
     }
     facts
+}
+
+/// States each name and object once, as of the end of the batch. It states all names or none, because a new
+/// directory would seem to lack the others.
+fn facts_of_batch<'a>(batch: &'a Request, results: &'a [data::Result]) -> Option<Vec<Fact<'a>>> {
+    results.last().filter(|it| it.errno == 0)?;
+    let objects = BTreeMap::from_iter(
+        results
+            .iter()
+            .flat_map(|it| &it.objects)
+            .map(|it| (it.gfid, it)),
+    );
+    let mut names = Vec::new();
+    for (op, logged) in batch.ops.iter().zip(&batch.logged) {
+        match op.op.as_ref()? {
+            OpKind::Create(op) if logged.renamed_to.is_empty() => {
+                names.push((op.parent?, &op.name, op.gfid))
+            }
+            OpKind::Create(op) => names.extend([
+                (op.parent?, &op.name, None),
+                (op.parent?, &logged.renamed_to, op.gfid),
+            ]),
+            OpKind::Rename(op) => names.extend([
+                (op.from_parent?, &op.from_name, None),
+                (op.to_parent?, &op.to_name, op.gfid),
+            ]),
+            OpKind::Unlink(op) => names.push((op.parent?, &op.name, None)),
+            OpKind::Rmdir(op) => names.push((op.parent?, &op.name, None)),
+            OpKind::Write(_) | OpKind::Setattr(_) => {}
+            _ => return None,
+        }
+    }
+    let (mut facts, mut stated) = (Vec::new(), BTreeSet::new());
+    for (parent, name, gfid) in names
+        .into_iter()
+        .rev()
+        .filter(|it| objects.contains_key(&Some(it.0)) && stated.insert((it.0, it.1)))
+    {
+        let target = match gfid {
+            Some(_) => Some(Target::of(objects.get(&gfid)?)?),
+            None => None,
+        };
+        let binding = Binding {
+            parent,
+            name,
+            target,
+        };
+        // A batch renames no directory.
+        facts.push(
+            match target.is_some_and(|it| it.file_type == libc::S_IFDIR) {
+                true => Fact::NewDirectory(binding),
+                false => Fact::Changed(binding),
+            },
+        );
+    }
+    facts.reverse();
+    facts.extend(
+        objects
+            .into_values()
+            .filter(|it| it.nlink > 0)
+            .filter_map(attributes),
+    );
+    Some(facts)
 }
 
 fn attributes(object: &Object) -> Option<Fact<'_>> {

@@ -48,13 +48,22 @@ impl Pool {
     }
 
     pub fn mount(&self, path: &str) -> Result<Arc<Mount>, String> {
+        self.mount_with(FAR_CLIENT, path, "")
+    }
+
+    pub fn mount_with(
+        &self,
+        host: crate::os::Host,
+        path: &str,
+        options: &str,
+    ) -> Result<Arc<Mount>, String> {
         Mount::new(
-            FAR_CLIENT,
+            host,
             &format!(
                 "{}:{path}",
                 Vec::from_iter(self.hosts.iter().map(|it| address_of(*it).to_string())).join(",")
             ),
-            "",
+            options,
         )
     }
 
@@ -150,6 +159,36 @@ impl Secondary {
         Some(wanted)
     }
 
+    /// Asks for a round only when the last one has been compared.
+    fn compare_each_round(&self, world: &World, random: &mut Random) {
+        world.pool.checkpoint();
+        let (first, mut compared) = (
+            self.pool.rounds().len() - 1,
+            std::collections::BTreeSet::new(),
+        );
+        loop {
+            compared.insert(eventually("the mount shows a round of the primary", || {
+                let round = self.pool.rounds().pop();
+                let expected = self
+                    .compare(&world.pool)
+                    .ok_or("the round cannot be read")?;
+                (exact_image(&self.app(), "", None).ok() == Some(expected))
+                    .then_some(round)
+                    .ok_or("the mount differs")
+            }));
+            sleep(random.millis(0..2_000));
+            if world.is_past_faults() {
+                break;
+            }
+            world.pool.checkpoint();
+        }
+        println!(
+            "compared {} of {} rounds",
+            compared.len(),
+            self.pool.rounds().len() - first
+        );
+    }
+
     /// Waits until the mount shows `expected`.
     pub fn wait_for(&self, expected: &Image) {
         wait_for_image(&self.app(), expected);
@@ -227,7 +266,13 @@ pub fn wait_for_image(app: &App, expected: &Image) {
 /// Runs while faults are injected.
 pub fn run(world: &World, mut random: Random) {
     let secondary = world.secondary.as_ref().unwrap();
-    world.pool.geo("config interval 2");
+    // Rounds that follow each other at once expire before all can be compared.
+    let is_continuous = random.percent(25);
+    world.pool.geo(if is_continuous {
+        "config interval 2"
+    } else {
+        "config interval 600"
+    });
     let [mut faults, mut resizes] = [(); 2].map(|()| random.fork());
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -244,6 +289,9 @@ pub fn run(world: &World, mut random: Random) {
                 drop(secondary.pool.volume("rebalance v start force"));
             }
         });
+        if !is_continuous {
+            secondary.compare_each_round(world, &mut random);
+        }
         while !world.is_past_faults() {
             sleep(random.millis(2_000..12_000));
             let is_compared = secondary.compare(&world.pool).is_some();

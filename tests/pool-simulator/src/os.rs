@@ -100,6 +100,7 @@ impl Simulator for Os {
         file: BorrowedFd<'_>,
         bytes: Range<u64>,
     ) -> rustix::io::Result<()> {
+        disk::delay(access);
         bad_blocks::access(access, file, bytes)
     }
 

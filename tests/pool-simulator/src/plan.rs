@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::faults::Fault;
+use crate::faults::{Fault, ServerFault};
 use crate::maintenance::Task;
 use crate::os::Host;
 use crate::random::Random;
@@ -52,6 +52,7 @@ pub enum Part {
 }
 
 pub const WRITE_BEHIND: &str = "performance.write-behind on";
+pub const FULL: &str = "write-behind=full";
 const VOLUME_OPTIONS: [&str; 5] = [
     WRITE_BEHIND,
     "cluster.placement file",
@@ -99,6 +100,21 @@ impl Plan {
             parts.extend(random.percent(60).then_some(Part::SnapshotRestores));
             parts.extend(random.percent(50).then_some(Part::Geo));
         }
+        let is_buffering = parts.contains(&Part::VolumeOption(WRITE_BEHIND));
+        parts.extend(is_buffering.then_some(Part::Workload(Workload::Bursts)));
+        // Only that workload expects a mount to lose its log. So the others log only under faults that lose none.
+        let all_log = is_buffering && random.percent(30);
+        if all_log {
+            let mut is_first = true;
+            parts.retain(|part| match part {
+                Part::Fault {
+                    fault: Fault::Server(_, fault),
+                    ..
+                } => !matches!(fault, ServerFault::FullDisk(_)) && std::mem::take(&mut is_first),
+                Part::Fault { fault, .. } => matches!(fault, Fault::WrongClock(..)),
+                _ => true,
+            });
+        }
         let numbered = parts
             .into_iter()
             .enumerate()
@@ -108,7 +124,13 @@ impl Plan {
             peers: PEERS.len(),
             replicas,
             sets: random.pick(&[1, 2, 3]),
-            mount_options: Vec::from_iter(CLIENTS.map(|_| random.pick(&MOUNT_OPTIONS))),
+            mount_options: Vec::from_iter(CLIENTS.map(|_| {
+                if all_log {
+                    FULL
+                } else {
+                    random.pick(&MOUNT_OPTIONS)
+                }
+            })),
         }
     }
 

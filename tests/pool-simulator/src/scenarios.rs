@@ -5,6 +5,7 @@ mod administration;
 mod appends;
 mod bricks;
 mod caches;
+mod change_logs;
 mod client_restarts;
 mod crashes;
 mod disasters;
@@ -25,6 +26,7 @@ mod repairs;
 mod restored_bricks;
 mod restored_sets;
 mod restores;
+mod round_trips;
 mod sessions;
 mod silent_sessions;
 mod snapshot_restores;
@@ -113,6 +115,7 @@ pub fn all() -> impl Iterator<Item = &'static Scenario> {
         appends::ALL,
         bricks::ALL,
         caches::ALL,
+        change_logs::ALL,
         client_restarts::ALL,
         crashes::ALL,
         disasters::ALL,
@@ -133,6 +136,7 @@ pub fn all() -> impl Iterator<Item = &'static Scenario> {
         restored_bricks::ALL,
         restored_sets::ALL,
         restores::ALL,
+        round_trips::ALL,
         sessions::ALL,
         silent_sessions::ALL,
         snapshot_restores::ALL,

@@ -1,6 +1,7 @@
 //! The applications. Each knows what a local disk would return, and reports anything else to the checker.
 
 pub mod archive;
+pub mod bursts;
 mod counter;
 mod ledger;
 mod progress;
@@ -30,6 +31,7 @@ pub enum Workload {
     Preallocation,
     Progress,
     Watchers,
+    Bursts,
 }
 
 impl Workload {
@@ -51,6 +53,7 @@ impl Workload {
             let (path, began) = (format!("{prefix}-{attempt}"), now());
             let outcome = match self {
                 Workload::Tree => tree::run(world, &path, &mut random),
+                Workload::Bursts => bursts::run(world, &path, &mut random),
                 Workload::Ledger => return ledger::run(world, &path, &mut random),
                 Workload::SharedLog => shared_log::run(world, &path, &mut random),
                 Workload::Counter => counter::run(world, &path, &mut random),

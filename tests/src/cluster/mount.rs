@@ -42,6 +42,13 @@ impl Mount {
         if Variant::Fuser.is_active() {
             all.push_str(",fuse-loop=fuser");
         }
+        if Variant::ChangeLog.is_active()
+            && !["attribute-timeout", "entry-timeout"]
+                .iter()
+                .any(|it| options.contains(it))
+        {
+            all.push_str(",write-behind=full");
+        }
         if !options.is_empty() {
             all = format!("{all},{options}");
         }

@@ -14,6 +14,8 @@ pub enum Variant {
     Xfs,
     /// The volume has `performance.write-behind on`.
     WriteBehind,
+    /// The same, and mounts with leases have `write-behind=full`.
+    ChangeLog,
     /// The pool requires TLS.
     Secured,
 }
@@ -33,6 +35,7 @@ impl Variant {
             Variant::Sqlite => "with_sqlite",
             Variant::Xfs => "on_xfs",
             Variant::WriteBehind => "with_write_behind",
+            Variant::ChangeLog => "with_change_log",
             Variant::Secured => "with_tls",
         }
     }
@@ -44,6 +47,10 @@ impl Variant {
             Variant::Fuser => &[("MORTAR_TEST_FUSER", "1")],
             Variant::Sqlite => &[("MORTAR_TEST_SQLITE", "1")],
             Variant::WriteBehind => &[("MORTAR_TEST_WRITE_BEHIND", "1")],
+            Variant::ChangeLog => &[
+                ("MORTAR_TEST_CHANGE_LOG", "1"),
+                ("MORTAR_TEST_WRITE_BEHIND", "1"),
+            ],
             Variant::Secured => &[("MORTAR_TEST_TLS", "1")],
             Variant::Xfs => &[("MORTAR_TEST_XFS", "1")],
         }
@@ -52,7 +59,11 @@ impl Variant {
     /// Returns the third-party programs that the variant needs.
     pub(super) fn programs(self) -> &'static [&'static str] {
         match self {
-            Variant::Rebalance | Variant::Fuser | Variant::WriteBehind | Variant::Secured => &[],
+            Variant::Rebalance
+            | Variant::Fuser
+            | Variant::WriteBehind
+            | Variant::ChangeLog
+            | Variant::Secured => &[],
             Variant::Sqlite => &["sqlite3"],
             Variant::Xfs => &["mkfs.xfs"],
         }

@@ -1,6 +1,7 @@
 //! Tests of the client process: mounting, signals and request counts.
 
 mod automount;
+mod change_log;
 mod cpu_latency;
 mod error_replies;
 mod file_handles;

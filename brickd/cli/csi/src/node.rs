@@ -86,6 +86,14 @@ impl NodePlugin {
                 ))),
                 None => {
                     let mount = mount_request(request, &directory, &pool?, &log_file);
+                    if mount
+                        .options
+                        .iter()
+                        .any(|it| it.contains("write-behind=full"))
+                    {
+                        fs::write(sync_marker(&log_file), "")
+                            .map_err(|it| failure("write to", &state_dir, it))?;
+                    }
                     tokio::runtime::Handle::current().block_on(call_mounter(&state_dir, mount))?;
                     mounted_at(staging)?
                         .map(|it| keepers.cover(&it.device))
@@ -99,6 +107,11 @@ impl NodePlugin {
 /// Returns the key directory of the mount with this log.
 fn keys_link(log_file: &Path) -> PathBuf {
     log_file.with_extension("keys")
+}
+
+/// Returns the file that marks a mount whose changes umount(2) would not wait for.
+fn sync_marker(log_file: &Path) -> PathBuf {
+    log_file.with_extension("sync")
 }
 
 /// Builds the client's arguments.
@@ -271,8 +284,16 @@ impl Node for NodePlugin {
     async fn node_unstage_volume(&self, request: Request<VolumePath>) -> RpcResult<Empty> {
         let VolumePath { id, path } = request.get_ref();
         let log_file = self.log_file(required(id, "the volume id")?);
-        self.changing.claim(path)?.run(mounts::unmount).await?;
-        [keys_link(&log_file), log_file]
+        let must_sync = sync_marker(&log_file).exists();
+        let unstage = move |path: &Path| {
+            if must_sync {
+                // The client logs a loss, which must not keep the mount in place.
+                let _ = fs::File::open(path).and_then(|it| it.sync_all());
+            }
+            mounts::unmount(path)
+        };
+        self.changing.claim(path)?.run(unstage).await?;
+        [keys_link(&log_file), sync_marker(&log_file), log_file]
             .iter()
             .try_for_each(|it| unless_missing(fs::remove_file(it), it))
             .map(|()| Response::new(Empty {}))

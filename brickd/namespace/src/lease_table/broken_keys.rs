@@ -21,9 +21,15 @@ pub fn broken_by<'a>(steps: impl IntoIterator<Item = &'a Step>) -> Vec<BrokenKey
 
 /// Returns the keys that must be recalled before `objects` leave this replica set.
 pub fn broken_by_migration(objects: &[Gfid]) -> Vec<BrokenKey> {
-    let keys = objects
-        .iter()
-        .flat_map(|it| [LeaseKey::object, LeaseKey::entries, LeaseKey::names].map(|key| key(*it)));
+    let keys = objects.iter().flat_map(|it| {
+        [
+            LeaseKey::object,
+            LeaseKey::entries,
+            LeaseKey::names,
+            LeaseKey::write,
+        ]
+        .map(|key| key(*it))
+    });
     keys.map(|key| (key, RecallCause::RecallRevoked)).collect()
 }
 
@@ -37,6 +43,14 @@ fn add_keys(step: &Step, keys: &mut Vec<BrokenKey>) {
         .effects()
         .any(|it| matches!(it, Effect::TouchesVisibleParent(_)));
     let changed = |key| (key, RecallCause::RecallChanged);
+    if let Step::Delegate(step) = step
+        && let Some(directory) = step.op.as_ref().and_then(|it| it.directory)
+    {
+        keys.extend(
+            [LeaseKey::object, LeaseKey::entries, LeaseKey::names]
+                .map(|key| changed(key(directory))),
+        );
+    }
     for effect in info.effects() {
         match *effect {
             Effect::Name { parent, .. } if is_hidden(parent) => {}

@@ -56,6 +56,7 @@ impl LeaseTable {
             .filter(|it| it.number > holder.acked.seen);
         LeaseReply {
             id: holder.acked.id,
+            time: None,
             status: served.status.into(),
             last_recall: holder.last_recall,
             recalls: unseen.collect(),

@@ -89,6 +89,27 @@ impl LeaseTable {
             .is_some_and(|it| self.holders[it.index].session != session)
     }
 
+    /// Asks `session` to return the delegation of `directory`. The root stands for all.
+    pub fn recall_delegation(&mut self, session: SessionId, directory: Gfid) {
+        let index = self.index_of(session);
+        self.push(index, recall_of(directory, RecallCause::RecallRevoked));
+    }
+
+    /// Returns whether `directory` is about to migrate, or is in use by a session other than `session`.
+    pub fn is_directory_shared(&self, directory: Gfid, session: SessionId, now_ms: u64) -> bool {
+        let mut holders = self
+            .keys
+            .get(&LeaseKey::names(directory))
+            .into_iter()
+            .flat_map(|it| it.iter())
+            .map(|it| &self.holders[it]);
+        holders.any(|it| it.session != Some(session) && now_ms < it.lease_ms)
+            || self
+                .changes
+                .last_change_ms(LeaseKey::write(directory), now_ms)
+                >= now_ms
+    }
+
     /// Returns the files that have a write lease.
     pub fn buffered_files(&self) -> Vec<Gfid> {
         self.writers.keys().copied().collect()

@@ -69,8 +69,10 @@ impl Context<'_> {
             | Op::Release(_)
             | Op::Setlock(_)
             | Op::ReleaseOwner(_) => {}
-            // An update would bypass the limits, so a confined client gets no write lease.
+            Op::Delegate(it) if it.directory.is_none() => return Ok(()),
+            // An update would bypass the limits, so a confined client gets no write lease or delegation.
             Op::Update(_)
+            | Op::Delegate(_)
             | Op::SumRange(_)
             | Op::HealStat(_)
             | Op::Orphans(_)

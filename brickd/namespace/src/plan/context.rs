@@ -5,7 +5,7 @@ use brickd_store::brick::store::{BrickError, Store};
 use mortar_common::name::{PRIVATE_DIR, check_entry_name, is_reserved};
 use mortar_common::placement::name_slot;
 use mortar_common::{FsError, Gfid, SessionId};
-use mortar_proto::data::{Caller, Object, Presence, SplitWork};
+use mortar_proto::data::{Object, Presence, SplitWork};
 
 use super::cross_set::remote::Dentry;
 use super::{Context, PlanError, reserve_fits_pointer};
@@ -76,15 +76,6 @@ pub(super) fn lookup(
 /// Returns the gfid of an object that the store returned, or EIO if it has none.
 pub(super) fn gfid_of(object: &Object) -> Result<Gfid, PlanError> {
     object.gfid.ok_or(PlanError::Refused(FsError::Io))
-}
-
-/// Returns the group of a new object in `parent`: the directory's group if it is setgid, otherwise
-/// the caller's.
-pub(super) fn group_of_new(parent: &Object, caller: &Caller) -> u32 {
-    match parent.mode & S_ISGID {
-        0 => caller.gid,
-        _ => parent.gid,
-    }
 }
 
 /// Determines the setuid, setgid and file capability privileges to clear when the regular file

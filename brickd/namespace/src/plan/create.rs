@@ -11,8 +11,8 @@ use mortar_proto::wire::LEVEL_PLACEMENT;
 
 use super::acl::{self, Acl, Inherited};
 use super::context::{
-    DIRECTORY_OBJECTS, METADATA_BYTES, PERMISSIONS, S_IFDIR, S_IFLNK, S_IFMT, S_IFREG, S_ISGID,
-    group_of_new, has_xattr_kind,
+    DIRECTORY_OBJECTS, METADATA_BYTES, PERMISSIONS, S_IFDIR, S_IFLNK, S_IFMT, S_IFREG,
+    has_xattr_kind,
 };
 use super::cross_set::remote::{Dentry, OtherSets, PointerEntry};
 use super::cross_set::versions_dir::check_takes_pointers;
@@ -96,7 +96,7 @@ pub(super) fn create(op: &Create, context: &Context<'_>) -> Result<Planned, Plan
         gfid: Some(gfid),
         mode: inherited.mode,
         uid: context.caller.uid,
-        gid: group_of_new(&parent, context.caller),
+        gid: parent.group_of_child(context.caller),
         rdev: if is_device { op.rdev } else { 0 },
         target: if mode & S_IFMT == S_IFLNK {
             op.target.clone()
@@ -269,29 +269,23 @@ fn inherit(
     parent_gfid: Gfid,
     context: &Context<'_>,
 ) -> Result<Inherited, PlanError> {
-    if mode & S_IFMT == S_IFLNK {
-        return Ok(Inherited {
-            mode: S_IFLNK | 0o777,
-            access: Vec::new(),
-            default: Vec::new(),
-        });
-    }
-    let directory = mode & S_IFMT == S_IFDIR;
-    let default = if has_xattr_kind(parent, Presence::AclDefault) {
-        Acl::parse(&context.store.get_xattr(parent_gfid, acl::DEFAULT)?)?
-    } else {
-        None
+    let default = match mode & S_IFMT != S_IFLNK && has_xattr_kind(parent, Presence::AclDefault) {
+        true => Acl::parse(&context.store.get_xattr(parent_gfid, acl::DEFAULT)?)?,
+        false => None,
     };
-    let mut inherited = match default {
-        Some(default) => default.inherit(mode, directory),
-        None => Inherited {
-            mode: mode & !(context.caller.umask & 0o777),
-            access: Vec::new(),
-            default: Vec::new(),
-        },
+    let (inherited, umask) = match default {
+        Some(default) => (default.inherit(mode, mode & S_IFMT == S_IFDIR), 0),
+        None => (
+            Inherited {
+                mode,
+                access: Vec::new(),
+                default: Vec::new(),
+            },
+            context.caller.umask,
+        ),
     };
-    if directory && parent.mode & S_ISGID != 0 {
-        inherited.mode |= S_ISGID;
-    }
-    Ok(inherited)
+    Ok(Inherited {
+        mode: parent.mode_of_child(inherited.mode, umask),
+        ..inherited
+    })
 }

@@ -1,7 +1,7 @@
 //! Plans the changes that a client has buffered for one file. They are idempotent while that client is
 //! the file's last writer, so a retransmission may repeat those of an interrupted attempt.
 
-use mortar_common::FsError;
+use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Extent, SetAttr, Update, WriteStep};
 use mortar_proto::{UPDATE_BYTES_MAX, UPDATE_EXTENTS_MAX};
@@ -30,14 +30,7 @@ pub(super) fn update(op: &Update, context: &Context<'_>) -> Result<Planned, Plan
             return Err(FsError::FileTooLarge.into());
         }
         bytes += bytes_allocated(&object, offset, len);
-        steps.extend((0..len).step_by(STEP_BYTES_MAX as usize).map(|at| {
-            Step::Write(WriteStep {
-                gfid: Some(gfid),
-                offset: offset + at,
-                len: (len - at).min(STEP_BYTES_MAX) as u32,
-                ..WriteStep::default()
-            })
-        }));
+        steps.extend(write_steps(gfid, offset, len));
     }
     context.check_space(bytes, 0)?;
     if let Some(attributes) = op.attributes {
@@ -54,4 +47,15 @@ pub(super) fn update(op: &Update, context: &Context<'_>) -> Result<Planned, Plan
         steps.extend(planned.step().cloned());
     }
     Ok(Planned::of_steps(steps, vec![gfid]).using_bytes(bytes))
+}
+
+pub(super) fn write_steps(gfid: Gfid, offset: u64, len: u64) -> impl Iterator<Item = Step> {
+    (0..len).step_by(STEP_BYTES_MAX as usize).map(move |at| {
+        Step::Write(WriteStep {
+            gfid: Some(gfid),
+            offset: offset + at,
+            len: (len - at).min(STEP_BYTES_MAX) as u32,
+            ..WriteStep::default()
+        })
+    })
 }

@@ -5,7 +5,7 @@ use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{CreateStep, Rename, RenameMode, RenameStep};
 
-use super::context::{METADATA_BYTES, WHITEOUT_OBJECTS, group_of_new};
+use super::context::{METADATA_BYTES, WHITEOUT_OBJECTS};
 use super::{Context, PlanError, Planned};
 
 /// A whiteout that a rename will create. It is always stored in its directory's replica set.
@@ -36,7 +36,7 @@ impl Whiteout {
             gfid,
             parent,
             uid: context.caller.uid,
-            gid: group_of_new(&directory, context.caller),
+            gid: directory.group_of_child(context.caller),
             project: directory.project,
         }))
     }

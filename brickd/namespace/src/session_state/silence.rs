@@ -21,6 +21,8 @@ use super::{LockScope, SessionTable};
 pub enum Need {
     #[error("another client needs one of its locks")]
     Lock,
+    #[error("a directory that is delegated to it is needed")]
+    Delegation,
     #[error("its unlinked files take space that is needed")]
     Space,
     #[error("one of its open files must leave a brick that is being removed")]

@@ -58,6 +58,10 @@ impl SessionTable {
                 mount: state.mount,
             });
             state.silence.iter().for_each(|it| self.set_silence(it));
+            state
+                .delegations
+                .iter()
+                .for_each(|it| self.delegate(session, *it));
             for gfid in &state.opens {
                 self.opens.insert(session, *gfid);
             }
@@ -115,6 +119,7 @@ impl SessionTable {
                 })
                 .collect(),
             ended: false,
+            delegations: self.delegations.of(id).collect(),
             mount: session.mount,
             silence: self.silence_of(id).filter(|it| it.silences > 0),
             slots: session.reply_cache.without_results().collect(),

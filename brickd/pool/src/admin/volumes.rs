@@ -30,6 +30,9 @@ const STOP_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Timeout for resolving a brick's host name.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How long `volume stop` waits for the buffered changes of mounts.
+const DRAIN_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
+
 impl AdminService {
     pub(super) async fn create_volume(
         &self,
@@ -183,6 +186,15 @@ impl AdminService {
             return Err(Refusal(format!(
                 "Volume {name} is not in the started state"
             )));
+        }
+        if brickd_options::Options::of(&volume).write_behind == brickd_options::WriteBehind::On {
+            // The replicas stop independently, so none could accept these changes later. A failed set must not block the stop.
+            let drain = |set| self.with_tree(&volume, "/", move |it| it.drain_mounts(set));
+            let drains = volume
+                .sets
+                .iter()
+                .map(|it| drain(mortar_common::placement::SetIndex(it.index)));
+            let _ = tokio::time::timeout(DRAIN_TIMEOUT, futures::future::join_all(drains)).await;
         }
         self.set_volume_status(name, VolumeStatus::VolumeStopped)
             .await?;

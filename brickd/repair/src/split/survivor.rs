@@ -50,6 +50,7 @@ impl Survivor for RemoteSurvivor {
             ops: vec![op],
             payload,
             idempotency: effect,
+            logged: Vec::new(),
             split_work: work,
             requester: Requester::Client,
             precondition: None,

@@ -1,8 +1,8 @@
 //! The receiving end of the replication stream: a backup or heal target reads the primary's ordered
 //! changes, applies them and acknowledges them.
 //!
-//! The stream's reader thread applies small changes inline. Slow changes, and changes that share a
-//! conflict key with an unfinished one, are acknowledged as held and passed to the apply pool.
+//! The stream's reader applies a small change inline if nothing else waits, which saves a thread switch.
+//! All other changes are acknowledged as held and passed to the apply pool.
 //!
 //! Most disk changes that are applied inline are first acknowledged as held, so that the disks
 //! of the primary and the backup work in parallel.
@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use brickd_namespace::keys::{KeyQueue, keys_of_step};
 use brickd_store::brick::BrickError;
-use brickd_store::steps::{BLOCK_BYTES, StepKind, is_batched, kind_of};
+use brickd_store::steps::{BLOCK_BYTES, StepKind, is_batched, is_memory_only, kind_of};
 use mortar_common::{BrickId, Incarnation, cpu_latency};
 use mortar_net::Socket;
 use mortar_proto::data::change::Step;
@@ -25,6 +25,7 @@ use mortar_proto::frame::{self, FrameError, Kind};
 use mortar_sys::{Mutex, MutexGuard, Signal, now_ms};
 use tracing::{debug, info};
 
+use super::standby::Standby;
 use crate::Replica;
 use crate::primary::streams::{FlushMode, OrderedChange};
 
@@ -185,74 +186,115 @@ impl Replica {
         from: BrickId,
         stream: u64,
     ) -> Result<(), FrameError> {
-        let mut connection = BufReader::with_capacity(READ_BUFFER_BYTES, connection);
+        let mut input = BufReader::with_capacity(READ_BUFFER_BYTES, connection.clone());
+        let replica = Arc::clone(self);
+        let standby = Standby::new(move |input| {
+            replica.read_frame(input, from, stream).map(|it| {
+                it.into_iter()
+                    .for_each(|it| replica.submit_to_apply_pool(it))
+            })
+        });
         loop {
-            if connection.buffer().is_empty() {
-                self.flush_acks();
-            }
-            let frame = frame::receive(&mut connection)?;
-            let ordered: Ordered = frame.decode()?;
-            cpu_latency::count_request();
-            if self.follower.lock().streams_opened != stream {
-                return Err(FrameError::Closed);
-            }
-            self.heal_tracker.import_sync_points(&ordered.synced);
-            if ordered.table_begins {
-                self.lock_session_state().clear();
-            }
-            if !ordered.table.is_empty() || !ordered.sessions.is_empty() {
-                let mut session_state = self.lock_session_state();
-                session_state.import(&ordered.table, &ordered.sessions);
-            }
-            if !ordered.pending_unlinks.is_empty() || !ordered.unsynced_pointers.is_empty() {
-                self.lock_session_state()
-                    .import_pointers(&ordered, now_ms());
-            }
-            if ordered.table_ends {
-                // Only a replica that holds the session state may become primary.
-                let kind = AckKind::AckTable.into();
-                self.send_ack(Ack {
-                    kind,
-                    ..Default::default()
-                });
-            }
-            let Some(change) = ordered.change else {
+            let Some(numbered) = self.read_frame(&mut input, from, stream)? else {
                 continue;
             };
-            let epoch = change.epoch.unwrap_or_default();
-            let accepted =
-                self.lock_core()
-                    .received(from, change.number, epoch, ordered.complete, now_ms());
-            match accepted {
-                Ok(commands) => self.run_commands(commands),
-                Err(refusal) => {
-                    info!(
-                        number = change.number,
-                        refusal,
-                        "closing the replication stream: this replica rejected a change from \
-                             the primary"
-                    );
-                    return Err(FrameError::Closed);
-                }
+            let is_urgent = numbered.change.step.as_ref().is_none_or(is_waited_for)
+                && !is_batched(&numbered.change);
+            let apply = || {
+                let flush = if is_urgent {
+                    FlushMode::Now
+                } else {
+                    FlushMode::Deferred
+                };
+                self.apply_and_ack(&numbered, flush)
+                    .into_iter()
+                    .for_each(|it| self.submit_to_apply_pool(it));
+            };
+            match numbered.change.step.as_ref().is_none_or(is_memory_only) {
+                true => apply(),
+                false => input = standby.cover(input, apply, || self.flush_acks())?,
             }
-            if let Err(failure) = self.heal_tracker.clear_suspected_divergence(from, epoch) {
-                self.disk_failed(&failure);
-            }
-            let numbered = Arc::new(OrderedChange {
-                change,
-                payload: frame.payload,
-            });
-            self.tail.push(&numbered, ordered.complete);
-            self.dispatch_received(numbered);
         }
     }
 
-    /// Applies and acknowledges a change received from the primary. A slow change, or one that
-    /// conflicts with an unfinished change, is acknowledged as received and applied later by a
-    /// worker thread. A duplicate is only acknowledged again.
-    fn dispatch_received(self: &Arc<Self>, numbered: Arc<OrderedChange>) {
-        let number = numbered.change.number;
-        let slow = is_slow(&numbered);
+    /// Reads and dispatches one frame. Returns a change that the caller must apply.
+    fn read_frame(
+        self: &Arc<Self>,
+        connection: &mut BufReader<Socket>,
+        from: BrickId,
+        stream: u64,
+    ) -> Result<Option<Arc<OrderedChange>>, FrameError> {
+        if connection.buffer().is_empty() {
+            self.flush_acks();
+        }
+        let frame = frame::receive(connection)?;
+        let ordered: Ordered = frame.decode()?;
+        cpu_latency::count_request();
+        if self.follower.lock().streams_opened != stream {
+            return Err(FrameError::Closed);
+        }
+        self.heal_tracker.import_sync_points(&ordered.synced);
+        if ordered.table_begins {
+            self.lock_session_state().clear();
+        }
+        if !ordered.table.is_empty() || !ordered.sessions.is_empty() {
+            let mut session_state = self.lock_session_state();
+            session_state.import(&ordered.table, &ordered.sessions);
+        }
+        if !ordered.pending_unlinks.is_empty() || !ordered.unsynced_pointers.is_empty() {
+            self.lock_session_state()
+                .import_pointers(&ordered, now_ms());
+        }
+        if ordered.table_ends {
+            // Only a replica that holds the session state may become primary.
+            let kind = AckKind::AckTable.into();
+            self.send_ack(Ack {
+                kind,
+                ..Default::default()
+            });
+        }
+        let Some(change) = ordered.change else {
+            return Ok(None);
+        };
+        let epoch = change.epoch.unwrap_or_default();
+        let accepted =
+            self.lock_core()
+                .received(from, change.number, epoch, ordered.complete, now_ms());
+        match accepted {
+            Ok(commands) => self.run_commands(commands),
+            Err(refusal) => {
+                info!(
+                    number = change.number,
+                    refusal,
+                    "closing the replication stream: this replica rejected a change from \
+                             the primary"
+                );
+                return Err(FrameError::Closed);
+            }
+        }
+        if let Err(failure) = self.heal_tracker.clear_suspected_divergence(from, epoch) {
+            self.disk_failed(&failure);
+        }
+        let numbered = Arc::new(OrderedChange {
+            change,
+            payload: frame.payload,
+        });
+        self.tail.push(&numbered, ordered.complete);
+        Ok(self.dispatch_received(numbered, connection.buffer().len()))
+    }
+
+    /// Queues a change behind which `unread_bytes` of the stream wait. Returns it if it is best applied inline.
+    /// A duplicate is only acknowledged again.
+    fn dispatch_received(
+        self: &Arc<Self>,
+        numbered: Arc<OrderedChange>,
+        unread_bytes: usize,
+    ) -> Option<Arc<OrderedChange>> {
+        let (number, is_logged) = (numbered.change.number, numbered.change.logged.is_some());
+        // The next frame belongs to another request.
+        let has_rival =
+            unread_bytes > 0 && numbered.change.session != 0 && needs_early_ack(&numbered);
+        let slow = is_slow(&numbered) || is_logged || has_rival;
         let runs_now = {
             let mut state = self.follower.lock();
             if number <= state.received_max {
@@ -262,11 +304,12 @@ impl Replica {
                     AckKind::AckApplied
                 };
                 drop(state);
-                return self.send_ack(Ack {
+                self.send_ack(Ack {
                     number,
                     kind: kind.into(),
                     ..Default::default()
                 });
+                return None;
             }
             state.received_max = number;
             state.unapplied.insert(number);
@@ -277,37 +320,47 @@ impl Replica {
             runs_now
         };
         let here = runs_now && !slow;
-        if !here || needs_early_ack(&numbered) {
+        // The ack of the next frame implies this one.
+        if (!here || needs_early_ack(&numbered)) && !(is_logged && unread_bytes > 0) {
             self.send_ack(Ack {
                 number,
                 kind: AckKind::AckHeld.into(),
                 ..Default::default()
             });
         }
-        if here {
-            let is_urgent = numbered.change.step.as_ref().is_none_or(is_waited_for)
-                && !is_batched(&numbered.change);
-            self.apply_and_ack(
-                &numbered,
-                if is_urgent {
-                    FlushMode::Now
-                } else {
-                    FlushMode::Deferred
-                },
-            );
-        } else if runs_now {
+        if runs_now && !here {
             self.submit_to_apply_pool(numbered);
+            return None;
         }
+        here.then_some(numbered)
     }
 
     fn submit_to_apply_pool(self: &Arc<Self>, numbered: Arc<OrderedChange>) {
         let replica = Arc::clone(self);
         self.apply_pool.submit(Box::new(move || {
-            replica.apply_and_ack(&numbered, FlushMode::Now)
+            let mut next = Some(numbered);
+            while let Some(numbered) = next {
+                // The primary needs the acks of a change log only together.
+                let flush = numbered
+                    .change
+                    .logged
+                    .map_or(FlushMode::Now, |_| FlushMode::Deferred);
+                let mut ready = replica.apply_and_ack(&numbered, flush);
+                next = ready.pop_if(|it| it.change.logged.is_some());
+                ready
+                    .into_iter()
+                    .for_each(|it| replica.submit_to_apply_pool(it));
+            }
+            replica.flush_acks();
         }));
     }
 
-    fn apply_and_ack(self: &Arc<Self>, numbered: &Arc<OrderedChange>, flush: FlushMode) {
+    /// Returns the changes that have waited for this one.
+    fn apply_and_ack(
+        self: &Arc<Self>,
+        numbered: &Arc<OrderedChange>,
+        flush: FlushMode,
+    ) -> Vec<Arc<OrderedChange>> {
         let number = numbered.change.number;
         let ack = match self.apply_received(numbered) {
             Ok(synced) => {
@@ -341,11 +394,11 @@ impl Replica {
             let mut state = self.follower.lock();
             state.unapplied.remove(&number);
             let ready = state.queue.done(&number);
-            let (run, wait) = std::mem::take(&mut state.waiting)
-                .into_iter()
-                .partition(|waiting| ready.contains(&waiting.change.number));
-            state.waiting = wait;
-            run
+            state
+                .waiting
+                .extract_if(.., |it| ready.contains(&it.change.number))
+                .take(ready.len())
+                .collect()
         };
         self.follower.applied.notify_all();
         if flush == FlushMode::Now || ack.kind() != AckKind::AckApplied {
@@ -354,9 +407,7 @@ impl Replica {
             // Sent when the stream goes idle, or with the next ack.
             self.buffer_ack(&ack);
         }
-        for numbered in next {
-            self.submit_to_apply_pool(numbered);
-        }
+        next
     }
 
     /// Applies a change received from the primary to this brick.

@@ -253,7 +253,10 @@ fn kind_of_one(op: &OpKind) -> Option<OperationKind> {
         OpKind::Setlock(lock) if lock.wait_ms > 0 => return None,
         OpKind::Setlock(_) | OpKind::Getlock(_) | OpKind::ReleaseOwner(_) => OperationKind::Lock,
         OpKind::Statfs(_) => OperationKind::StatFs,
-        OpKind::Seek(_) | OpKind::SessionOpen(_) | OpKind::SessionClose(_) => OperationKind::Other,
+        OpKind::Seek(_)
+        | OpKind::Delegate(_)
+        | OpKind::SessionOpen(_)
+        | OpKind::SessionClose(_) => OperationKind::Other,
         // Internal operations between replicas and replica sets.
         OpKind::SumRange(_)
         | OpKind::HealStat(_)

@@ -103,6 +103,21 @@ impl ConflictScheduler {
         }
     }
 
+    /// Like [`ConflictScheduler::acquire`], but returns `None` instead of blocking.
+    pub fn try_acquire(&self, keys: Keys) -> Option<KeyGuard<'_>> {
+        let mut inner = self.inner.lock();
+        inner.next_ticket += 1;
+        let ticket = inner.next_ticket;
+        let is_free = inner.queue.admit(ticket, keys);
+        drop(inner);
+        Some(KeyGuard {
+            scheduler: self,
+            ticket,
+            tenure: None,
+        })
+        .filter(|_| is_free)
+    }
+
     /// Returns the number of requests that are blocked by an earlier conflicting request.
     #[cfg(test)]
     pub fn waiting(&self) -> usize {

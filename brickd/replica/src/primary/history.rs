@@ -22,6 +22,7 @@ use super::order::ChangeError;
 use super::serve::{NotServed, error_result};
 use crate::{Replica, Tenure};
 
+pub(super) use barrier::Pass;
 pub(super) use changes::Delay;
 
 /// A local record that says that this brick's folders must be marked as damaged before they are used.

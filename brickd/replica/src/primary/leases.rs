@@ -3,6 +3,7 @@
 //!
 //! A change waits under its conflict keys, so a recalled name is really about to change.
 
+mod delegations;
 mod writes;
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,6 +23,9 @@ use mortar_sys::{MutexGuard, Signal, now_ms};
 
 use crate::core::Predecessor;
 use crate::{Replica, RequestHandler};
+
+pub(super) use delegations::Recalls;
+pub use delegations::SilentHolder;
 
 /// The state of the driver. The table itself is part of the session state.
 pub struct LeaseDriver {
@@ -135,7 +139,8 @@ impl Replica {
         handler: &dyn RequestHandler,
     ) -> Option<LeaseReply> {
         let renews = request.lease?.renew;
-        let mut facts = facts_of(&request.ops, results);
+        let mut facts = facts_of(request, results);
+        self.review_delegations(request, results);
         facts.retain(|fact| match *fact {
             Fact::Attributes(gfid, object) => {
                 handler.owns(gfid, object) && self.is_outside_merge(gfid)
@@ -165,6 +170,12 @@ impl Replica {
         }) else {
             return Some(LeaseReply::default());
         };
+        let is_free = |it| state.delegations.holder(it).is_none_or(|it| it == session);
+        facts.retain(|fact| match *fact {
+            Fact::Attributes(gfid, _) | Fact::Page(gfid, ..) => is_free(gfid),
+            Fact::Found(it) | Fact::Changed(it) | Fact::NewDirectory(it) => is_free(it.parent),
+        });
+        let has_delegations = state.delegations.count(session) > 0;
         let served = Served {
             session,
             author,
@@ -175,7 +186,10 @@ impl Replica {
         };
         let reply = state.leases.reply(&served, now_ms());
         self.notify_holders(state);
-        Some(reply)
+        Some(LeaseReply {
+            time: has_delegations.then(|| self.present_time()),
+            ..reply
+        })
     }
 
     fn is_outside_merge(&self, file: Gfid) -> bool {

@@ -10,7 +10,7 @@ use brickd_store::steps::{is_batched, is_memory_only};
 use bytes::Bytes;
 use mortar_common::{BrickId, SessionId};
 use mortar_proto::data::change::Step;
-use mortar_proto::data::{Change, CopySynced, LostName, SettledStep, Time};
+use mortar_proto::data::{Change, CopySynced, LogStamp, LostName, SettledStep, Time};
 use mortar_sys::{HashMap, now_ms};
 use tracing::{debug, error};
 
@@ -60,6 +60,18 @@ impl Replica {
         wait: WaitFor,
         timeout: Duration,
     ) -> Result<(Arc<OrderedChange>, Arc<Waiter>), ChangeError> {
+        self.order_stamped(step_at, payload, (origin, None), wait, timeout)
+    }
+
+    /// Like [`Replica::order`], for a step that may come from a change log.
+    pub(super) fn order_stamped(
+        self: &Arc<Self>,
+        step_at: &mut dyn FnMut(Time) -> Option<Step>,
+        payload: Bytes,
+        origin: (Origin, Option<LogStamp>),
+        wait: WaitFor,
+        timeout: Duration,
+    ) -> Result<(Arc<OrderedChange>, Arc<Waiter>), ChangeError> {
         let deadline_ms = now_ms() + timeout.as_millis() as u64;
         loop {
             match self.try_order(step_at, &payload, origin, wait) {
@@ -76,7 +88,7 @@ impl Replica {
         self: &Arc<Self>,
         step_at: &mut dyn FnMut(Time) -> Option<Step>,
         payload: &Bytes,
-        origin: Origin,
+        (origin, logged): (Origin, Option<LogStamp>),
         wait: WaitFor,
     ) -> Result<(Arc<OrderedChange>, Arc<Waiter>), NotServing> {
         let mut streams = self.streams.lock();
@@ -103,6 +115,7 @@ impl Replica {
                 slot: origin.slot,
                 seq: origin.seq,
                 index: origin.index,
+                logged,
                 step,
             },
             payload: payload.clone(),
@@ -155,7 +168,9 @@ impl Replica {
             // One request may carry hundreds of such changes. The serving thread flushes at its
             // end.
             WaitFor::Nothing => FlushMode::Deferred,
-            WaitFor::Everyone if is_batched(change) => FlushMode::Deferred,
+            WaitFor::Everyone if is_batched(change) || change.logged.is_some() => {
+                FlushMode::Deferred
+            }
             // The healer flushes before it waits, and a timer does if it idles.
             WaitFor::Heal(_) => FlushMode::Deferred,
             WaitFor::Everyone => FlushMode::Now,
@@ -200,6 +215,17 @@ impl Replica {
         if is_batched(&numbered.change) {
             self.streams.flush();
         }
+        self.apply_when_held(numbered, waiter)?;
+        drop(guard);
+        self.wait_for_backups(waiter)
+    }
+
+    /// Applies a change locally once all in-sync backups have received it.
+    pub(super) fn apply_when_held(
+        self: &Arc<Self>,
+        numbered: &OrderedChange,
+        waiter: &Arc<Waiter>,
+    ) -> Result<(), ChangeError> {
         if self.wait_for_stage(waiter, Stage::MayApply) == Stage::Abandoned {
             let core = self.lock_core();
             let is_this_epoch = numbered.change.epoch == Some(core.epoch_ref());
@@ -212,7 +238,14 @@ impl Replica {
         self.apply_as_primary(numbered)?;
         let number = numbered.change.number;
         self.event(|core, now| core.on_applied(number, now));
-        drop(guard);
+        Ok(())
+    }
+
+    /// Waits until all in-sync backups have applied a change that this replica has applied.
+    pub(super) fn wait_for_backups(
+        self: &Arc<Self>,
+        waiter: &Arc<Waiter>,
+    ) -> Result<(), ChangeError> {
         match self.wait_for_stage(waiter, Stage::MayReply) {
             // This replica has just been fenced, and the split-brain merge will include the change.
             Stage::Abandoned if self.merge_will_include_change() => Ok(()),

@@ -30,11 +30,11 @@ use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{
     self, Hello, KeepAlive, Op, Reply, ReplyStatus, Request, Role as HelloRole, SettledStep,
 };
+use mortar_proto::delegation::BATCH_ENTRIES_MAX;
 use mortar_proto::frame::{self, FrameError, Kind};
 use mortar_sys::now_ms;
 use tracing::debug;
 
-use super::prefetch::PrefetchPredictor;
 use crate::Replica;
 use crate::clients::privilege::Privilege;
 use crate::core::NotServing;
@@ -47,6 +47,7 @@ pub use change::Attempt;
 pub use keyed_mutex::KeyedMutex;
 pub use not_served::NotServed;
 pub use operation::{Executed, Lease, Operation, error_result};
+pub use pipeline::Pipeline;
 
 /// How long a request waits while the replica set is not ready. The client is then told to retry,
 /// which it does at once, possibly on another brick.
@@ -155,7 +156,7 @@ impl Replica {
         let session = SessionId(hello.session);
         let client = (!from_peer).then(|| self.usage.connect(session, hello.version_support()));
         let mut output = Vec::new();
-        let mut predictor = PrefetchPredictor::default();
+
         let mut input = BufReader::with_capacity(READ_BUFFER_BYTES, connection);
         loop {
             // Every request read so far has been replied to.
@@ -233,9 +234,6 @@ impl Replica {
                 let bytes = (output.len() as u64, sent_bytes);
                 self.usage
                     .record_request(client, &request.ops, began.elapsed(), bytes);
-            }
-            if let Some((gfid, bytes)) = predictor.observe(&request.ops, &reply.results) {
-                self.store.prefetch(gfid, bytes);
             }
         }
     }
@@ -336,6 +334,15 @@ impl Replica {
             let reason = "the request's slot number exceeds the size of the session's slot table";
             return Err(NotServed::new(ReplyStatus::ReplyMalformed, reason));
         }
+        if !request.logged.is_empty()
+            && (request.logged.len() != request.ops.len() || request.ops.len() > BATCH_ENTRIES_MAX)
+        {
+            return Err(NotServed::new(
+                ReplyStatus::ReplyMalformed,
+                "the batch is too long, or does not describe each operation",
+            ));
+        }
+        self.prefetch(&request.ops);
         self.cancel_abandoned(request, session);
         let _slot_guard = changes.then(|| self.slot_locks.lock((request.session, request.slot)));
         let failed_at = if changes {
@@ -387,7 +394,7 @@ impl Replica {
             } else {
                 let operation = Operation {
                     previous,
-                    payload: take_payload(op, &mut input)?,
+                    payload: take_payload(op, request.logged.get(index as usize), &mut input)?,
                     ..Operation::of_request(op, request, index)
                 };
                 let executed = self
@@ -539,8 +546,13 @@ impl Replica {
     }
 }
 
-fn take_payload(op: &Op, input: &mut Bytes) -> Result<Bytes, NotServed> {
+fn take_payload(
+    op: &Op,
+    logged: Option<&data::Logged>,
+    input: &mut Bytes,
+) -> Result<Bytes, NotServed> {
     let len = match &op.op {
+        Some(OpKind::Create(_)) => logged.map_or(0, |it| it.len as usize),
         Some(OpKind::Write(write)) => write.len as usize,
         Some(OpKind::Update(update)) => update
             .extents

@@ -110,8 +110,9 @@ impl Replica {
     }
 
     /// The first step of an eviction: makes the requests of `sessions` wait until their leases have ended.
-    pub fn suspend_sessions(&self, sessions: &[SessionId]) {
-        // A client that still responds keeps its buffered writes.
+    pub fn suspend_sessions(self: &Arc<Self>, sessions: &[SessionId]) {
+        // A client that still responds keeps its logged changes and its buffered writes.
+        let _ = self.flush_logs_of(|it| sessions.contains(&it));
         let mut files = self.lock_session_state().leases.buffered_files();
         files.retain(|file| {
             sessions

@@ -26,6 +26,7 @@ pub struct Tenure {
     pub(super) outage_checked_ms: AtomicU64,
     /// The projects whose files may have a write lease.
     pub(super) buffered_projects: Mutex<HashSet<ProjectId>>,
+    pub(super) delegations: Mutex<super::leases::Recalls>,
     pub(super) damaged: Arc<DamagedFiles>,
     pub(super) history: super::history::HistoryState,
 }
@@ -124,6 +125,7 @@ impl Replica {
             outage_checked_ms: AtomicU64::new(now_ms),
             buffered_projects: Mutex::default(),
             damaged: Arc::default(),
+            delegations: Mutex::default(),
             history: Default::default(),
         }
     }

@@ -49,6 +49,13 @@ pub struct ChangeClock {
 impl ChangeClock {
     /// Returns the timestamp for the new change at `position`. It is later than the previous one.
     pub fn next(&mut self, position: Position, now: Clocks) -> Time {
+        self.set(self.read(now).as_ns(), now.monotonic_ms);
+        self.last_change = position;
+        Time::from_ns(self.last_ns)
+    }
+
+    /// Returns the timestamp that a change would get at `now`.
+    pub fn read(&self, now: Clocks) -> Time {
         let next_ns = match self.lead_ns(now) {
             // Times that stand still would hide changes from programs such as rsync.
             Some(_) => {
@@ -57,20 +64,14 @@ impl ChangeClock {
             }
             None => now.wall_ns,
         };
-        self.set(next_ns.max(self.last_ns + 1), now.monotonic_ms);
-        self.last_change = position;
-        Time {
-            secs: self.last_ns.div_euclid(NS_PER_SEC) as i64,
-            nanos: self.last_ns.rem_euclid(NS_PER_SEC) as u32,
-        }
+        Time::from_ns(next_ns.max(self.last_ns + 1))
     }
 
     /// Adopts `time`, the timestamp of the applied change at `position`, unless a later change is
     /// known. The time may be earlier than the previous one, if the primary has stepped back.
     pub fn observe(&mut self, position: Position, time: Time, monotonic_ms: u64) {
         if position > self.last_change {
-            let seen_ns = i128::from(time.secs) * NS_PER_SEC + i128::from(time.nanos);
-            self.set(seen_ns, monotonic_ms);
+            self.set(time.as_ns(), monotonic_ms);
             self.last_change = position;
         }
     }

@@ -65,7 +65,10 @@ impl Inner {
         self.check_failed()?;
         self.reserve_change(change.number)?;
         let stamp = ChangeStamp {
-            time: change.time.unwrap_or_default(),
+            time: change
+                .logged
+                .map_or(change.time, |it| it.time)
+                .unwrap_or_default(),
             number: change.number,
         };
         let apply = || match self.apply_step(stamp, step, payload) {
@@ -119,6 +122,7 @@ impl Inner {
             | Step::SessionOpen(_)
             | Step::SessionEnd(_)
             | Step::Silence(_)
+            | Step::Delegate(_)
             | Step::Open(_)
             | Step::Release(_)
             | Step::Lock(_)
@@ -222,6 +226,7 @@ fn ballast_use_of(step: &Step) -> Option<BallastUse> {
         | Step::SessionOpen(_)
         | Step::SessionEnd(_)
         | Step::Silence(_)
+        | Step::Delegate(_)
         | Step::Open(_)
         | Step::Release(_)
         | Step::Lock(_)

@@ -44,6 +44,7 @@ pub fn partial_blocks(
         | Step::SessionOpen(_)
         | Step::SessionEnd(_)
         | Step::Silence(_)
+        | Step::Delegate(_)
         | Step::Open(_)
         | Step::Release(_)
         | Step::Lock(_)

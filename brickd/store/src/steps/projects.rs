@@ -33,6 +33,7 @@ pub fn assigned_project(step: &Step) -> ProjectId {
         | Step::SessionOpen(_)
         | Step::SessionEnd(_)
         | Step::Silence(_)
+        | Step::Delegate(_)
         | Step::Open(_)
         | Step::Release(_)
         | Step::Lock(_)

@@ -2,10 +2,13 @@
 //!
 //! The primary limits the keys of a session, and with them the size of this cache.
 
+mod logged;
+
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 use mortar_common::Gfid;
+use mortar_common::placement::name_hash;
 use mortar_proto::data::{
     LeaseReply, LeaseRequest, LeaseStatus, Object, ReadDir, ReadDirPage, Recall, RecallCause,
 };
@@ -14,10 +17,12 @@ use mortar_proto::lease::{KeyKind, LeaseKey, TERM_MS};
 use mortar_sys::{HashMap, HashSet};
 
 use super::directory::Directory;
-use super::{KernelDentry, KernelView, LocalOpenId, LocalOpens};
+use super::{KernelDentry, KernelView, LocalOpenId, LocalOpens, Overlay};
 
 /// Number of recalls remembered. A reply that more have overtaken grants nothing.
 const RECALLS_KEPT: usize = 256;
+/// Maximum number of files whose directory is remembered. At the limit, all are forgotten.
+const POSITIONS_MAX: usize = 100_000;
 /// The listing of a directory that is larger on disk is not prefetched.
 const PREFETCH_DIRECTORY_BYTES_MAX: u64 = 128 << 10;
 
@@ -40,8 +45,14 @@ pub enum DirTimes {
     Recent,
 }
 
+/// Identifies one uninterrupted period in which a session holds an `Object` key.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct KeyTenure(u64);
+
 #[derive(Debug)]
 struct Attributes {
+    tenure: KeyTenure,
+
     object: Object,
     /// Set for a directory without the `Entries` key.
     expires_ms: Option<u64>,
@@ -54,6 +65,11 @@ pub struct LeaseCache {
     pub kernel: KernelView,
     /// The files that were opened under a key.
     pub opens: LocalOpens,
+    /// The changes that the primary has yet to acknowledge.
+    pub overlay: Overlay,
+    last_tenure: KeyTenure,
+    /// By scope, where a file was last seen: the scope of the directory, and the hash of the name.
+    positions: HashMap<u64, (u64, u64)>,
     id: u64,
     /// Counts the resets. The reply to a request from before a reset grants nothing.
     generation: u64,
@@ -145,6 +161,7 @@ impl LeaseCache {
                     ticket.sent_ms,
                 );
             }
+            facts.iter().for_each(|it| self.record_positions(it));
         }
     }
 
@@ -184,6 +201,7 @@ impl LeaseCache {
             let target = directory.as_ref().and_then(|it| it.last_target(key.item));
             self.kernel.recall(recall, target, now_ms);
             self.opens.recall(key, recall.number);
+            self.overlay.recall(key);
             self.undisturbed.remove(&key.scope);
             for (_, first) in self
                 .dirty
@@ -229,9 +247,15 @@ impl LeaseCache {
                 let is_older = |known: &Attributes| object.attr_counter < known.object.attr_counter;
                 if is_exact || !self.objects.get(&scope).is_some_and(|it| is_older(it)) {
                     let expires_ms = (!is_exact).then_some(sent_ms + TERM_MS);
+                    self.last_tenure.0 += 1;
+                    let tenure = self
+                        .objects
+                        .get(&scope)
+                        .map_or(self.last_tenure, |it| it.tenure);
                     self.objects.insert(
                         scope,
                         Box::new(Attributes {
+                            tenure,
                             object: *object,
                             expires_ms,
                         }),
@@ -264,6 +288,61 @@ impl LeaseCache {
         }
     }
 
+    fn record_positions(&mut self, fact: &Fact<'_>) {
+        if self.positions.len() >= POSITIONS_MAX {
+            self.positions.clear();
+        }
+        let mut record = |directory, file: Option<Gfid>, hash| {
+            self.positions.extend(file.map(|it| {
+                (
+                    LeaseKey::object(it).scope,
+                    (LeaseKey::object(directory).scope, hash),
+                )
+            }))
+        };
+        match *fact {
+            Fact::Page(directory, _, page) => page
+                .entries
+                .iter()
+                .for_each(|it| record(directory, it.gfid, it.hash)),
+            Fact::Found(it) | Fact::Changed(it) => record(
+                it.parent,
+                it.target.map(|it| it.gfid),
+                name_hash(it.parent, it.name),
+            ),
+            Fact::Attributes(..) | Fact::NewDirectory(_) => {}
+        }
+    }
+
+    /// Returns the cached entries of a directory that has `file`, beginning with those that follow it.
+    pub fn neighbours(&self, file: Gfid) -> impl Iterator<Item = Gfid> {
+        let (scope, hash) = self
+            .positions
+            .get(&LeaseKey::object(file).scope)
+            .copied()
+            .unwrap_or_default();
+        self.directories
+            .get(&scope)
+            .into_iter()
+            .flat_map(move |it| it.targets_from(hash))
+            .map(|it| it.gfid)
+            .filter(move |it| *it != file)
+    }
+
+    /// Returns the attributes of `file` if its key is held, and this mount is not changing it.
+    pub fn unchanged(&self, file: Gfid, now_ms: u64) -> Option<(&Object, KeyTenure)> {
+        let is_changing = self.overlay.objects.contains_key(&file)
+            || self.is_dirty(file)
+            || self.opens.is_changing(file);
+        let object = self
+            .attributes(file, DirTimes::Exact, now_ms)
+            .filter(|_| !is_changing)?;
+        Some((
+            object,
+            self.objects.get(&LeaseKey::object(file).scope)?.tenure,
+        ))
+    }
+
     fn directory_mut(&mut self, gfid: Gfid) -> &mut Directory {
         let directory = self
             .directories
@@ -288,14 +367,20 @@ impl LeaseCache {
 
     /// Returns the cached attributes of `gfid`.
     pub fn attributes(&self, gfid: Gfid, times: DirTimes, now_ms: u64) -> Option<&Object> {
-        let (cached, _) = self.unexpired(gfid, now_ms)?;
-        (times == DirTimes::Recent || cached.expires_ms.is_none()).then_some(&cached.object)
+        Some(self.unexpired(gfid, times, now_ms)?.0)
     }
 
-    fn unexpired(&self, gfid: Gfid, now_ms: u64) -> Option<(&Attributes, u64)> {
-        let cached = self.objects.get(&LeaseKey::object(gfid).scope)?;
-        let until_ms = cached.expires_ms.unwrap_or(u64::MAX).min(self.until_ms);
-        (cached.object.gfid == Some(gfid) && now_ms < until_ms).then_some((cached, until_ms))
+    fn unexpired(&self, gfid: Gfid, times: DirTimes, now_ms: u64) -> Option<(&Object, u64)> {
+        let (object, expires_ms) = match self.overlay.objects.get(&gfid) {
+            Some(pending) => (!pending.is_void).then_some((&pending.object, None))?,
+            None => self
+                .objects
+                .get(&LeaseKey::object(gfid).scope)
+                .map(|it| (&it.object, it.expires_ms))?,
+        };
+        let until_ms = expires_ms.unwrap_or(u64::MAX).min(self.until_ms);
+        let is_current = now_ms < until_ms && (times == DirTimes::Recent || expires_ms.is_none());
+        (object.gfid == Some(gfid) && is_current).then_some((object, until_ms))
     }
 
     /// Drops the attributes of a directory unless they are exact.
@@ -312,12 +397,24 @@ impl LeaseCache {
 
     /// Returns the cached state of a name. `Some(None)` means that it is absent.
     pub fn lookup(&self, parent: Gfid, name: &[u8], now_ms: u64) -> Option<Option<Target>> {
+        if let Some(pending) = self.overlay.objects.get(&parent)
+            && let Some(target) = pending
+                .names
+                .get(name)
+                .map(|it| it.0)
+                .or(pending.created_by.map(|_| None))
+        {
+            return (!pending.is_void && now_ms < self.until_ms).then_some(target);
+        }
         self.directory(parent, now_ms)?.lookup(name)
     }
 
     /// Answers `request` from a complete listing. Entries lack the attributes that are not cached.
     pub fn page(&self, request: &ReadDir, now_ms: u64) -> Option<ReadDirPage> {
-        let mut page = self.directory(request.gfid?, now_ms)?.page(request)?;
+        let gfid = request
+            .gfid
+            .filter(|it| !self.overlay.objects.contains_key(it))?;
+        let mut page = self.directory(gfid, now_ms)?.page(request)?;
         for entry in page.entries.iter_mut().filter(|_| request.plus) {
             entry.object = self
                 .attributes(entry.gfid?, DirTimes::Recent, now_ms)
@@ -336,7 +433,9 @@ impl LeaseCache {
 
     /// Opens the regular file `gfid` for reading without a request, if that is possible.
     pub fn open(&mut self, gfid: Gfid, now_ms: u64) -> Option<(LocalOpenId, Object)> {
-        let is_linked_file = |it: &&Object| it.is_file() && it.nlink > 0;
+        let is_linked_file = |it: &&Object| {
+            it.is_file() && it.nlink > 0 && !self.overlay.objects.contains_key(&gfid)
+        };
         let object = *self
             .attributes(gfid, DirTimes::Exact, now_ms)
             .filter(is_linked_file)?;
@@ -367,8 +466,9 @@ impl LeaseCache {
     /// Returns whether a change to `file` may be buffered. If so, no recall of its `Write` key is
     /// acknowledged until [`LeaseCache::mark_clean`].
     pub fn mark_dirty(&mut self, file: Gfid, now_ms: u64) -> bool {
-        let is_writable =
-            now_ms < self.until_ms && self.writable.contains(&LeaseKey::write(file).scope);
+        let is_writable = now_ms < self.until_ms
+            && self.writable.contains(&LeaseKey::write(file).scope)
+            && !self.overlay.objects.contains_key(&file);
         is_writable && self.dirty.entry(file).or_default().is_none()
     }
 
@@ -379,7 +479,7 @@ impl LeaseCache {
 
     /// Returns whether the primary knows of every open, and has every write.
     pub fn is_settled(&self) -> bool {
-        self.dirty.is_empty() && self.opens.is_empty()
+        self.dirty.is_empty() && self.opens.is_empty() && self.overlay.delegated.is_empty()
     }
 
     /// Returns the files whose buffered changes hold up the acknowledgement.
@@ -399,8 +499,8 @@ impl LeaseCache {
         now_ms: u64,
     ) -> u64 {
         let Some((_, until_ms)) = self
-            .unexpired(gfid, now_ms)
-            .filter(|it| is_reported(&it.0.object))
+            .unexpired(gfid, DirTimes::Recent, now_ms)
+            .filter(|it| is_reported(it.0))
         else {
             return 0;
         };

@@ -102,6 +102,24 @@ impl Directory {
         }
     }
 
+    /// Returns whether the directory is known to have no names other than these `items`.
+    pub fn has_only(&self, items: &HashSet<u64>) -> bool {
+        self.coverage == Coverage::Everything
+            && self
+                .order
+                .values()
+                .chain(&self.unknown)
+                .all(|it| items.contains(it))
+    }
+
+    /// Returns the cached entries in the order of the listing, from `hash` on and then from the start.
+    pub fn targets_from(&self, hash: u64) -> impl Iterator<Item = Target> {
+        self.order
+            .range(hash..)
+            .chain(self.order.range(..hash))
+            .filter_map(|it| self.last_target(*it.1))
+    }
+
     pub fn last_target(&self, item: u64) -> Option<Target> {
         self.names.get(&item)?.target
     }

@@ -175,11 +175,15 @@ impl KernelView {
         }
         let is_revoked = recall.cause() == RecallCause::RecallRevoked;
         match (key.kind(), target) {
-            (KeyKind::Names, _) => self.share(Shared::Everything, now_ms),
-            (KeyKind::Name, Some(_)) if is_revoked => self.share(Shared::Everything, now_ms),
+            (KeyKind::Names, _) | (KeyKind::Name, Some(_)) if is_revoked => {
+                self.share(Shared::Everything, now_ms)
+            }
             (KeyKind::Name, Some(target)) => self.share(Shared::of(key.scope, target), now_ms),
             (KeyKind::Name, None)
-            | (KeyKind::All | KeyKind::Object | KeyKind::Entries | KeyKind::Write, _) => {}
+            | (
+                KeyKind::All | KeyKind::Object | KeyKind::Entries | KeyKind::Names | KeyKind::Write,
+                _,
+            ) => {}
         }
         let task = match key.kind() {
             KeyKind::Write => None,
@@ -224,6 +228,10 @@ impl KernelView {
             self.share(Shared::Everything, now_ms);
         }
         self.tasks.retain(|it| it != task);
+    }
+
+    pub(super) fn all_expired_ms(&self) -> u64 {
+        self.last_timeout_ms + TIMEOUT_SLACK_MS
     }
 
     pub(super) fn first_unacknowledged(&self, now_ms: u64) -> Option<u64> {

@@ -48,12 +48,7 @@ pub struct LocalOpens {
 
 impl LocalOpens {
     pub(super) fn add(&mut self, gfid: Gfid, now_ms: u64) -> Option<LocalOpenId> {
-        if self
-            .changing
-            .iter()
-            .any(|it| it.is_none_or(|it| it == gfid))
-            || self.opens.len() >= OPENS_MAX
-        {
+        if self.is_changing(gfid) || self.opens.len() >= OPENS_MAX {
             return None;
         }
         self.last.0 += 1;
@@ -66,6 +61,12 @@ impl LocalOpens {
             },
         );
         Some(self.last)
+    }
+
+    pub(super) fn is_changing(&self, gfid: Gfid) -> bool {
+        self.changing
+            .iter()
+            .any(|it| it.is_none_or(|it| it == gfid))
     }
 
     /// Forgets an open that was closed or registered.

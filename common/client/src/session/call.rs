@@ -96,6 +96,7 @@ impl Session {
         let mut request = Request {
             caller: Some(call.caller),
             ops: call.ops,
+            logged: call.logged,
             split_work: call.split_work.into(),
             for_set: call.requester != Requester::Client,
             mirror: match call.requester {

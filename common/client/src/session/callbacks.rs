@@ -124,6 +124,8 @@ pub trait CallbackHandler: Send + Sync {
     fn invalidate(&self, task: &KernelTask);
     /// Sends the buffered changes to `file`, and waits a limited time for them.
     fn flush(&self, file: Gfid);
+    /// Begins to return the delegations that have been recalled.
+    fn return_delegations(&self);
 }
 
 impl Session {
@@ -137,6 +139,7 @@ impl Session {
     }
 
     fn complete_recalls(&self, handler: &dyn CallbackHandler) {
+        handler.return_delegations();
         let dirty = self.lease_cache().files_to_flush();
         dirty.into_iter().for_each(|file| handler.flush(file));
         let next = || self.lease_cache().kernel.next_task(now_ms()).cloned();

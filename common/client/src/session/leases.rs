@@ -74,9 +74,14 @@ impl Session {
     /// Passes the successful `reply` of a primary to the cache.
     pub(super) fn update_lease(&self, ticket: Option<Ticket>, request: &Request, reply: &Reply) {
         if let Some(ticket) = ticket {
-            let facts = facts_of(&request.ops, &reply.results);
-            self.lease_cache()
-                .on_reply(&ticket, reply.lease.as_ref(), &facts, now_ms());
+            let facts = facts_of(request, &reply.results);
+            let (mut cache, now_ms) = (self.lease_cache(), now_ms());
+            cache.on_reply(&ticket, reply.lease.as_ref(), &facts, now_ms);
+            if let Some(time) = reply.lease.as_ref().and_then(|it| it.time) {
+                cache
+                    .overlay
+                    .set_clock(time, ticket.sent_ms, (mortar_sys::now(), now_ms));
+            }
         }
     }
 
@@ -98,7 +103,12 @@ impl Session {
         call: &Call<'_>,
         waiting: &WaitPolicy,
     ) -> Result<Option<Changing<'_>>, FsError> {
-        let op = call.ops.last().and_then(|it| it.op.as_ref());
+        // The files in a change log have no local opens.
+        let op = call
+            .ops
+            .last()
+            .and_then(|it| it.op.as_ref())
+            .filter(|_| call.logged.is_empty());
         let (file, may_free) = match (call.idempotency, op) {
             (Idempotency::Read | Idempotency::Repeatable, _) | (_, None) => return Ok(None),
             (_, Some(op::Op::Unlink(unlink))) => (unlink.gfid, true),

@@ -208,6 +208,16 @@ impl OpenState {
         }
     }
 
+    /// Forgets a new file whose create has not been sent, if the caller has its last handle and the application
+    /// has closed its own. Returns whether it has.
+    pub fn forget_unsent(&self, gfid: Gfid) -> bool {
+        let mut state = self.lock();
+        let is_unused = |it: &OpenObject| {
+            it.handles == 1 && it.stage == Stage::Registered && it.open_expected_until.is_none()
+        };
+        state.held.get(&gfid).is_some_and(is_unused) && state.held.remove(&gfid).is_some()
+    }
+
     /// Returns up to `max` files that the caller must now close at this replica set's primary, and
     /// marks them as being released. Selects files that are still open there but have had no local
     /// handle for at least `age`. Skips files that are expected to be opened again.

@@ -6,7 +6,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use mortar_common::FsError;
 use mortar_common::placement::SetIndex;
-use mortar_proto::data::{Caller, Op, Result as OpResult, SplitWork};
+use mortar_proto::data::{Caller, Logged, Op, Result as OpResult, SplitWork};
 
 use super::{IncarnationNumber, Journal, Requester};
 
@@ -44,6 +44,8 @@ pub struct Call<'a> {
     pub caller: Caller,
     /// The operations, executed in order.
     pub ops: Vec<Op>,
+    /// For a batch of a change log, the details of each operation.
+    pub logged: Vec<Logged>,
     /// The data of the writes, in the order of the operations.
     pub payload: &'a [u8],
     /// Whether the request can be retried in a new session.
@@ -65,6 +67,7 @@ impl Call<'_> {
             caller,
             ops,
             payload: &[],
+            logged: Vec::new(),
             idempotency,
             split_work: SplitWork::SplitNone,
             requester: Requester::Client,

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use mortar_client::lease::DirTimes;
 use mortar_client::session::open_state::Registration;
 use mortar_client::session::{CallReply, Idempotency, Session};
 use mortar_common::{FsError, Gfid};
-use mortar_proto::data::{Caller, GetAttr, LockKind, Open, Read, ReleaseOwner, op, result};
+use mortar_proto::data::{Caller, GetAttr, LockKind, Object, Open, Read, ReleaseOwner, op, result};
 use mortar_sys::now_ms;
 
 use super::handles::{File, PrefetchedData};
@@ -119,6 +120,15 @@ impl Fs {
                 .local_open
                 .get_or_init(|| open);
             return Ok(opened);
+        }
+        // rsync opens a new file again to change its mode.
+        if flags & libc::O_ACCMODE == libc::O_RDONLY
+            && !truncate
+            && registration == Registration::AlreadyRegistered
+            && let Some(attrs) =
+                logged_file(&session, gfid).and_then(|it| self.inodes.update_attrs(&it, asked_at))
+        {
+            return Ok(self.finish_open(&session, (node, gfid), &attrs, flags, None));
         }
         let (first, effect) = if truncate || registration == Registration::Needed {
             let kill_suidgid = truncate && kill.resolve(|| is_unprivileged(&caller));
@@ -332,6 +342,7 @@ impl Fs {
         self.flush_writes(caller, file.gfid)?;
         if file.is_writable {
             file.check_writes()?;
+            self.change_logs.check()?;
         }
         file.check_locks()
     }
@@ -426,4 +437,11 @@ fn prefetched_data(reply: &CallReply, attrs: &Attrs) -> Option<PrefetchedData> {
         data_counter,
         sent_at: reply.sent_at,
     })
+}
+
+/// Returns the attributes of a new file that is still in the change log.
+fn logged_file(session: &Session, gfid: Gfid) -> Option<Object> {
+    let cache = session.leased()?;
+    cache.overlay.objects.get(&gfid)?.private_to?;
+    cache.attributes(gfid, DirTimes::Exact, now_ms()).copied()
 }

@@ -103,7 +103,7 @@ impl Fs {
                 .last_page
                 .record_read(caller.pid, || self.is_raise_blocked());
         }
-        let (bytes, source) = self.read_from_handle(caller, node, &file, offset, len)?;
+        let (bytes, source) = self.read_from_handle(caller, node, &file, (offset, len), target)?;
         let mapping = &zeros.direct_mapping;
         let refresh = match target {
             ReadTarget::Application => source
@@ -127,8 +127,8 @@ impl Fs {
         caller: Caller,
         node: NodeId,
         file: &File,
-        offset: u64,
-        len: u32,
+        (offset, len): (u64, u32),
+        target: ReadTarget,
     ) -> FsResult<(Bytes, Option<(Object, Instant)>)> {
         self.check_handle(file)?;
         self.flush_writes(caller, file.gfid)?;
@@ -152,8 +152,26 @@ impl Fs {
             offset,
             len,
         };
-        let ops = vec![op::Op::Read(read)];
-        let mut reply = self.send_ops_for_files(&[file], caller, ops, &[], Idempotency::Read)?;
+        let is_plain = target == ReadTarget::PageCache
+            && file.pages != PageCacheMode::Direct
+            && !file.eof_zeros.last_page.has_appends();
+        if is_plain && let Some(bytes) = self.take_read_ahead(&read) {
+            return Ok((bytes, None));
+        }
+        let mut reply = match is_plain
+            .then(|| self.read_with_neighbours(caller, file, read))
+            .transpose()?
+            .flatten()
+        {
+            Some(reply) => reply,
+            None => self.send_ops_for_files(
+                &[file],
+                caller,
+                vec![op::Op::Read(read)],
+                &[],
+                Idempotency::Read,
+            )?,
+        };
         let (result, payload) = (reply.take(0)?, reply.payload);
         let source = result.objects.first().map(|it| (*it, reply.sent_at));
         match result.ok {
@@ -287,6 +305,9 @@ impl Fs {
         let is_plain = !(flags.direct || flags.append || flags.sync)
             && offset < BUFFERED_OFFSET_MAX
             && (1..=UPDATE_BYTES_MAX).contains(&bytes.len());
+        if flags.direct {
+            self.stop_logging_to(file.gfid);
+        }
         // A hole counts towards a quota, which cannot refuse a buffered write.
         let may_exceed_quota =
             || self.router.has_quotas() && offset > self.buffered_size(node, file.gfid);

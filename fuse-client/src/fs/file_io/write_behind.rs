@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use mortar_client::session::{Precondition, Session, WaitPolicy};
 use mortar_common::{FsError, Gfid};
-use mortar_proto::data::{Caller, Fsync, Link, LockType, Rename, SetAttr, SetTime, op, set_time};
+use mortar_proto::data::{Caller, Fsync, Link, LockType, Rename, SetAttr, SetTime, op};
 use mortar_proto::routing_target;
 use mortar_sys::{HashMap, Mutex, MutexGuard, Signal, now_ms};
 
@@ -269,8 +269,10 @@ impl Fs {
     /// Fails if that takes longer than `timeout`.
     pub fn drain_buffers(&self, pause: Duration, timeout: Duration) -> FsResult<()> {
         self.write_behind.lock().suspended_until_ms = now_ms() + pause.as_millis() as u64;
+        let deadline = mortar_sys::now() + timeout;
+        self.drain_change_logs(pause, deadline)?;
         self.write_behind
-            .flush(None, |_| WaitPolicy::until(mortar_sys::now() + timeout))
+            .flush(None, |_| WaitPolicy::until(deadline))
     }
 
     /// Flushes `file`. Returns whether `op` has succeeded in the same request.
@@ -280,6 +282,7 @@ impl Fs {
         file: Gfid,
         op: Fsync,
     ) -> FsResult<bool> {
+        self.flush_logs_before(caller, &op::Op::Fsync(op))?;
         let sync = self
             .write_behind
             .lock()
@@ -294,6 +297,7 @@ impl Fs {
     pub(in crate::fs) fn flush_before(&self, caller: Caller, op: &op::Op) -> FsResult<()> {
         let flush =
             |file: Option<Gfid>| self.write_behind.flush(file, |it| it.wait_policy(&caller));
+        self.flush_logs_before(caller, op)?;
         // A file that lacks its data must not get a new name.
         let publish = |files: &[Option<Gfid>]| {
             flush(None)?;
@@ -323,11 +327,8 @@ impl Fs {
 }
 
 fn explicit_time(time: SetTime) -> Option<Timestamp> {
-    match time.when? {
-        set_time::When::At(at) => Some(Timestamp {
-            secs: at.secs,
-            nanos: at.nanos,
-        }),
-        set_time::When::Now(_) => None,
-    }
+    time.explicit().map(|it| Timestamp {
+        secs: it.secs,
+        nanos: it.nanos,
+    })
 }

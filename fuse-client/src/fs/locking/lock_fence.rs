@@ -63,7 +63,11 @@ impl Precondition for Fence<'_> {
         match self.needs {
             NeededLocks::OfHandles(_) => Ok(()),
             NeededLocks::ForBuffer(file, since_ms) => self.fs.check_buffer_locks(file, since_ms),
-            NeededLocks::OfProcess(_) => self.fs.check_process_locks(self.caller),
+            NeededLocks::OfProcess(_) => self
+                .fs
+                .change_logs
+                .check()
+                .and_then(|()| self.fs.check_process_locks(self.caller)),
         }
     }
 }

@@ -163,6 +163,10 @@ impl Fs {
                 .record_write(node, attrs.data_counter, WriteOrigin::Syscall);
         }
         self.inodes.record_reported(node, &attrs);
+        // No recall can overtake the reply to a logged change.
+        if InFlight::current().is_some_and(|it| it.delegation.get().is_some()) {
+            return Ok((attrs, self.attr_timeout(gfid, &attrs, sent_at)?));
+        }
         Ok((attrs, self.changed_attr_timeout(gfid, sent_at)))
     }
 }

@@ -80,6 +80,7 @@ impl Fs {
             ..GetAttr::default()
         });
         let call = Call::new(caller, vec![Op { op: Some(get) }], Idempotency::Read);
+        self.flush_logs(caller)?;
         let (mut sets, mut down) = (self.router.sets(), Vec::new());
         sets.sort_by_key(|it| Some(*it) != first);
         for set in sets {

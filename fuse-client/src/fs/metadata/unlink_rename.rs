@@ -429,7 +429,11 @@ impl Fs {
         let go_on = || session.check_wait(&waiting);
         // The release can be combined with the unlink only if both go to the same replica set.
         let is_remote = parent.is_some_and(|it| self.home_of(it) != self.home_of(gfid));
-        if removal == Removal::RmDir || is_remote || !opens.take_if_idle(gfid, &go_on)? {
+        if removal == Removal::RmDir
+            || is_remote
+            || parent.is_some_and(|it| self.is_delegated(&session, it))
+            || !opens.take_if_idle(gfid, &go_on)?
+        {
             return self.send_removal(caller, op);
         }
         let release = op::Op::Release(Release {

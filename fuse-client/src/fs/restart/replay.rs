@@ -5,7 +5,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use mortar_client::records::{Kept, Store};
 use mortar_client::session::{Call, CallReply, Idempotency, Journal};
@@ -29,6 +29,8 @@ thread_local! {
 pub struct InFlight {
     pub(in crate::fs) journal: Journal,
     replay: Option<Box<Replay>>,
+    /// Set if the change is logged. The delegation is not returned before the kernel has the reply.
+    pub(in crate::fs) delegation: OnceLock<Arc<()>>,
 }
 
 /// A predecessor's call, with the guards that its thread held.
@@ -59,6 +61,7 @@ impl InFlight {
         Arc::new(InFlight {
             journal: Journal::new(id, store),
             replay: None,
+            delegation: OnceLock::new(),
         })
     }
 
@@ -283,6 +286,7 @@ impl Fs {
                 let replay = Some(Box::new(Replay::new(self, call.clone(), &mut unlocks)));
                 *request = Arc::new(InFlight {
                     journal: Journal::inherit(call, session.as_deref()),
+                    delegation: OnceLock::new(),
                     replay,
                 });
             }

@@ -191,3 +191,17 @@ fn copy_tree(from: &Path, to: &Path) {
         to.display()
     ));
 }
+
+static STALL: std::sync::Mutex<Option<(Host, std::time::Duration)>> = std::sync::Mutex::new(None);
+
+/// Makes the next write of file data on `host` take `time`.
+pub fn stall_next_write(host: Host, time: std::time::Duration) {
+    *STALL.lock().unwrap() = Some((host, time));
+}
+
+pub(super) fn delay(access: mortar_sys::DiskAccess) {
+    let stall = STALL.lock().unwrap().take_if(|it| {
+        access == mortar_sys::DiskAccess::Write && it.0 == super::Process::current().host()
+    });
+    stall.inspect(|it| super::scheduler::sleep(it.1));
+}

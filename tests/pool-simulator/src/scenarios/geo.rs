@@ -34,6 +34,7 @@ scenarios! {
     a_primary_that_has_lost_data_stops_its_session { replicas: 1, parts: &[Geo] }
     a_round_sends_no_rotten_block { parts: &[Geo] }
     a_drill_replaces_no_real_data { parts: &[Geo] }
+    a_session_continues_after_a_split_brain { peers: 2, parts: &[Geo] }
 }
 
 fn far(world: &World) -> &Secondary {
@@ -396,4 +397,14 @@ fn a_drill_replaces_no_real_data(world: &World, _: &mut Random) {
     );
     assert_eq!(kept, [&b"file"[..], b"drill"]);
     world.pool.geo("promote force");
+}
+
+fn a_session_continues_after_a_split_brain(world: &World, _: &mut Random) {
+    world.apps()[0].commit("old");
+    sync(world);
+    world.pool.geo("config interval 2");
+    super::merges::diverge(world, |app, side| app.commit(&side.to_string()));
+    world.wait_for_contents("/top", &["0", "1", "old"]);
+    world.pool.wait_healed();
+    sync(world);
 }

@@ -40,6 +40,8 @@ impl<'a> Run<'a> {
             .iter()
             .flat_map(|root| root.children.iter().map(|it| it.1).chain([root.gfid]));
         let _recalled = self.set.recall_leases(objects.collect());
+        self.set
+            .recall_delegations(&Vec::from_iter(self.roots.iter().map(|it| it.gfid)))?;
         let locks = self.freeze_announced()?;
         let links = self.roots.iter().map(|it| it.links.len() as u32).sum();
         copier.set_deadline(self.set.now() + CUTOVER_TIMEOUT + TIME_PER_LINK * links);

@@ -143,6 +143,8 @@ impl Run<'_> {
         {
             return Err(FsError::NoSpace.into());
         }
+        // The log of a mount may have further writes to a new file.
+        self.set.recall_delegations(&[parent])?;
         let nonce = xxh3_64_with_seed(name, self.batch.attempt ^ parent.lo);
         let keys = Keys::for_entry(parent, name);
         self.order(keys, |it| it.detach((parent, name), nonce, entry_set))

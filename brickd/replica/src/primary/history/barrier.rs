@@ -2,7 +2,7 @@
 //!
 //! | phase | effect in each set | the failure that it prevents |
 //! |---|---|---|
-//! | quiesce | renames and rmdirs wait; buffered writes are flushed | a directory has two names; a returned write is missing |
+//! | quiesce | renames and rmdirs wait; buffered writes and change logs are flushed | a directory has two names; a returned write is missing |
 //! | hold | all changes wait | data goes to a set that is cut, then its commit record to one that is not |
 //! | cut | changes are saved for the new folder, and continue | |
 //! | seal | the bricks are synced, and the folder is marked ready | a power loss changes a ready snapshot |
@@ -133,7 +133,7 @@ impl Replica {
     }
 
     /// Begins the attempt to take the snapshot `number`.
-    pub fn quiesce(&self, number: u32) -> Result<(), FsError> {
+    pub fn quiesce(self: &Arc<Self>, number: u32) -> Result<(), FsError> {
         let tenure = self.tenure().ok_or(FsError::Busy)?;
         let mut state = tenure.history.barrier.wait_while(|_| false);
         if state.phase == Phase::Open && state.number < number {
@@ -142,6 +142,7 @@ impl Replica {
         }
         drop(state);
         self.flush_write_leases();
+        self.flush_change_logs().map_err(|_| FsError::Busy)?;
         tenure
             .history
             .barrier

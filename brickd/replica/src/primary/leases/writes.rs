@@ -1,5 +1,6 @@
 //! Decides which files may have a write lease, and makes requests wait for its recall.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use mortar_sys::{MutexGuard, now_ms};
 use crate::Replica;
 
 /// With less free space, writes are not buffered, so that write(2) itself reports ENOSPC.
-const FREE_BYTES_MIN: u64 = 256 << 20;
+pub(super) const FREE_BYTES_MIN: u64 = 256 << 20;
 /// Maximum number of projects that are remembered. One more revokes all leases.
 const PROJECTS_MAX: usize = 8_192;
 /// A longer gap between two periodic checks means that this host was stalled.
@@ -31,6 +32,10 @@ pub(super) struct WriteLeases {
 }
 
 impl WriteLeases {
+    pub fn is_enabled(&self) -> bool {
+        self.is_enabled.load(Ordering::SeqCst)
+    }
+
     pub fn may_exist(&self) -> bool {
         self.was_enabled.load(Ordering::SeqCst)
     }
@@ -47,9 +52,12 @@ impl Replica {
     }
 
     /// Ends write-behind before a clean stop. No replica may be left to accept the buffers afterwards.
-    pub(crate) fn drain_write_leases(&self) {
+    pub(crate) fn drain_write_leases(self: &Arc<Self>) {
         self.leases.writes.is_enabled.store(false, Ordering::SeqCst);
         self.flush_write_leases();
+        // A successor still knows the delegations.
+        let _ = self.flush_change_logs();
+        self.linger_for_logs();
     }
 
     /// Waits until the clients have sent the writes that they buffer now.
@@ -72,7 +80,7 @@ impl Replica {
             .get(at)?
             .objects
             .first()
-            .filter(|_| self.leases.writes.may_exist())?;
+            .filter(|_| self.leases.writes.may_exist() && request.logged.is_empty())?;
         let is_plain_op = match request.ops[at].op.as_ref()? {
             OpKind::Write(write) => !write.append && !write.sync,
             OpKind::Open(open) if open.truncate => true,
@@ -84,19 +92,24 @@ impl Replica {
         let is_plain_file = object.mode & (libc::S_IFMT | libc::S_ISUID | libc::S_ISGID)
             == libc::S_IFREG
             && object.presence & (Presence::AclAccess as u32 | Presence::Capability as u32) == 0;
-        let is_enabled = self.leases.writes.is_enabled.load(Ordering::SeqCst);
-        // A merge would end the session of a standalone replica, and discard its buffers.
         Some((
             object.gfid?,
-            is_enabled
+            self.may_buffer_in(ProjectId(object.project))
                 && self.check_space_for_buffers(ProjectId(object.project))
                 && is_plain_op
                 && is_plain_file
-                && !self.is_standalone()
-                && !self.is_quiesced()
-                && !self.is_fenced(object.project)
                 && request.confined_to == 0,
         ))
+    }
+
+    /// Returns whether a mount may acknowledge changes in `project` before it sends them, given the space.
+    pub(super) fn may_buffer_in(&self, project: ProjectId) -> bool {
+        // A merge would end the session of a standalone replica, and discard its buffers.
+        self.leases.writes.is_enabled()
+            && !self.expects_stop()
+            && !self.is_standalone()
+            && !self.is_quiesced()
+            && !self.is_fenced(project.0)
     }
 
     /// Returns whether the disk and the quota of `project` have space for buffered writes. When that

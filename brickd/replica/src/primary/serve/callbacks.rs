@@ -163,6 +163,13 @@ impl CallbackChannels {
         live_channel(&mut state, session).is_some().then_some(state)
     }
 
+    /// Asks the client of `session` to poll, unless it does.
+    pub fn summon(&self, session: SessionId) {
+        let summons = self.summons.lock().get(&session).and_then(Weak::upgrade);
+        let is_polling = self.lock().get(&session).is_some_and(|it| it.is_polling);
+        summons.filter(|_| !is_polling).inspect(|it| it.send());
+    }
+
     /// Makes the long poll of `session` check whether it should keep waiting.
     pub fn wake(&self, session: SessionId) {
         let wakeup = self.lock().get(&session).map(|it| it.wakeup.clone());

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use brickd_namespace::Origin;
-use brickd_namespace::keys::{Keys, keys_of_op};
+use brickd_namespace::keys::Keys;
 use brickd_namespace::lease_table::{Author, broken_by};
 use brickd_namespace::plan::{
     self, Context, OtherSets, Plan, PlanError, Planned, Prerequisite, RemoteRequest, Work,
@@ -18,11 +18,12 @@ use mortar_proto::data::{Recorded, ReplyStatus, SplitWork};
 use mortar_sys::now_ms;
 
 use super::operation::{Lease, Operation};
+use super::pipeline::{Guards, Pipeline};
 use super::{NotServed, READY_TIMEOUT, brick_failed};
 use crate::Replica;
 use crate::core::WaitFor;
 use crate::primary::conflict_scheduler::KeyGuard;
-use crate::primary::history::{Delay, HistoryFailure};
+use crate::primary::history::{Delay, HistoryFailure, Pass};
 use crate::primary::leases::{Recalled, author_of};
 use crate::primary::order::ChangeError;
 use crate::primary::quota::{Admission, OtherUsage, Verdict};
@@ -108,13 +109,24 @@ impl Replica {
         others: Option<OtherSets<'_>>,
         usage: &dyn OtherUsage,
     ) -> Result<Attempt, NotServed> {
-        let mut keys = keys_of_op(operation.op, operation.requester(), operation.previous);
+        let mut keys = operation.keys();
         let mut retries = Retries::new(operation);
         let mut admission = Admission::new(self, usage);
+        // Only a request to another set can have taken effect before the steps are ordered.
+        let unexecuted = |status: NotServed| match others.is_none_or(|it| it.replies.is_empty()) {
+            true => status.without_effect(),
+            false => status,
+        };
         loop {
             let guard = self.lock_keys(keys.clone());
             if let Some(recorded) = self.cached_outcome(operation.origin)? {
                 return Ok(Attempt::Cached(recorded));
+            }
+            if let delegated @ [_, ..] = &self.delegated_to_others(operation, &keys)[..] {
+                drop(guard);
+                self.recall_delegations_for(operation, delegated)
+                    .map_err(unexecuted)?;
+                continue;
             }
             let context = self.plan_context(operation, &keys, others);
             let mut next = self.plan_change(operation, &context, &mut retries)?;
@@ -139,13 +151,7 @@ impl Replica {
                     match self.resolve_delay(delay, others) {
                         Ok(more) => keys = keys.union(&more),
                         Err(HistoryFailure::Refused(error)) => return Ok(Attempt::Refused(error)),
-                        // Only a request to another set can have taken effect so far.
-                        Err(HistoryFailure::NotServed(status))
-                            if others.is_none_or(|it| it.replies.is_empty()) =>
-                        {
-                            return Err(status.without_effect());
-                        }
-                        Err(HistoryFailure::NotServed(status)) => return Err(status),
+                        Err(HistoryFailure::NotServed(status)) => return Err(unexecuted(status)),
                     }
                     continue;
                 }
@@ -181,12 +187,53 @@ impl Replica {
         }
     }
 
-    /// Amends the steps of `next` for the snapshots. The result must live until they are applied.
-    fn admit_next(
+    /// Plans a logged change if nothing is in its way. The caller has other changes in flight, so this waits
+    /// for no conflict key.
+    pub(super) fn admit_at_once(
         &self,
-        next: &mut Next,
-        context: &Context<'_>,
-    ) -> Result<Option<impl Sized + use<>>, Delay> {
+        operation: &Operation<'_>,
+        others: Option<OtherSets<'_>>,
+    ) -> Option<(Box<Planned>, Guards<'_>)> {
+        let mut keys = operation.keys();
+        loop {
+            let guard = self
+                .scheduler
+                .try_acquire(keys.clone())?
+                .in_tenure(self.lock_core().succession());
+            if self.cached_outcome(operation.origin).ok()?.is_some()
+                || !self.delegated_to_others(operation, &keys).is_empty()
+            {
+                return None;
+            }
+            let context = self.plan_context(operation, &keys, others);
+            let mut next = self
+                .plan_change(operation, &context, &mut Retries::new(operation))
+                .ok()?;
+            let recalled = Some(self.recall_for(&next, operation)).filter(|it| !it.had_holders)?;
+            match (self.admit_next(&mut next, &context), next) {
+                (_, Next::Acquire(more)) | (Err(Delay::Keys(more)), _) => keys = keys.union(&more),
+                (Ok(pass), Next::Order(planned))
+                    if planned.is_self_contained()
+                        && !self.has_other_writer(&planned.touched, operation.requester()) =>
+                {
+                    return Some((
+                        planned,
+                        Guards {
+                            _keys: guard,
+                            _recalled: Some(recalled),
+                            _pass: pass,
+                        },
+                    ));
+                }
+                (_, Next::Order(_) | Next::Return(_) | Next::Prepare(_) | Next::Remove(_)) => {
+                    return None;
+                }
+            }
+        }
+    }
+
+    /// Amends the steps of `next` for the snapshots. The result must live until they are applied.
+    fn admit_next(&self, next: &mut Next, context: &Context<'_>) -> Result<Option<Pass>, Delay> {
         let ((keeps, pass), steps) = match next {
             Next::Order(planned) => (
                 self.admit_steps(planned.steps_mut(), context)?,
@@ -211,6 +258,8 @@ impl Replica {
             Some(OpKind::SetProject(_)) if self.is_standalone() => {
                 return Err(FsError::Again.into());
             }
+            // It has been acknowledged.
+            Some(_) if operation.logged().is_some() => None,
             // A restore removes files last, so it may exceed a limit meanwhile.
             Some(op) if operation.requester().is_some() && operation.request.mirror == 0 => {
                 plan::growth_of(op, planned, context)?
@@ -251,7 +300,15 @@ impl Replica {
         retries: &mut Retries,
     ) -> Result<Next, NotServed> {
         let refuse = |error| Next::Return(Attempt::Refused(error));
-        Ok(match plan::plan(operation.op, context) {
+        let plan = match (
+            operation.logged(),
+            self.delegation_refusal(operation.op, operation.requester()),
+        ) {
+            (Some(logged), _) => plan::plan_logged(operation.op, logged, context),
+            (None, Some(error)) => return Ok(refuse(error)),
+            (None, None) => plan::plan(operation.op, context),
+        };
+        Ok(match plan {
             Err(PlanError::Brick(failure)) => return Err(brick_failed(&failure)),
             Err(PlanError::Frozen(migration)) => {
                 let frozen = NotServed::frozen(migration);
@@ -364,8 +421,19 @@ impl Replica {
             }
             Work::MemoryOnly(_) | Work::Disk(_) => (WaitFor::Everyone, Lease::Confirmed),
         };
-        if matches!(operation.op.op, Some(OpKind::Update(_))) {
-            return match self.order_pipelined(&planned, operation, guard) {
+        if matches!(operation.op.op, Some(OpKind::Update(_))) || operation.logged().is_some() {
+            let (mut pipeline, guards) = (
+                Pipeline::new(self),
+                Guards {
+                    _keys: guard,
+                    _recalled: None,
+                    _pass: None,
+                },
+            );
+            return match pipeline
+                .order(&planned, operation, guards)
+                .and_then(|()| pipeline.drain())
+            {
                 Ok(()) => Ok(Attempt::Applied(planned, lease)),
                 Err(ChangeError::NoSpace) => Ok(Attempt::Refused(FsError::NoSpace)),
                 Err(error) => Err(error.into()),

@@ -1,6 +1,7 @@
 //! One operation of a request, and its result, as they pass between a replica and the layer above.
 
 use brickd_namespace::Origin;
+use brickd_namespace::keys::{Keys, keys_of_logged, keys_of_op};
 use brickd_namespace::plan::{self, PlanError};
 use bytes::Bytes;
 use mortar_common::{Gfid, SessionId};
@@ -48,6 +49,19 @@ impl<'a> Operation<'a> {
             caller: Caller::default(),
             previous: None,
             payload: Bytes::new(),
+        }
+    }
+
+    /// Returns the details of an entry of a change log.
+    pub fn logged(&self) -> Option<&'a data::Logged> {
+        self.request.logged.get(self.origin.index as usize)
+    }
+
+    /// Returns the conflict keys that are known before planning.
+    pub(super) fn keys(&self) -> Keys {
+        match self.logged() {
+            Some(logged) => keys_of_logged(self.op, logged, self.requester()),
+            None => keys_of_op(self.op, self.requester(), self.previous),
         }
     }
 

@@ -1,31 +1,88 @@
-//! Replicates the steps of an `Update` in one round trip. The backups apply them in order, because they
-//! share a conflict key.
+//! Replicates many steps in one round trip: those of an `Update`, or of the entries of a change log. The
+//! backups apply them in order, because they share a conflict key.
+//!
+//! An entry joins the pipeline only if its conflict keys are free at once. Otherwise a create would be planned
+//! before its directory exists, or two batches would wait for each other's keys.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use brickd_namespace::plan::Planned;
+use brickd_namespace::plan::{OtherSets, Planned};
+use mortar_proto::data::LogStamp;
 use mortar_proto::data::change::Step;
 
 use super::{Operation, READY_TIMEOUT};
 use crate::Replica;
 use crate::core::WaitFor;
 use crate::primary::conflict_scheduler::KeyGuard;
+use crate::primary::history::{HistoryFailure, Pass};
+use crate::primary::leases::Recalled;
 use crate::primary::order::ChangeError;
 use crate::primary::pending::Waiter;
+use crate::primary::space::Charge;
 use crate::primary::streams::OrderedChange;
 
-impl Replica {
-    /// Blocks until all in-sync replicas have applied the steps of `planned`. Releases `guard` once the
-    /// last is applied locally.
-    pub(super) fn order_pipelined(
-        self: &Arc<Self>,
+/// What an operation holds until its steps are applied locally.
+pub(super) struct Guards<'a> {
+    pub _keys: KeyGuard<'a>,
+    pub _recalled: Option<Recalled<'a>>,
+    pub _pass: Option<Pass>,
+}
+
+/// The steps that one request has in flight. Dropping it completes them.
+pub struct Pipeline<'a> {
+    replica: &'a Arc<Replica>,
+    in_flight: Vec<(Arc<OrderedChange>, Arc<Waiter>)>,
+    held: Vec<(Guards<'a>, Charge<'a>)>,
+}
+
+impl<'a> Pipeline<'a> {
+    /// Creates an empty pipeline.
+    pub fn new(replica: &'a Arc<Replica>) -> Self {
+        Pipeline {
+            replica,
+            in_flight: Vec::new(),
+            held: Vec::new(),
+        }
+    }
+
+    /// Returns whether the pipeline holds no conflict key.
+    pub fn is_empty(&self) -> bool {
+        self.held.is_empty()
+    }
+
+    /// Orders the logged `operation` unless it must wait for something. Returns whether it has.
+    ///
+    /// # Errors
+    /// The failure of this or an earlier operation.
+    pub fn try_add(
+        &mut self,
+        operation: &Operation<'_>,
+        others: Option<OtherSets<'_>>,
+    ) -> Result<bool, HistoryFailure> {
+        let Some((planned, guards)) = self.replica.admit_at_once(operation, others) else {
+            return Ok(false);
+        };
+        self.order(&planned, operation, guards)?;
+        Ok(true)
+    }
+
+    /// Blocks until all in-sync replicas have applied the steps in flight.
+    ///
+    /// # Errors
+    /// The failure of one of them.
+    pub fn complete(&mut self) -> Result<(), HistoryFailure> {
+        Ok(self.drain()?)
+    }
+
+    pub(super) fn order(
+        &mut self,
         planned: &Planned,
         operation: &Operation<'_>,
-        guard: KeyGuard<'_>,
+        guards: Guards<'a>,
     ) -> Result<(), ChangeError> {
-        let _charge = self.charge_space(planned);
-        let (mut input, mut in_flight) = (operation.payload.clone(), Vec::new());
+        let (replica, mut input) = (self.replica, operation.payload.clone());
+        let charge = replica.charge_space(planned);
         for (at, step) in planned.steps().enumerate() {
             let payload = input.split_to(if let Step::Write(write) = step {
                 write.len as usize
@@ -34,45 +91,60 @@ impl Replica {
             });
             let origin = planned.origin_of_step(at, operation.origin);
             if origin != operation.origin {
-                self.usage.add_written(payload.len() as u64);
+                replica.usage.add_written(payload.len() as u64);
             }
+            let stamp = operation.logged().map(|it| LogStamp {
+                session: operation.origin.session,
+                time: it
+                    .amended
+                    .filter(|_| !matches!(step, Step::Create(_)))
+                    .or(it.time),
+            });
             let order = |timeout| {
-                self.order(
+                replica.order_stamped(
                     &mut |_| Some(step.clone()),
                     payload.clone(),
-                    origin,
+                    (origin, stamp),
                     WaitFor::Everyone,
                     timeout,
                 )
             };
-            let ordered = order(Duration::ZERO).or_else(|_| {
-                // A joining replica waits for the changes in flight.
-                self.complete_all(&std::mem::take(&mut in_flight), None)?;
-                order(READY_TIMEOUT)
-            });
-            in_flight.push(ordered?);
+            // A joining replica waits for the changes in flight.
+            let ordered = order(Duration::ZERO)
+                .or_else(|_| self.drain().and_then(|()| order(READY_TIMEOUT)))?;
+            self.in_flight.push(ordered);
         }
-        self.complete_all(&in_flight, Some(guard))
+        self.held.push((guards, charge));
+        Ok(())
     }
 
-    /// Completes `changes` in sequence. Releases `guard` once the last is applied locally.
-    fn complete_all(
-        self: &Arc<Self>,
-        changes: &[(Arc<OrderedChange>, Arc<Waiter>)],
-        mut guard: Option<KeyGuard<'_>>,
-    ) -> Result<(), ChangeError> {
-        for (done, (change, waiter)) in (1..).zip(changes) {
-            match self.complete_change(change, waiter, guard.take_if(|_| done == changes.len())) {
-                Ok(()) => {}
-                Err(ChangeError::NoSpace) => {
-                    // The last change would record a success in the reply cache.
-                    let mut rest = changes[done..].iter();
-                    rest.try_for_each(|(change, _)| self.discard_when_possible(change))?;
-                    return Err(ChangeError::NoSpace);
-                }
-                Err(error) => return Err(error),
+    pub(super) fn drain(&mut self) -> Result<(), ChangeError> {
+        let (replica, changes) = (self.replica, std::mem::take(&mut self.in_flight));
+        let (guards, _charges): (Vec<_>, Vec<_>) = self.held.drain(..).unzip();
+        replica.streams.flush();
+        for (done, (change, waiter)) in (1..).zip(&changes) {
+            let applied = replica.apply_when_held(change, waiter);
+            if let Err(ChangeError::NoSpace) = applied {
+                // A later change would record a success in the reply cache.
+                changes[done..]
+                    .iter()
+                    .try_for_each(|it| replica.discard_when_possible(&it.0))?;
             }
+            applied?;
         }
-        Ok(())
+        drop(guards);
+        changes
+            .iter()
+            .rev()
+            .try_for_each(|it| replica.wait_for_backups(&it.1))
+    }
+}
+
+impl Drop for Pipeline<'_> {
+    fn drop(&mut self) {
+        // The request has failed if anything is left.
+        if !self.in_flight.is_empty() {
+            let _ = self.drain();
+        }
     }
 }

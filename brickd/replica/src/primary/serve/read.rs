@@ -12,13 +12,96 @@ use mortar_proto::data::{self, Read, ReplyStatus, result};
 use super::{NotServed, Operation, brick_failed, error_result};
 use crate::Replica;
 
+/// Maximum number of attempts to read while delegations keep ending.
+const READ_ATTEMPTS_MAX: usize = 8;
+/// Maximum number of files that are prefetched for one request.
+const PREFETCHED_FILES_MAX: usize = 64;
+
 impl Replica {
+    /// Starts to fetch the files that a request reads after its first, so that the disk can order its seeks.
+    pub(super) fn prefetch(&self, ops: &[data::Op]) {
+        let reads = ops.iter().filter_map(|it| {
+            if let Some(OpKind::Read(read)) = &it.op {
+                Some(read)
+            } else {
+                None
+            }
+        });
+        for read in reads
+            .skip(1)
+            .take(PREFETCHED_FILES_MAX)
+            .filter(|it| it.offset == 0 && it.len > 0)
+        {
+            self.store.prefetch(
+                read.gfid.unwrap_or_default(),
+                read.len.min(READ_BYTES_MAX).into(),
+            );
+        }
+    }
+
     /// Executes a read-only operation, and appends any file data to `output`. `others` is the
-    /// planner's input about the volume's other sets. Waits for the writes that other sessions buffer.
+    /// planner's input about the volume's other sets. Waits for the changes that other sessions buffer or log.
     ///
     /// # Errors
     /// The status that makes the client retry, if the brick has failed.
     pub fn execute_read(
+        self: &Arc<Self>,
+        operation: &Operation<'_>,
+        others: Option<OtherSets<'_>>,
+        output: &mut Vec<u8>,
+    ) -> Result<data::Result, NotServed> {
+        let (request, op, before) = (operation.request, operation.op.op.as_ref(), output.len());
+        // Another set asks only whether the object exists.
+        if request.for_set && matches!(op, Some(OpKind::Getattr(_))) {
+            return self.read_once(operation, others, output);
+        }
+        let mut used = Vec::from_iter(
+            op.and_then(mortar_proto::routing_target)
+                .or(operation.previous),
+        );
+        for _ in 0..READ_ATTEMPTS_MAX {
+            let ended = self
+                .recall_delegations_for(operation, &used)
+                .map_err(NotServed::without_effect)?;
+            let mut result = self.read_flushed(operation, others, output)?;
+            let state = self.lock_session_state();
+            let may_lag = |it: &data::Object| {
+                let is_foreign = |gfid| {
+                    state
+                        .delegations
+                        .holder(gfid)
+                        .is_some_and(|it| Some(it) != operation.requester())
+                };
+                it.is_dir()
+                    && it.gfid.is_some_and(|it| {
+                        (is_foreign(it) || state.delegations.ended() != ended)
+                            && !used.contains(&it)
+                    })
+            };
+            // A prefetched listing of `/home` must not recall everybody's directory.
+            if let Some(result::Ok::Readdir(page)) =
+                result.ok.as_mut().filter(|_| request.lease.is_some())
+            {
+                page.entries
+                    .iter_mut()
+                    .for_each(|it| _ = it.object.take_if(|it| may_lag(it)));
+            }
+            let lagging = Vec::from_iter(
+                result
+                    .objects_mut()
+                    .filter(|it| may_lag(it))
+                    .filter_map(|it| it.gfid),
+            );
+            if lagging.is_empty() {
+                return Ok(result);
+            }
+            used.extend(lagging);
+            output.truncate(before);
+        }
+        Err(NotServed::not_ready("other mounts keep changing the directory").without_effect())
+    }
+
+    fn read_flushed(
         self: &Arc<Self>,
         operation: &Operation<'_>,
         others: Option<OtherSets<'_>>,

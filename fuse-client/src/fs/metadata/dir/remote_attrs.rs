@@ -93,6 +93,7 @@ impl Fs {
         gfids: &[Gfid],
     ) -> FsResult<Vec<RemoteAttrs>> {
         let session = self.router.session_with(set)?;
+        self.await_logged(caller, &session, gfids)?;
         let layout = self.router.layout();
         // Under a lease, the name may be that of a local file which was replaced a moment ago.
         let may_exist = set == self.home_of(directory)

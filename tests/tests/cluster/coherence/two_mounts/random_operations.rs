@@ -88,7 +88,7 @@ fn is_expected_race_error(error: &Error) -> bool {
     ) || error.raw_os_error() == Some(libc::ELOOP)
 }
 
-#[test]
+#[test(also(ChangeLog))]
 fn random_operations_leave_the_replicas_identical() {
     let seed = scale::seed("MORTAR_TEST_SEED");
     println!("MORTAR_TEST_SEED={seed}");

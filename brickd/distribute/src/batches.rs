@@ -1,0 +1,72 @@
+//! Executes the batches of change logs. Their entries have been acknowledged, so they pass the read-only option
+//! and all fences. Those stop the grants of delegations instead.
+
+use brickd_namespace::plan;
+use brickd_replica::{Executed, HistoryFailure, Lease, NotServed, Operation, Pipeline};
+use mortar_proto::data::op::Op;
+use mortar_proto::data::{self, RmDir};
+
+use super::Distributor;
+use super::core::{operation, other_sets};
+
+impl Distributor {
+    /// Executes one entry. Unless it is the last or fails, it may stay in flight in `pipeline`.
+    pub(super) fn execute_logged(
+        &self,
+        entry: &Operation<'_>,
+        pipeline: &mut Pipeline<'_>,
+    ) -> Result<Executed, NotServed> {
+        match self.add_entry(entry, pipeline) {
+            Ok(executed) => Ok(executed),
+            Err(HistoryFailure::Refused(error)) => {
+                Ok(Executed::unconfirmed(plan::error_reply(error)))
+            }
+            Err(HistoryFailure::NotServed(status)) => Err(status),
+        }
+    }
+
+    fn add_entry(
+        &self,
+        entry: &Operation<'_>,
+        pipeline: &mut Pipeline<'_>,
+    ) -> Result<Executed, HistoryFailure> {
+        if !matches!(
+            entry.op.op,
+            Some(
+                Op::Create(_)
+                    | Op::Write(_)
+                    | Op::Setattr(_)
+                    | Op::Unlink(_)
+                    | Op::Rmdir(_)
+                    | Op::Rename(_)
+            )
+        ) {
+            pipeline.complete()?;
+            return Err(mortar_common::FsError::Invalid.into());
+        }
+        let layout = self.layout.for_change(entry)?;
+        let others = other_sets(self, layout.as_deref(), entry, &[]);
+        if pipeline.is_empty() || !pipeline.try_add(entry, others)? {
+            pipeline.complete()?;
+            self.admit(entry)?;
+            if !pipeline.try_add(entry, others)? {
+                let execute = || operation::execute(self, layout.as_deref(), entry);
+                if let Some(Op::Rmdir(RmDir {
+                    gfid: Some(directory),
+                    ..
+                })) = entry.op.op
+                {
+                    return Ok(self.replica.while_removing(directory, execute)?);
+                }
+                return Ok(execute()?);
+            }
+        }
+        if entry.origin.index as usize + 1 == entry.request.ops.len() {
+            pipeline.complete()?;
+        }
+        Ok(Executed {
+            result: data::Result::default(),
+            lease: Lease::Confirmed,
+        })
+    }
+}

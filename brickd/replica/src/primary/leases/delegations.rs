@@ -1,0 +1,399 @@
+//! Decides which directories may be delegated, and makes requests wait for their return.
+//! The mount's side is `fuse-client/src/fs/change_log.rs`.
+//!
+//! | rule | the failure that it prevents |
+//! |---|---|
+//! | A directory that another mount uses is not delegated. | A dead client stalls a shared directory. |
+//! | A delegation is replicated. | A new primary tells B that a name which A has created is absent. |
+//! | Any use by another session waits, and holds no conflict key. | B takes a name that A has given out. |
+//! | A silent holder is evicted, not passed over. | A's late unlink destroys what B has synced. |
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use brickd_namespace::keys::{Key, Keys, Mode};
+use brickd_namespace::session_state::{Need, SessionTable};
+use mortar_common::{FsError, Gfid, ProjectId, SessionId};
+use mortar_proto::data::op::Op as OpKind;
+use mortar_proto::data::{self, Fence, Op, Request, SplitWork};
+use mortar_proto::quota::Resource;
+use mortar_proto::wire::LEVEL_DELEGATIONS;
+use mortar_sys::{HashMap, now_ms};
+
+use super::writes::FREE_BYTES_MIN;
+use crate::{NotServed, Operation, Replica};
+
+/// With fewer free inodes nothing is delegated, so that a create itself reports ENOSPC or EDQUOT.
+const FREE_OBJECTS_MIN: u64 = 10_000;
+/// A recalled directory is not delegated for this long.
+const COOLDOWN_MS: u64 = 10_000;
+/// Maximum number of directories in their cooldown. With more, it applies to all.
+const COOLDOWNS_MAX: usize = 65_536;
+/// Nothing is delegated for this long after a recall of all delegations.
+const PAUSE_MS: u64 = 300;
+/// How long a request waits for a holder before it is sent again. Another set waits only 2 s for its reply.
+const WAIT_MS_MAX: u64 = 1_500;
+/// A holder may not know of a delegation whose grant it has abandoned. After this long it must return all.
+const ESCALATE_AFTER_MS: u64 = 1_000;
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// What a primary remembers of its recalls.
+#[derive(Default)]
+pub struct Recalls {
+    cooldown_until_ms: HashMap<Gfid, u64>,
+    paused_until_ms: u64,
+    stopping_until_ms: u64,
+    /// The directories whose logged rmdir is running.
+    removing: Vec<Gfid>,
+}
+
+impl Recalls {
+    fn record(&mut self, directory: Gfid, now_ms: u64) {
+        let all = &mut self.cooldown_until_ms;
+        if all.len() == all.capacity().min(COOLDOWNS_MAX) {
+            all.retain(|_, it| now_ms < *it);
+        }
+        match all.len() < COOLDOWNS_MAX {
+            true => _ = all.insert(directory, now_ms + COOLDOWN_MS),
+            false => self.paused_until_ms = now_ms + COOLDOWN_MS,
+        }
+    }
+}
+
+/// What a recall does about a holder whose session is silent.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum SilentHolder {
+    /// It ends the session, which loses its log.
+    Evict,
+    /// It fails.
+    Spare,
+}
+
+fn held_by_others(
+    state: &SessionTable,
+    objects: impl Iterator<Item = Gfid>,
+    user: Option<SessionId>,
+) -> Vec<(Gfid, SessionId)> {
+    objects
+        .filter_map(|it| Some((it, state.delegations.holder(it)?)))
+        .filter(|it| Some(it.1) != user)
+        .collect()
+}
+
+impl Replica {
+    fn with_recalls<T>(&self, access: impl FnOnce(&mut Recalls) -> T) -> Option<T> {
+        self.tenure().map(|it| access(&mut it.delegations.lock()))
+    }
+
+    /// Returns the error for `op` if it asks for a delegation that `session` cannot have now.
+    pub(crate) fn delegation_refusal(
+        &self,
+        op: &Op,
+        session: Option<SessionId>,
+    ) -> Option<FsError> {
+        let Some(OpKind::Delegate(op)) = &op.op else {
+            return None;
+        };
+        let is_supported = self.min_peer_level() >= LEVEL_DELEGATIONS;
+        let Some(directory) = op.directory else {
+            // An older backup would not understand the step.
+            return (!is_supported && self.lock_session_state().delegations.count(session?) == 0)
+                .then_some(FsError::NotSupported);
+        };
+        if !is_supported || !self.leases.writes.is_enabled() {
+            return Some(FsError::NotSupported);
+        }
+        let is_shared =
+            self.lock_session_state()
+                .leases
+                .is_directory_shared(directory, session?, now_ms());
+        let is_free = !is_shared
+            && self.with_recalls(|it| {
+                it.cooldown_until_ms
+                    .get(&directory)
+                    .is_none_or(|it| *it <= now_ms())
+            }) == Some(true)
+            && self
+                .store
+                .object(directory)
+                .is_ok_and(|it| self.may_log_in(ProjectId(it.project)));
+        (!is_free).then_some(FsError::Busy)
+    }
+
+    fn may_log_in(&self, project: ProjectId) -> bool {
+        let space = self.space_left();
+        let in_quota = self
+            .quota_space(project)
+            .and_then(|it| Some(it.objects?.saturating_sub(it.used?.of(Resource::Objects))));
+        self.with_recalls(|it| it.paused_until_ms <= now_ms()) == Some(true)
+            && space.bytes_left.min(self.quota_bytes_left(project)) >= FREE_BYTES_MIN
+            && space.objects_left.min(in_quota.unwrap_or(u64::MAX)) >= FREE_OBJECTS_MIN
+            && self.may_buffer_in(project)
+    }
+
+    /// Lets the reply to a grant or a batch recall the delegations whose conditions no longer hold.
+    pub(super) fn review_delegations(&self, request: &Request, results: &[data::Result]) {
+        let session = SessionId(request.session);
+        let recalled = if let [
+            op @ Op {
+                op: Some(OpKind::Delegate(delegate)),
+            },
+        ] = &request.ops[..]
+        {
+            self.leases.acknowledged.notify_all();
+            delegate
+                .directory
+                .filter(|_| self.delegation_refusal(op, Some(session)).is_some())
+        } else if !request.logged.is_empty() {
+            let projects = BTreeSet::from_iter(
+                results
+                    .iter()
+                    .flat_map(|it| &it.objects)
+                    .map(|it| it.project),
+            );
+            projects
+                .into_iter()
+                .any(|it| !self.may_log_in(ProjectId(it)))
+                .then_some(Gfid::ROOT)
+        } else {
+            None
+        };
+        if let Some(directory) = recalled
+            && let mut state = self.lock_session_state()
+            && state.delegations.count(session) > 0
+        {
+            state.leases.recall_delegation(session, directory);
+        }
+    }
+
+    /// Returns the most links that an object may have; 0 = unlimited.
+    pub fn links_max(&self) -> u32 {
+        self.limits.lock().links
+    }
+
+    /// Runs `execute`, the logged rmdir of `directory`. If its entry is a pointer, that sends a request to this
+    /// set, which must not wait for the log.
+    pub fn while_removing<T>(&self, directory: Gfid, execute: impl FnOnce() -> T) -> T {
+        self.with_recalls(|it| it.removing.push(directory));
+        let outcome = execute();
+        self.with_recalls(|it| it.removing.retain(|it| *it != directory));
+        outcome
+    }
+
+    /// Returns the directories among the `keys` of `operation` that another session must return first.
+    pub(crate) fn delegated_to_others(&self, operation: &Operation<'_>, keys: &Keys) -> Vec<Gfid> {
+        let is_mount = operation.requester().is_some() && !operation.request.for_set;
+        // A server syncs a directory only for its own changes.
+        let used = keys
+            .iter()
+            .filter(|it| is_mount || it.1 != Mode::Sync)
+            .filter_map(|it| {
+                if let Key::Object(gfid) = it.0 {
+                    Some(gfid)
+                } else {
+                    None
+                }
+            });
+        let held = held_by_others(&self.lock_session_state(), used, operation.requester());
+        let is_own_removal = |gfid: &Gfid| {
+            !is_mount
+                && matches!(operation.op.op, Some(OpKind::Rmdir(_)))
+                && self.with_recalls(|it| it.removing.contains(gfid)) == Some(true)
+        };
+        held.into_iter()
+            .map(|it| it.0)
+            .filter(|it| !is_own_removal(it))
+            .collect()
+    }
+
+    /// Waits until `operation` may use `objects`. Returns the number of delegations that had ended by then.
+    pub(crate) fn recall_delegations_for(
+        self: &Arc<Self>,
+        operation: &Operation<'_>,
+        objects: &[Gfid],
+    ) -> Result<u64, NotServed> {
+        let held = |state: &SessionTable| {
+            held_by_others(state, objects.iter().copied(), operation.requester())
+        };
+        self.await_returns(SilentHolder::Evict, &held, || ())
+            .inspect_err(|_| {
+                // The requests of a holder from the other side of a split-brain wait for this merge.
+                if operation.request.split_work() == SplitWork::SplitMerge {
+                    let holders =
+                        Vec::from_iter(held(&self.lock_session_state()).iter().map(|it| it.1));
+                    holders
+                        .iter()
+                        .for_each(|it| self.lock_session_state().suspend(*it, now_ms()));
+                    self.evict_sessions(&holders);
+                }
+            })
+    }
+
+    /// Waits until none of `objects` is delegated.
+    ///
+    /// # Errors
+    /// Fails if a holder takes too long.
+    pub fn recall_delegations(
+        self: &Arc<Self>,
+        objects: &[Gfid],
+        silent: SilentHolder,
+    ) -> Result<(), NotServed> {
+        self.await_returns(
+            silent,
+            &|it| held_by_others(it, objects.iter().copied(), None),
+            || (),
+        )
+        .map(drop)
+    }
+
+    /// Waits until all sessions but the silent ones have sent their logs, and returned their delegations.
+    ///
+    /// # Errors
+    /// Fails if one takes too long.
+    pub fn flush_change_logs(self: &Arc<Self>) -> Result<(), NotServed> {
+        self.flush_logs_of(|_| true)
+    }
+
+    /// Waits for the buffers and logs of all mounts, and allows none until the volume has had time to stop.
+    ///
+    /// # Errors
+    /// Fails if a mount takes too long.
+    pub fn drain_mounts(self: &Arc<Self>) -> Result<(), NotServed> {
+        self.with_recalls(|it| it.stopping_until_ms = now_ms() + COOLDOWN_MS);
+        let flushed = self.flush_change_logs();
+        self.flush_write_leases();
+        flushed
+    }
+
+    pub(super) fn expects_stop(&self) -> bool {
+        self.with_recalls(|it| now_ms() < it.stopping_until_ms) != Some(false)
+    }
+
+    /// Keeps a backup running for a moment, in case its primary is stopping too and still accepts logs.
+    pub(super) fn linger_for_logs(&self) {
+        let until_ms = now_ms() + PAUSE_MS;
+        while now_ms() < until_ms
+            && self
+                .lock_session_state()
+                .delegations
+                .sessions()
+                .next()
+                .is_some()
+        {
+            mortar_sys::sleep(POLL_INTERVAL);
+        }
+    }
+
+    pub(crate) fn flush_logs_of(
+        self: &Arc<Self>,
+        is_wanted: impl Fn(SessionId) -> bool,
+    ) -> Result<(), NotServed> {
+        let pause = || {
+            _ = self
+                .with_recalls(|it| it.paused_until_ms = it.paused_until_ms.max(now_ms() + PAUSE_MS))
+        };
+        let held = |state: &SessionTable| {
+            state
+                .delegations
+                .sessions()
+                .filter(|it| is_wanted(*it) && !state.is_silent(*it))
+                .map(|it| (Gfid::ROOT, it))
+                .collect()
+        };
+        self.await_returns(SilentHolder::Spare, &held, pause)
+            .map(drop)
+    }
+
+    /// Ends the delegations behind `fence`, which is raised. Their changes would pass it.
+    ///
+    /// # Errors
+    /// Fails if a holder takes too long.
+    pub fn end_delegations_behind(self: &Arc<Self>, fence: &Fence) -> Result<(), NotServed> {
+        // A batch may have made further directories.
+        loop {
+            let state = self.lock_session_state();
+            let mut left = Vec::from_iter(
+                state
+                    .delegations
+                    .sessions()
+                    .flat_map(|it| state.delegations.of(it)),
+            );
+            drop(state);
+            left.retain(|it| {
+                self.store
+                    .object(*it)
+                    .map_or_else(|_| self.object_exists(*it), |it| fence.excludes(it.project))
+            });
+            if left.is_empty() {
+                return Ok(());
+            }
+            self.recall_delegations(&left, SilentHolder::Evict)?;
+        }
+    }
+
+    /// Recalls what `held` lists until nothing is left. Calls `on_poll` before each look.
+    fn await_returns(
+        self: &Arc<Self>,
+        silent: SilentHolder,
+        held: &dyn Fn(&SessionTable) -> Vec<(Gfid, SessionId)>,
+        on_poll: impl Fn(),
+    ) -> Result<u64, NotServed> {
+        let (mut began_ms, mut asked) = (None, BTreeSet::new());
+        loop {
+            on_poll();
+            let state = self.lock_session_state();
+            let left = held(&state);
+            if left.is_empty() {
+                return Ok(state.delegations.ended());
+            }
+            let (mute, now_ms) = (
+                left.iter().map(|it| it.1).find(|it| state.is_silent(*it)),
+                now_ms(),
+            );
+            drop(state);
+            let waited_ms = now_ms - *began_ms.get_or_insert(now_ms);
+            let is_primary = self
+                .with_recalls(|all| left.iter().for_each(|it| all.record(it.0, now_ms)))
+                .is_some();
+            if !is_primary
+                || waited_ms > WAIT_MS_MAX
+                || mute.is_some() && silent == SilentHolder::Spare
+            {
+                return Err(NotServed::not_ready(
+                    "another mount has not yet sent the changes that it has logged",
+                ));
+            }
+            if let Some(session) = mute {
+                self.end_silent_session(session, Need::Delegation)?;
+                continue;
+            }
+            let wanted = left.iter().map(|it| {
+                (
+                    if waited_ms < ESCALATE_AFTER_MS {
+                        it.0
+                    } else {
+                        Gfid::ROOT
+                    },
+                    it.1,
+                )
+            });
+            let wanted = Vec::from_iter(wanted.filter(|it| asked.insert(*it)));
+            let mut state = self.lock_session_state();
+            for (directory, session) in &wanted {
+                if state.delegations.count(*session) > 0 {
+                    state.leases.recall_delegation(*session, *directory);
+                }
+            }
+            self.notify_holders(state);
+            BTreeSet::from_iter(wanted.iter().map(|it| it.1))
+                .into_iter()
+                .for_each(|it| self.callbacks.summon(it));
+            drop(self.leases.acknowledged.wait_timeout_while(
+                self.lock_session_state(),
+                POLL_INTERVAL,
+                |it| !held(it).is_empty(),
+            ));
+        }
+    }
+}

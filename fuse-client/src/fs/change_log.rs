@@ -1,0 +1,264 @@
+//! `write-behind=full`: a mount answers changes in delegated directories itself, and sends them in batches.
+//!
+//! Each session has one log and one batch in flight, so its replica set always has a prefix. The primary's side
+//! is `brickd/replica/src/primary/leases/delegations.rs`.
+//!
+//! | rule | the failure that it prevents |
+//! |---|---|
+//! | A change is logged only if the cache proves that it succeeds. | An evicted client answers `O_EXCL` from old names. |
+//! | Any other change waits for the earlier entries of its set. | A link overtakes the create of its file. |
+//! | A read waits for the entries on its objects. | A listing lacks a file that has been created. |
+//! | fsync, unlock, rename, link and removal wait for all sets. | A manifest is published, and its files never come. |
+//! | After a loss, every change fails until the next mount. | Some files are missing, and tar exits with 0. |
+
+mod delegations;
+mod entries;
+mod ordering;
+mod prediction;
+mod sender;
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use mortar_client::records::Record;
+use mortar_client::session::{Call, CallReply, Idempotency, Session, WaitPolicy};
+use mortar_common::placement::SetIndex;
+use mortar_common::{FsError, Gfid};
+use mortar_proto::data::op::Op;
+use mortar_proto::data::{self, Caller, Delegate, result};
+use mortar_proto::lease::LeaseKey;
+use mortar_sys::{Mutex, Signal, now_ms};
+
+use self::delegations::{Delegations, Standing};
+use self::entries::Entries;
+use self::prediction::Predictor;
+use crate::fs::{Fs, FsResult, InFlight};
+use crate::options::WriteBehind;
+
+/// Interval at which a blocked caller is checked for cancellation.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A change may need two delegations, and room in the log.
+const ATTEMPTS_MAX: usize = 6;
+
+/// The logs of a mount.
+#[derive(Debug, Default)]
+pub(super) struct ChangeLogs {
+    by_set: Mutex<BTreeMap<SetIndex, Arc<ChangeLog>>>,
+    /// Set when an entry is lost. Its record passes that on to the successors of this process.
+    loss: OnceLock<Record>,
+    /// Nothing is logged before this time.
+    suspended_until_ms: AtomicU64,
+}
+
+#[derive(Debug)]
+struct ChangeLog {
+    session: Arc<Session>,
+    /// Locked before the session's lease cache and open table.
+    state: Mutex<State>,
+    due: Signal,
+    progress: Signal,
+}
+
+#[derive(Debug)]
+struct State {
+    entries: Entries,
+    delegations: Delegations,
+    /// The objects of the synchronous requests in flight. The cache may be outdated for them.
+    busy: Vec<Gfid>,
+}
+
+/// Why a change has not been logged.
+enum Obstacle {
+    /// It must be sent.
+    Final,
+    Undelegated(Gfid),
+    /// The log is full until this entry is acknowledged.
+    Full(u64),
+}
+
+impl ChangeLogs {
+    /// Fails with EIO if logged changes have been lost.
+    pub fn check(&self) -> FsResult<()> {
+        self.loss.get().map_or(Ok(()), |_| Err(FsError::Io))
+    }
+
+    /// Makes the senders look for recalls.
+    pub fn wake(&self) {
+        for log in self.all() {
+            let _state = log.state.lock();
+            log.due.notify_one();
+        }
+    }
+
+    fn all(&self) -> Vec<Arc<ChangeLog>> {
+        self.by_set.lock().values().cloned().collect()
+    }
+}
+
+impl ChangeLog {
+    fn wait_until(&self, waiting: &WaitPolicy, is_done: impl Fn(&State) -> bool) -> FsResult<()> {
+        while !is_done(
+            &self
+                .progress
+                .wait_timeout_while(self.state.lock(), POLL_INTERVAL, |it| !is_done(it)),
+        ) {
+            self.session.check_wait(waiting)?;
+        }
+        Ok(())
+    }
+
+    /// Blocks until the present entries up to `number` are acknowledged or lost.
+    fn flush(&self, caller: Caller, number: u64) -> FsResult<()> {
+        let Some(number) = self.state.lock().entries.hurry(number) else {
+            return Ok(());
+        };
+        self.due.notify_one();
+        self.wait_until(&self.session.wait_policy(&caller), |it| {
+            it.entries.is_past(number)
+        })
+    }
+
+    fn request_delegation(&self, caller: Caller, directory: Gfid) -> FsResult<()> {
+        let op = Op::Delegate(Delegate {
+            directory: Some(directory),
+            ..Delegate::default()
+        });
+        let reply = self
+            .session
+            .call(Call::new(caller, vec![op.into()], Idempotency::Repeatable))
+            .map(|mut it| it.take(0));
+        let (mut state, mut cache) = (self.state.lock(), self.session.lease_cache());
+        match &reply {
+            Ok(Ok(data::Result {
+                ok: Some(result::Ok::Terms(terms)),
+                ..
+            })) => state.delegations.record_grant(directory, terms, now_ms()),
+            Ok(Err(error)) => {
+                state
+                    .delegations
+                    .record_refusal(directory, *error, &mut cache.overlay, now_ms())
+            }
+            // It may have been granted, so it must be returned.
+            Ok(Ok(_)) | Err(_) => {
+                state
+                    .delegations
+                    .record_grant(directory, &Default::default(), now_ms());
+                cache.overlay.delegated.remove(&LeaseKey::write(directory));
+            }
+        }
+        self.due.notify_one();
+        reply.map(drop)
+    }
+}
+
+impl Fs {
+    fn log_of(&self, session: &Session) -> Option<Arc<ChangeLog>> {
+        (self.settings.write_behind == WriteBehind::Full)
+            .then(|| self.change_logs.by_set.lock().get(&session.set()).cloned())?
+    }
+
+    pub(super) fn is_delegated(&self, session: &Session, directory: Gfid) -> bool {
+        self.log_of(session).is_some()
+            && session
+                .lease_cache()
+                .overlay
+                .delegated
+                .contains(&LeaseKey::write(directory))
+    }
+
+    /// Logs `call` and returns its predicted reply, or else passes it to `send` when the log allows that.
+    pub(super) fn log_or_send<'a>(
+        &self,
+        session: &Session,
+        call: Call<'a>,
+        send: impl Fn(Call<'a>) -> FsResult<CallReply>,
+    ) -> FsResult<CallReply> {
+        let Some(log) = self.log_of(session) else {
+            return send(call);
+        };
+        let is_change = matches!(
+            call.idempotency,
+            Idempotency::Overwrites | Idempotency::NonIdempotent
+        );
+        if is_change
+            && let [data::Op { op: Some(op) }] = &call.ops[..]
+            && !matches!(op, Op::Update(_))
+        {
+            for _ in 0..ATTEMPTS_MAX {
+                call.precondition.map_or(Ok(()), |it| it.check())?;
+                match self.try_log(&log, op, &call) {
+                    Ok(result) => {
+                        return Ok(CallReply {
+                            set: session.set(),
+                            ops: call.ops,
+                            ..CallReply::from_cache(vec![result])
+                        });
+                    }
+                    Err(Obstacle::Undelegated(directory)) => {
+                        log.request_delegation(call.caller, directory)?
+                    }
+                    Err(Obstacle::Full(number)) => log.flush(call.caller, number)?,
+                    Err(Obstacle::Final) => break,
+                }
+            }
+        }
+        log.send_in_order(call, send)
+    }
+
+    fn try_log(&self, log: &ChangeLog, op: &Op, call: &Call<'_>) -> Result<data::Result, Obstacle> {
+        let session = &log.session;
+        let is_remote = matches!(op, Op::Create(it) if it.gfid.is_none_or(|it| self.home_of(it) != session.set()));
+        let State {
+            entries,
+            delegations,
+            busy,
+        } = &mut *log.state.lock();
+        let (mut cache, now_ms) = (session.leased().ok_or(Obstacle::Final)?, now_ms());
+        let is_suspended = now_ms < self.change_logs.suspended_until_ms.load(Ordering::SeqCst)
+            || self.change_logs.check().is_err();
+        if is_remote || is_suspended || entries.is_overdue(now_ms) {
+            return Err(Obstacle::Final);
+        }
+        let time = entries.next_time(cache.overlay.clock_ns(mortar_sys::now()).unwrap_or(0));
+        let predictor = Predictor {
+            cache: &cache,
+            opens: session.open_state(),
+            busy,
+            caller: call.caller,
+            time,
+            now_ms,
+        };
+        let mut prediction = predictor.predict(op).ok_or(Obstacle::Final)?;
+        for directory in prediction.directories {
+            match delegations.standing(directory, &cache.overlay, now_ms) {
+                Standing::Held => {}
+                Standing::Available if !prediction.names.is_empty() => {
+                    delegations.record_request(directory, &mut cache.overlay);
+                    return Err(Obstacle::Undelegated(directory));
+                }
+                Standing::Available | Standing::Unavailable => return Err(Obstacle::Final),
+            }
+        }
+        entries
+            .blocking_entry()
+            .map_or(Ok(()), |it| Err(Obstacle::Full(it)))?;
+        delegations
+            .admit(&mut prediction, &mut cache.overlay)
+            .ok_or(Obstacle::Final)?;
+        // If this process dies now, its successor cannot tell whether the change has been applied.
+        call.journal.inspect(|it| it.record_error(FsError::Io));
+        let due_before = entries.due_ms();
+        let number = entries.add(&prediction, call.payload, session.open_state(), now_ms);
+        if entries.due_ms() != due_before {
+            log.due.notify_one();
+        }
+        if let Some((request, pin)) =
+            InFlight::current().zip(delegations.record_use(&prediction, number, now_ms))
+        {
+            request.delegation.get_or_init(|| pin);
+        }
+        Ok(prediction.publish(&mut cache.overlay, number, entries.version()))
+    }
+}

@@ -1,0 +1,261 @@
+//! The delegations of one session, and when each is requested and returned. Recalls arrive in the overlay.
+
+use std::sync::Arc;
+
+use mortar_client::lease::Overlay;
+use mortar_common::placement::policy::{
+    Depth, LocalEntries, NewKind, ParentInfo, PlacementPolicy, place_new,
+};
+use mortar_common::{FsError, Gfid};
+use mortar_proto::data::op::Op;
+use mortar_proto::data::{Begins, Delegate, DelegationTerms, Presence};
+use mortar_proto::delegation::DELEGATIONS_MAX;
+use mortar_proto::lease::LeaseKey;
+use mortar_sys::HashMap;
+
+use super::entries::Entries;
+use super::prediction::Prediction;
+
+/// A delegation is returned after this long without a change.
+const IDLE_MS: u64 = 1_000;
+/// The same, while the session has more than half of its maximum.
+const CROWDED_IDLE_MS: u64 = 100;
+/// Idle delegations are returned at most this often, so that one request has many.
+const SWEEP_INTERVAL_MS: u64 = 100;
+/// A refused request is not repeated for this long.
+const RETRY_AFTER_MS: u64 = 500;
+/// Maximum number of refusals that are remembered. With more, no delegation is requested.
+const REFUSALS_MAX: usize = 32;
+
+#[derive(Debug, Default)]
+struct Delegation {
+    /// `None` while the request is in flight.
+    terms: Option<DelegationTerms>,
+    last_entry: u64,
+    used_ms: u64,
+    /// The entries created under it. The primary's count lags behind the log.
+    created: LocalEntries,
+    /// Shared with the FUSE requests that have logged a change, until their replies are written.
+    pin: Arc<()>,
+}
+
+pub enum Standing {
+    Held,
+    /// It may be requested.
+    Available,
+    Unavailable,
+}
+
+#[derive(Debug, Default)]
+pub struct Delegations {
+    held: HashMap<Gfid, Delegation>,
+    /// The time of the next request, for one directory or for all.
+    refused: HashMap<Option<Gfid>, u64>,
+    /// The `Overlay::total_recalls` that have been answered. `None` until the session may have a delegation.
+    answered: Option<u64>,
+    /// Until then the kernel may cache an effect of the log that no key covers.
+    pub uncovered_until_ms: u64,
+    swept_ms: u64,
+}
+
+impl Delegation {
+    /// Returns `hints`, corrected for the logged creates.
+    fn correct(&self, directory: Gfid, hints: Begins) -> Begins {
+        let policy = self
+            .terms
+            .as_ref()
+            .and_then(|it| PlacementPolicy::parse(&it.placement))
+            .unwrap_or_default();
+        let parent = ParentInfo {
+            depth: Depth::Deeper,
+            policy,
+            spill_over: None,
+            slot: directory.slot(),
+            entries: self.created,
+            recent_file_bytes: 0,
+        };
+        // The code for the directory's own set is the lowest.
+        let code = |kind, hint: u32| hint.max(place_new(&parent, kind).code(parent.slot));
+        Begins {
+            files: code(NewKind::File, hints.files),
+            folders: code(NewKind::Directory, hints.folders),
+            ..hints
+        }
+    }
+}
+
+impl Delegations {
+    /// Schedules the return of all delegations, including those of a predecessor of this process.
+    pub fn surrender(&mut self, overlay: &mut Overlay) {
+        self.answered.get_or_insert(overlay.total_recalls);
+        overlay.total_recalls += 1;
+        overlay.delegated.clear();
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.held.is_empty()
+    }
+
+    fn owes_all(&self, overlay: &Overlay) -> bool {
+        self.answered.is_some_and(|it| it != overlay.total_recalls)
+    }
+
+    pub fn standing(&self, directory: Gfid, overlay: &Overlay, now_ms: u64) -> Standing {
+        let is_refused = || {
+            [None, Some(directory)]
+                .iter()
+                .any(|it| self.refused.get(it).is_some_and(|it| now_ms < *it))
+        };
+        match self.held.get(&directory) {
+            Some(it)
+                if it.terms.is_some()
+                    && overlay.delegated.contains(&LeaseKey::write(directory)) =>
+            {
+                Standing::Held
+            }
+            None if self.held.len() < DELEGATIONS_MAX
+                && !self.owes_all(overlay)
+                && !is_refused() =>
+            {
+                Standing::Available
+            }
+            Some(_) | None => Standing::Unavailable,
+        }
+    }
+
+    /// Must precede the request, because a recall may overtake the grant.
+    pub fn record_request(&mut self, directory: Gfid, overlay: &mut Overlay) -> &mut Self {
+        self.answered.get_or_insert(overlay.total_recalls);
+        overlay.delegated.insert(LeaseKey::write(directory));
+        self.held.insert(directory, Delegation::default());
+        self
+    }
+
+    pub fn record_grant(&mut self, directory: Gfid, terms: &DelegationTerms, now_ms: u64) {
+        self.held.insert(
+            directory,
+            Delegation {
+                terms: Some(terms.clone()),
+                used_ms: now_ms,
+                ..Delegation::default()
+            },
+        );
+    }
+
+    pub fn record_refusal(
+        &mut self,
+        directory: Gfid,
+        error: FsError,
+        overlay: &mut Overlay,
+        now_ms: u64,
+    ) {
+        self.held.remove(&directory);
+        overlay.delegated.remove(&LeaseKey::write(directory));
+        self.refused.retain(|_, it| now_ms < *it);
+        let is_local = error == FsError::Busy && self.refused.len() < REFUSALS_MAX;
+        self.refused
+            .insert(is_local.then_some(directory), now_ms + RETRY_AFTER_MS);
+    }
+
+    /// Applies the terms of the directory to a create. A new directory is delegated too. Returns `None` at a limit.
+    pub fn admit(&mut self, change: &mut Prediction, overlay: &mut Overlay) -> Option<()> {
+        let (Op::Create(_), [object, parent]) = (&change.op, &mut change.objects[..]) else {
+            return Some(());
+        };
+        let (gfid, directory) = object.gfid.zip(parent.gfid)?;
+        if object.is_dir() {
+            let terms = self.held.get(&directory)?.terms.clone().filter(|it| {
+                (it.links_max == 0 || parent.nlink < it.links_max)
+                    && self.held.len() < DELEGATIONS_MAX
+            })?;
+            self.record_request(gfid, overlay)
+                .record_grant(gfid, &terms, 0);
+            object.presence = if terms.is_inherited {
+                Presence::User as u32
+            } else {
+                0
+            };
+            object.begins = parent
+                .begins
+                .map(|_| self.held[&gfid].correct(gfid, Begins::default()));
+        }
+        let held = self.held.get_mut(&directory)?;
+        held.created.add(if object.is_dir() {
+            NewKind::Directory
+        } else {
+            NewKind::File
+        });
+        parent.begins = parent.begins.map(|it| held.correct(directory, it));
+        Some(())
+    }
+
+    /// Records that `change` is the entry `number`. Its directory is not returned while the result lives.
+    pub fn record_use(&mut self, change: &Prediction, number: u64, now_ms: u64) -> Option<Arc<()>> {
+        for directory in change.directories.into_iter().chain(change.objects[0].gfid) {
+            self.held
+                .entry(directory)
+                .and_modify(|it| (it.last_entry, it.used_ms) = (number, now_ms));
+        }
+        Some(self.held.get(&change.directories[0])?.pin.clone())
+    }
+
+    /// Returns the delegations that can be returned now. Hurries the `entries` that hold up others.
+    pub fn next_return(
+        &mut self,
+        entries: &mut Entries,
+        overlay: &mut Overlay,
+        now_ms: u64,
+    ) -> Option<Delegate> {
+        if now_ms >= self.swept_ms + SWEEP_INTERVAL_MS {
+            self.swept_ms = now_ms;
+            let idle_ms = if self.held.len() > DELEGATIONS_MAX / 2 {
+                CROWDED_IDLE_MS
+            } else {
+                IDLE_MS
+            };
+            for (directory, _) in self
+                .held
+                .iter()
+                .filter(|it| it.1.terms.is_some() && now_ms >= it.1.used_ms + idle_ms)
+            {
+                overlay.delegated.remove(&LeaseKey::write(*directory));
+            }
+        }
+        let mut returned = Vec::new();
+        if self.has_recalled(overlay) {
+            let recalled = self
+                .held
+                .iter()
+                .filter(|it| !overlay.delegated.contains(&LeaseKey::write(*it.0)));
+            returned.extend(
+                recalled
+                    .filter(|(_, it)| {
+                        entries.hurry(it.last_entry).is_none()
+                            && it.terms.is_some()
+                            && Arc::strong_count(&it.pin) == 1
+                    })
+                    .map(|it| *it.0),
+            );
+        }
+        let returns_all = self.owes_all(overlay) && returned.len() == self.held.len();
+        (now_ms >= self.uncovered_until_ms && (returns_all || !returned.is_empty())).then_some(
+            Delegate {
+                directory: None,
+                returned,
+                returns_all,
+            },
+        )
+    }
+
+    /// Returns whether a delegation is on its way back.
+    pub fn has_recalled(&self, overlay: &Overlay) -> bool {
+        self.held.len() > overlay.delegated.len()
+    }
+
+    pub fn record_return(&mut self, op: &Delegate, overlay: &Overlay) {
+        op.returned.iter().for_each(|it| _ = self.held.remove(it));
+        if op.returns_all {
+            self.answered = Some(overlay.total_recalls);
+        }
+    }
+}

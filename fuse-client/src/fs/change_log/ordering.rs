@@ -1,0 +1,195 @@
+//! Makes the requests that are not logged wait for the entries that must precede them.
+
+use mortar_client::lease::Overlay;
+use mortar_client::session::{Call, CallReply, Idempotency, Session};
+use mortar_common::Gfid;
+use mortar_proto::data::op::Op;
+use mortar_proto::data::{Caller, LockType};
+use mortar_proto::lease::LeaseKey;
+use mortar_proto::routing_target;
+
+use super::ChangeLog;
+use crate::fs::{Fs, FsResult};
+use crate::options::WriteBehind;
+
+/// Stands for the last entry of a log.
+const ALL: u64 = u64::MAX;
+
+/// Returns the objects that `op` names.
+fn objects_of(op: &Op) -> impl Iterator<Item = Gfid> {
+    let others = match op {
+        Op::Link(it) => [it.gfid, None, None],
+        Op::Unlink(it) => [it.gfid, None, None],
+        Op::Rmdir(it) => [it.gfid, None, None],
+        Op::Rename(it) => [it.gfid, it.to_parent, it.to_gfid],
+        Op::CopyRange(it) => [it.from, None, None],
+        _ => [None; 3],
+    };
+    others.into_iter().chain([routing_target(op)]).flatten()
+}
+
+/// Returns the last entry that can affect `op`.
+fn last_entry_for(op: &Op, overlay: &Overlay) -> Option<u64> {
+    if let Op::Lookup(lookup) = op {
+        let parent = overlay.objects.get(&lookup.parent?)?;
+        let removed_by = (parent.object.nlink == 0).then_some(parent.changed_by);
+        return removed_by
+            .or(parent.names.get(&lookup.name).map(|it| it.1))
+            .or(parent.created_by);
+    }
+    objects_of(op)
+        .filter_map(|it| Some(overlay.objects.get(&it)?.changed_by))
+        .max()
+}
+
+impl ChangeLog {
+    pub(super) fn send_in_order<'a>(
+        &self,
+        call: Call<'a>,
+        send: impl Fn(Call<'a>) -> FsResult<CallReply>,
+    ) -> FsResult<CallReply> {
+        let ops = || call.ops.iter().flat_map(|it| &it.op);
+        let own_entries = |overlay: &Overlay| {
+            ops()
+                .filter_map(|it| last_entry_for(it, overlay))
+                .max()
+                .unwrap_or(0)
+        };
+        if call.idempotency == Idempotency::Read {
+            let cache = self.session.lease_cache();
+            let awaited = own_entries(&cache.overlay);
+            let lagging = Vec::from_iter(
+                cache
+                    .overlay
+                    .objects
+                    .iter()
+                    .filter(|it| it.1.changed_by > awaited)
+                    .map(|it| Some(*it.0)),
+            );
+            drop(cache);
+            self.flush(call.caller, awaited)?;
+            let mut reply = send(call.clone())?;
+            // A lookup or a listing may find an object that was in the log.
+            if reply
+                .results
+                .iter_mut()
+                .flat_map(|it| it.objects_mut())
+                .any(|it| lagging.contains(&it.gfid))
+            {
+                return self.flush(call.caller, ALL).and_then(|()| send(call));
+            }
+            return Ok(reply);
+        }
+        let objects = Vec::from_iter(ops().flat_map(objects_of));
+        self.state.lock().busy.extend(&objects);
+        // Two mounts would wait for each other's buffered writes.
+        let awaited = match call.idempotency == Idempotency::Repeatable
+            || ops().any(|it| matches!(it, Op::Update(_)))
+        {
+            true => own_entries(&self.session.lease_cache().overlay),
+            false => ALL,
+        };
+        let changes_terms = ops().any(|it| matches!(it, Op::Setxattr(_) | Op::Removexattr(_)));
+        let is_rename = ops().any(|it| matches!(it, Op::Rename(_)));
+        let reply = self.flush(call.caller, awaited).and_then(|()| send(call));
+        // A rename between sets that has failed may still be unfinished.
+        let ends_delegations = changes_terms
+            || is_rename
+                && !reply
+                    .as_ref()
+                    .is_ok_and(|it| it.results.iter().all(|it| it.errno == 0));
+        let mut state = self.state.lock();
+        for object in objects {
+            state
+                .busy
+                .iter()
+                .position(|it| *it == object)
+                .map(|at| state.busy.swap_remove(at));
+            if ends_delegations {
+                self.session
+                    .lease_cache()
+                    .overlay
+                    .delegated
+                    .remove(&LeaseKey::write(object));
+            }
+        }
+        reply
+    }
+}
+
+impl Fs {
+    /// Waits for the logs of other sets if `op` may publish their changes, and for all logs if it promises them.
+    pub(in crate::fs) fn flush_logs_before(&self, caller: Caller, op: &Op) -> FsResult<()> {
+        if self.settings.write_behind != WriteBehind::Full {
+            return Ok(());
+        }
+        if let Op::Link(link) = op {
+            link.gfid.inspect(|it| self.stop_logging_to(*it));
+        }
+        let is_unlock = matches!(op, Op::Setlock(set) if set.lock.is_some_and(|it| it.r#type() == LockType::LockUnlock));
+        if is_unlock || matches!(op, Op::ReleaseOwner(_)) {
+            return self.flush_logs(caller);
+        }
+        if matches!(op, Op::Fsync(_)) {
+            return self
+                .flush_logs(caller)
+                .and_then(|()| self.change_logs.check());
+        }
+        if matches!(
+            op,
+            Op::Link(_) | Op::Rename(_) | Op::Unlink(_) | Op::Rmdir(_)
+        ) {
+            let own = routing_target(op).map(|it| self.home_of(it));
+            self.change_logs
+                .all()
+                .iter()
+                .filter(|it| Some(it.session.set()) != own)
+                .try_for_each(|it| it.flush(caller, ALL))?;
+        }
+        Ok(())
+    }
+
+    /// Blocks until the present entries of all logs are acknowledged or lost.
+    pub(in crate::fs) fn flush_logs(&self, caller: Caller) -> FsResult<()> {
+        let logs = self.change_logs.all();
+        let awaited = Vec::from_iter(
+            logs.iter()
+                .filter_map(|it| Some((it, it.state.lock().entries.hurry(ALL)?))),
+        );
+        awaited.iter().for_each(|it| it.0.due.notify_one());
+        awaited
+            .into_iter()
+            .try_for_each(|(log, number)| log.flush(caller, number))
+    }
+
+    /// Blocks until the primary of `session` has the logged changes of `objects`.
+    pub(in crate::fs) fn await_logged(
+        &self,
+        caller: Caller,
+        session: &Session,
+        objects: &[Gfid],
+    ) -> FsResult<()> {
+        let Some(log) = self.log_of(session) else {
+            return Ok(());
+        };
+        let last = objects
+            .iter()
+            .filter_map(|it| Some(session.lease_cache().overlay.objects.get(it)?.changed_by))
+            .max();
+        log.flush(caller, last.unwrap_or(0))
+    }
+
+    /// Makes further changes of the new `file` synchronous.
+    pub(in crate::fs) fn stop_logging_to(&self, file: Gfid) {
+        if self.settings.write_behind == WriteBehind::Full
+            && let Ok(session) = self.session_of(file)
+        {
+            session
+                .lease_cache()
+                .overlay
+                .objects
+                .entry(file)
+                .and_modify(|it| it.private_to = None);
+        }
+    }
+}

@@ -1,0 +1,227 @@
+//! The thread that sends the batches of one log and returns its delegations, and what follows a loss.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use mortar_client::session::{Call, Idempotency, Session, WaitPolicy};
+use mortar_common::FsError;
+use mortar_proto::data::op::Op;
+use mortar_proto::data::{Caller, Delegate};
+use mortar_proto::mount::Backlog;
+use mortar_sys::{Mutex, Signal, now_ms};
+
+use super::delegations::Delegations;
+use super::entries::{Batch, Entries};
+use super::{ChangeLog, State};
+use crate::fs::locking::lock_fence::{Fence, NeededLocks};
+use crate::fs::{Fs, FsResult};
+use crate::options::WriteBehind;
+
+/// How often the thread looks for work: while a return is held up, with delegations, and without.
+const RETURN_TICK_MS: u64 = 2;
+const BUSY_TICK_MS: u64 = 50;
+const IDLE_TICK_MS: u64 = 1_000;
+/// The pause after a return has failed.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// The changes have been acknowledged, so no I/O timeout applies.
+fn patiently() -> WaitPolicy {
+    WaitPolicy::of(&Caller::default(), None)
+}
+
+impl ChangeLog {
+    fn run(&self, fs: &Weak<Fs>) {
+        while !self.session.is_closing() && fs.strong_count() > 0 {
+            let (mut state, mut cache, now_ms) =
+                (self.state.lock(), self.session.lease_cache(), now_ms());
+            let State {
+                entries,
+                delegations,
+                ..
+            } = &mut *state;
+            let returned = delegations.next_return(entries, &mut cache.overlay, now_ms);
+            let tick_ms = match (
+                delegations.has_recalled(&cache.overlay),
+                delegations.is_empty(),
+            ) {
+                (true, _) => RETURN_TICK_MS,
+                (false, false) => BUSY_TICK_MS,
+                (false, true) => IDLE_TICK_MS,
+            };
+            drop(cache);
+            if let Some(op) = returned {
+                drop(state);
+                self.send_return(&op);
+            } else if let Some(batch) = entries.take_due(now_ms) {
+                drop(state);
+                fs.upgrade().map(|it| it.send_entries(self, batch));
+            } else {
+                let wait_ms = entries
+                    .due_ms()
+                    .map_or(tick_ms, |it| tick_ms.min(it - now_ms));
+                drop(self.due.wait_timeout(state, Duration::from_millis(wait_ms)));
+            }
+        }
+    }
+
+    fn send_return(&self, op: &Delegate) {
+        let call = Call::new(
+            Caller::default(),
+            vec![Op::Delegate(op.clone()).into()],
+            Idempotency::Repeatable,
+        );
+        let outcome = self.session.call_with_policy(call, &patiently());
+        let (mut state, mut cache) = (self.state.lock(), self.session.lease_cache());
+        state.delegations.record_return(op, &cache.overlay);
+        self.progress.notify_all();
+        if outcome.is_err() {
+            state.delegations.surrender(&mut cache.overlay);
+            drop((cache, state));
+            mortar_sys::sleep(RETRY_PAUSE);
+        }
+    }
+
+    fn surrender(&self) {
+        self.state
+            .lock()
+            .delegations
+            .surrender(&mut self.session.lease_cache().overlay);
+        self.due.notify_one();
+    }
+}
+
+impl Fs {
+    pub(in crate::fs) fn start_change_log(
+        self: &Arc<Self>,
+        session: &Arc<Session>,
+    ) -> std::io::Result<()> {
+        if self.settings.write_behind != WriteBehind::Full {
+            return Ok(());
+        }
+        let state = State {
+            entries: Entries::new(self.store().empty()),
+            delegations: Delegations::default(),
+            busy: Vec::new(),
+        };
+        let log = Arc::new(ChangeLog {
+            session: session.clone(),
+            state: Mutex::new(state),
+            due: Signal::default(),
+            progress: Signal::default(),
+        });
+        if self.has_predecessor.load(Ordering::Relaxed) {
+            log.surrender();
+        }
+        let (fs, own) = (Arc::downgrade(self), log.clone());
+        mortar_sys::spawn("change log", move || own.run(&fs))?;
+        self.change_logs.by_set.lock().insert(session.set(), log);
+        Ok(())
+    }
+
+    fn send_entries(&self, log: &ChangeLog, batch: Batch) {
+        let (session, caller, last) = (&log.session, Caller::default(), batch.ops.len() - 1);
+        let fence = Fence {
+            fs: self,
+            caller,
+            needs: NeededLocks::ForBuffer(
+                batch.logged[0].directory.unwrap_or_default(),
+                batch.since_ms,
+            ),
+        };
+        let payload = batch.data.concat();
+        let call = Call {
+            logged: batch.logged,
+            payload: &payload,
+            precondition: Some(&fence),
+            ..Call::new(caller, batch.ops, Idempotency::NonIdempotent)
+        };
+        let outcome = session
+            .call_with_policy(call, &patiently())
+            .and_then(|mut reply| (0..=last).try_for_each(|at| reply.take(at).map(drop)));
+        let mut state = log.state.lock();
+        let (number, damaged) = match outcome {
+            Ok(()) => (state.entries.acknowledge(now_ms()), Vec::new()),
+            Err(error) => {
+                let cause = match error {
+                    FsError::Io => "this mount has lost its session or a lock".to_owned(),
+                    error => format!("the bricks have refused one ({error})"),
+                };
+                state
+                    .entries
+                    .oldest()
+                    .inspect(|it| self.record_lost_changes(it, &cause));
+                let mut cache = session.lease_cache();
+                cache.reset(now_ms());
+                (
+                    state.entries.discard(now_ms()),
+                    Vec::from_iter(cache.overlay.objects.keys().copied()),
+                )
+            }
+        };
+        let uncovered_until_ms = session.lease_cache().retire(number);
+        state.delegations.uncovered_until_ms =
+            state.delegations.uncovered_until_ms.max(uncovered_until_ms);
+        drop(state);
+        self.invalidate_after_lock_loss(&damaged);
+        log.progress.notify_all();
+    }
+
+    fn record_lost_changes(&self, first: &Backlog, cause: &str) {
+        self.change_logs
+            .loss
+            .get_or_init(|| self.store().insert(first));
+        let ancestors = self
+            .cached_ancestors(self.inodes.node(first.directory.unwrap_or_default()))
+            .unwrap_or_default();
+        let names = Vec::from_iter(
+            ancestors
+                .iter()
+                .rev()
+                .map(|it| &it.name[..])
+                .chain([&first.name[..]]),
+        );
+        tracing::error!(
+            "write-behind=full: the changes from '{}' on may be lost, because {cause}. All further changes fail with EIO: \
+             unmount, mount again, and repeat the work since the last fsync",
+            String::from_utf8_lossy(&names.join(&b'/')).escape_debug()
+        );
+    }
+
+    pub(in crate::fs) fn inherit_change_logs(&self) {
+        self.store().inherit::<Backlog>().for_each(|it| {
+            self.record_lost_changes(&it, "an earlier client process has not sent them")
+        });
+    }
+
+    /// Logs nothing for the time `pause`. Waits until `deadline` for the logs to drain and the delegations to return.
+    pub(in crate::fs) fn drain_change_logs(
+        &self,
+        pause: Duration,
+        deadline: Instant,
+    ) -> FsResult<()> {
+        self.change_logs
+            .suspended_until_ms
+            .store(now_ms() + pause.as_millis() as u64, Ordering::SeqCst);
+        let mut logs = self.change_logs.all();
+        logs.retain(|it| !it.state.lock().delegations.is_empty());
+        logs.iter().for_each(|it| it.surrender());
+        logs.iter().try_for_each(|it| {
+            it.wait_until(&WaitPolicy::until(deadline), |it| it.delegations.is_empty())
+        })
+    }
+
+    /// Sends the logs before the sessions close, or reports their loss after `timeout`.
+    pub(in crate::fs) fn stop_change_logs(&self, timeout: Duration) {
+        if self
+            .drain_change_logs(2 * timeout, mortar_sys::now() + timeout)
+            .is_err()
+        {
+            for log in self.change_logs.all() {
+                log.state.lock().entries.oldest().inspect(|it| {
+                    self.record_lost_changes(it, "the bricks were unreachable at the unmount")
+                });
+            }
+        }
+    }
+}

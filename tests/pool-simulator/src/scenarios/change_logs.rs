@@ -1,0 +1,413 @@
+//! `write-behind=full`: what happens to changes that a mount has acknowledged, and not sent.
+
+use std::time::Duration;
+
+use libc::{O_CREAT, O_EXCL, O_WRONLY};
+use mortar_common::FsError;
+
+use super::{BUFFERING, assert_fails, scenarios};
+use crate::faults::{both_ways, isolate};
+use crate::kernel::App;
+use crate::os::disk::Disk;
+use crate::os::network::{Cut, wait_for_packets};
+use crate::os::scheduler::{now, set_clock_error, sleep, true_time};
+use crate::plan::Part::{self, Quota, VolumeOption};
+use crate::plan::{FULL, WRITE_BEHIND};
+use crate::pool::eventually;
+use crate::random::Random;
+use crate::workload::bursts::Bursts;
+use crate::world::World;
+
+const WITH_QUOTA: &[Part] = &[VolumeOption(WRITE_BEHIND), Quota];
+
+scenarios! {
+    logged_changes_are_seen_at_once { parts: BUFFERING, mount_options: FULL }
+    a_delegation_survives_its_primary { parts: BUFFERING, mount_options: FULL }
+    batches_survive_failovers { parts: BUFFERING, mount_options: FULL, seeds: 2 }
+    a_silent_holder_keeps_its_log_until_it_is_needed { parts: BUFFERING, mount_options: FULL }
+    a_killed_client_leaves_a_prefix_and_fails { parts: BUFFERING, mount_options: FULL, seeds: 2 }
+    killed_bricks_keep_a_prefix { parts: BUFFERING, mount_options: FULL, seeds: 2 }
+    a_restart_without_a_backlog_returns_the_delegations { parts: BUFFERING, mount_options: FULL }
+    a_rename_waits_for_the_logs_of_other_sets { sets: 2, replicas: 1, parts: BUFFERING, mount_options: FULL }
+    a_rename_from_another_set_takes_no_logged_name { sets: 2, parts: BUFFERING, mount_options: FULL }
+    commands_wait_for_logs { parts: WITH_QUOTA, mount_options: FULL }
+    logged_changes_pass_a_quota_and_a_full_disk { parts: WITH_QUOTA, mount_options: FULL }
+    logged_times_are_those_of_the_primary { parts: BUFFERING, mount_options: FULL }
+    bursts_survive_a_drain { sets: 2, parts: BUFFERING, mount_options: FULL }
+    a_merge_does_not_wait_for_a_holder { peers: 2, parts: BUFFERING, mount_options: FULL }
+}
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Gets the delegation of the empty `directory`, and stores the file `old` in it.
+fn take(app: &App, directory: &str) {
+    // An earlier delegation has been returned by then.
+    sleep(SECOND * 3 / 2);
+    app.list(directory).unwrap();
+    app.store(&format!("{directory}/old"), b"old")
+        .and_then(|()| app.fsync_dir(directory))
+        .unwrap();
+}
+
+/// Replaces `old` by `new` in the log, which cannot leave until the result is dropped.
+fn log_in(app: &App, directory: &str) -> Cut {
+    take(app, directory);
+    let cut = isolate(app.host());
+    app.store(&format!("{directory}/new"), b"new")
+        .and_then(|()| app.remove(&format!("{directory}/old")))
+        .unwrap();
+    cut
+}
+
+/// Runs `work` while the log of [`log_in`] is held back for `time`.
+fn while_logged<T>(app: &App, directory: &str, time: Duration, work: impl FnOnce() -> T) -> T {
+    drop(app.mkdir(directory));
+    let cut = log_in(app, directory);
+    let result = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            sleep(time);
+            drop(cut);
+        });
+        work()
+    });
+    app.fsync_dir("").unwrap();
+    result
+}
+
+fn logged_changes_are_seen_at_once(world: &World, _: &mut Random) {
+    let [other, writer, _] = world.apps();
+    for (app, name) in [(&other, "/top/other"), (&writer, "/top/own")] {
+        let [a, b, c] = [0, 1, 2].map(|it| format!("{name}{it}"));
+        assert_eq!(
+            while_logged(&writer, &a, 2 * SECOND, || app.list(&a)).unwrap(),
+            ["new"]
+        );
+        assert_fails(
+            while_logged(&writer, &b, 2 * SECOND, || {
+                app.open(&format!("{b}/new"), O_CREAT | O_EXCL)
+            }),
+            FsError::Exists,
+        );
+        while_logged(&writer, &c, 2 * SECOND, || {
+            app.link(&format!("{c}/new"), &format!("{c}/old"))
+        })
+        .unwrap();
+        assert_eq!(other.load(&format!("{c}/old")).unwrap(), b"new");
+    }
+    // The attributes come from a lookup in the parent.
+    let seen = while_logged(&writer, "/top/times", 2 * SECOND, || {
+        [&writer, &other].map(|it| it.stat("/top/times").unwrap().mtime)
+    });
+    assert_eq!(seen[0], seen[1]);
+}
+
+fn a_delegation_survives_its_primary(world: &World, _: &mut Random) {
+    let ([other, writer, _], primary) = (world.apps(), world.pool.primary_of(0));
+    let seen = while_logged(&writer, "/top/d", 3 * SECOND, || {
+        world.pool.kill_and_restart(primary);
+        world.pool.wait_healed();
+        // The next primary has received the delegation with the session state.
+        world.pool.kill_and_restart(world.pool.primary_of(0));
+        other.list("/top/d")
+    });
+    assert_eq!(seen.unwrap(), ["new"]);
+}
+
+fn batches_survive_failovers(world: &World, random: &mut Random) {
+    let [other, writer, _] = world.apps();
+    let mut bursts = Bursts::new(world, &writer, "/top/d").unwrap();
+    for _ in 0..4 {
+        sleep(SECOND);
+        let (primary, packets) = (world.pool.primary_of(0), random.within(1..12));
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                wait_for_packets(packets, 500, SECOND);
+                world.pool.kill_and_restart(primary);
+            });
+            for _ in 0..150 {
+                let began = now();
+                bursts.change(&writer, random).unwrap();
+                assert!(now() - began < SECOND, "a pause of {:?}", now() - began);
+            }
+        });
+        world.pool.wait_healed();
+    }
+    bursts.verify(&other).unwrap();
+}
+
+fn assert_has_failed(app: &App) {
+    assert_fails(app.fsync_dir("/top"), FsError::Io);
+    assert_fails(app.mkdir("/top/later"), FsError::Io);
+}
+
+fn a_silent_holder_keeps_its_log_until_it_is_needed(world: &World, _: &mut Random) {
+    let [other, writer, _] = world.apps();
+    while_logged(&writer, "/top/kept", 30 * SECOND, || {
+        sleep(15 * SECOND);
+        world.pool.mortar("snapshot create s v").unwrap();
+    });
+    assert_eq!(other.list("/top/kept").unwrap(), ["new"]);
+
+    other.mkdir("/top/lost").unwrap();
+    sleep(2 * SECOND);
+    let (cut, began) = (log_in(&writer, "/top/lost"), now());
+    other.commit("lost/old");
+    assert!(now() - began < 10 * SECOND);
+    drop(cut);
+    assert_has_failed(&writer);
+    assert_eq!(writer.list("/top/lost").unwrap(), ["old"]);
+    assert_eq!(writer.load("/top/lost/old").unwrap(), b"lost/old");
+}
+
+fn a_killed_client_leaves_a_prefix_and_fails(world: &World, random: &mut Random) {
+    let [other, writer, _] = world.apps();
+    writer.mount.allow_kills();
+    sleep(SECOND);
+    let mut bursts = Bursts::new(world, &writer, "/top/d").unwrap();
+    for _ in 0..2 {
+        bursts.sync(&writer).unwrap();
+        (0..150).for_each(|_| bursts.change(&writer, random).unwrap());
+    }
+    writer.store("/top/last", b"").unwrap();
+    for _ in 0..2 {
+        writer.mount.kill_client();
+        writer.mount.restart_client();
+        assert_has_failed(&writer);
+    }
+    [&other, &writer]
+        .iter()
+        .for_each(|it| bursts.verify_loss(it).unwrap());
+}
+
+fn killed_bricks_keep_a_prefix(world: &World, random: &mut Random) {
+    let ([other, writer, _], hosts) = (
+        world.apps(),
+        Vec::from_iter(world.pool.replicas_of(0).iter().map(|it| it.host)),
+    );
+    sleep(SECOND);
+    let (mut bursts, packets) = (
+        Bursts::new(world, &writer, "/top/d").unwrap(),
+        random.within(5..30),
+    );
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            wait_for_packets(packets, 500, SECOND);
+            hosts
+                .iter()
+                .take(1)
+                .for_each(|it| crate::os::disk::stall_next_write(*it, SECOND));
+            sleep(SECOND / 10);
+            world.pool.while_killed(&hosts, || ());
+        });
+        assert!((0..2_000).any(|_| bursts.change(&writer, random).is_err()));
+    });
+    bursts.verify_loss(&other).unwrap();
+}
+
+fn a_restart_without_a_backlog_returns_the_delegations(world: &World, _: &mut Random) {
+    let [other, writer, _] = world.apps();
+    writer.mount.allow_kills();
+    let restart = || {
+        writer.mount.kill_client();
+        writer.mount.restart_client();
+    };
+    writer.mkdir("/top/crash").unwrap();
+    take(&writer, "/top/crash");
+    restart();
+    assert_eq!(other.list("/top/crash").unwrap(), ["old"]);
+    while_logged(&writer, "/top/planned", SECOND, || {
+        assert!(writer.mount.drain_buffers());
+        restart();
+    });
+    assert_eq!(other.list("/top/planned").unwrap(), ["new"]);
+}
+
+fn a_rename_waits_for_the_logs_of_other_sets(world: &World, _: &mut Random) {
+    let ([other, writer, _], top) = (world.apps(), world.set_of("/top"));
+    let (data, far) = (
+        world.mkdir_in(1 - top, "/top/data"),
+        world.pool.primary_of(1 - top),
+    );
+    let lock = writer.open("/top/lock", O_CREAT | O_WRONLY).unwrap();
+    writer.commit("manifest.part");
+    lock.lock(mortar_proto::data::LockType::LockWrite).unwrap();
+    let publishers: [&dyn Fn(); 3] = [
+        &|| {
+            writer
+                .rename("/top/manifest.part", "/top/manifest")
+                .unwrap()
+        },
+        &|| lock.lock(mortar_proto::data::LockType::LockUnlock).unwrap(),
+        &|| lock.fsync().unwrap(),
+    ];
+    for (at, publish) in publishers.into_iter().enumerate() {
+        sleep(11 * SECOND);
+        take(&writer, &data);
+        writer.remove(&format!("{data}/old")).unwrap();
+        let (cut, began) = (both_ways(writer.host(), &[far]), now());
+        writer.store(&format!("{data}/{at}"), b"data").unwrap();
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                sleep(SECOND);
+                drop(cut);
+            });
+            publish();
+            assert!(now() - began >= SECOND, "{at}");
+        });
+    }
+    assert_eq!(other.list(&data).unwrap().len(), 3);
+}
+
+fn a_rename_from_another_set_takes_no_logged_name(world: &World, _: &mut Random) {
+    let ([other, writer, _], [from, to]) = (
+        world.apps(),
+        [0, 1].map(|it| world.mkdir_in(it, &format!("/top/{it}-"))),
+    );
+    other.store(&format!("{from}/file"), b"other").unwrap();
+    sleep(11 * SECOND);
+    // The kernel has looked up both names before the directory is delegated.
+    assert!(
+        other.stat(&format!("{from}/file")).is_ok() && other.stat(&format!("{to}/new")).is_err()
+    );
+    let cut = isolate(other.host());
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            sleep(SECOND * 7 / 4);
+            drop(cut);
+        });
+        let renamed = scope.spawn(|| {
+            other.rename_with(
+                &format!("{from}/file"),
+                &format!("{to}/new"),
+                libc::RENAME_NOREPLACE,
+            )
+        });
+        while_logged(&writer, &to, 3 * SECOND, || ());
+        assert_fails(renamed.join().unwrap(), FsError::Exists);
+    });
+}
+
+fn commands_wait_for_logs(world: &World, _: &mut Random) {
+    let ([other, writer, _], pool) = (world.apps(), &world.pool);
+    let during = |directory: &str, words: &str| {
+        while_logged(&writer, directory, SECOND, || pool.mortar(words).unwrap())
+    };
+    during(
+        "/top/a",
+        "snapshot create s v no-timestamp --directory /top",
+    );
+    assert_eq!(other.list("/top/.snaps/s/a").unwrap(), ["new"]);
+    during("/top/b", "snapshot restore s");
+    assert_eq!(other.list("/top").unwrap(), ["a"]);
+    let safety = pool.mortar("snapshot list").unwrap();
+    assert_eq!(
+        other
+            .list(&format!("/top/.snaps/{}/b", safety.lines().last().unwrap()))
+            .unwrap(),
+        ["new"]
+    );
+    during("/top/c", "volume set v features.read-only on");
+    assert_fails(writer.mkdir("/top/c/later"), FsError::ReadOnly);
+    pool.run("set v features.read-only off");
+    eventually("the volume is writable", || writer.mkdir("/top/d"));
+    while_logged(&writer, "/top/d", SECOND / 2, || {
+        ["stop v", "start v"].map(|it| pool.run(it))
+    });
+    pool.wait_healed();
+    // The gfids of the logged files would fall under the new layout.
+    set_clock_error(writer.host(), 86_400);
+    while_logged(&writer, "/top/e", SECOND, || {
+        (0..10).for_each(|it| writer.store(&format!("/top/e/{it}"), b"").unwrap());
+        pool.run(&format!("add-brick v {} force", pool.new_set(1, 2)))
+    });
+    ["c", "d", "e"]
+        .iter()
+        .for_each(|it| assert_eq!(other.load(&format!("/top/{it}/new")).unwrap(), b"new"));
+}
+
+fn logged_changes_pass_a_quota_and_a_full_disk(world: &World, _: &mut Random) {
+    let ([_, writer, _], disk) = (world.apps(), Disk(world.pool.primary_of(0)));
+    while_logged(&writer, "/top/a", 3 * SECOND, || {
+        disk.fill(215 << 20);
+        eventually("the disk is full", || {
+            world.apps()[0]
+                .mkdir(&format!("/top/{:?}", now()))
+                .err()
+                .ok_or(())
+        })
+    });
+    assert_fails(writer.mkdir("/top/a/more"), FsError::NoSpace);
+    disk.free();
+    eventually("there is space", || writer.mkdir("/top/b"));
+    sleep(3 * SECOND);
+    while_logged(&writer, "/top/b", 3 * SECOND, || {
+        world.pool.run("quota v limit-objects /top 2")
+    });
+    assert_fails(writer.mkdir("/top/b/more"), FsError::Quota);
+    world.pool.run("quota v limit-objects /top 1000000");
+}
+
+fn logged_times_are_those_of_the_primary(world: &World, _: &mut Random) {
+    let [other, writer, _] = world.apps();
+    set_clock_error(writer.host(), 86_400);
+    let times = |app: &App| {
+        app.stat("/top/d/new")
+            .map(|it| [it.atime, it.mtime, it.ctime])
+            .unwrap()
+    };
+    let shown = while_logged(&writer, "/top/d", 3 * SECOND, || times(&writer));
+    assert_eq!(shown, times(&other));
+    assert!((true_time().as_secs() as i64 - shown[1].secs).abs() < 10);
+}
+
+fn bursts_survive_a_drain(world: &World, random: &mut Random) {
+    let [other, writer, _] = world.apps();
+    let mut bursts = Bursts::new(world, &writer, "/top/d").unwrap();
+    let set = world.set_of("/top/d");
+    sleep(11 * SECOND);
+    std::thread::scope(|scope| {
+        let drain = scope.spawn(|| {
+            sleep(SECOND);
+            world.remove_set(set)
+        });
+        while !drain.is_finished() {
+            (0..4).for_each(|_| bursts.change(&writer, random).unwrap());
+            sleep(random.millis(0..60));
+        }
+    });
+    bursts.verify(&other).unwrap();
+    let directory = "/top/e";
+    writer.mkdir(directory).unwrap();
+    world
+        .pool
+        .run(&format!("add-brick v {} force", world.pool.new_set(2, 2)));
+    sleep(11 * SECOND);
+    while_logged(&writer, directory, 4 * SECOND, || world.remove_set(1 - set));
+    assert_eq!(other.list(directory).unwrap(), ["new"]);
+}
+
+fn a_merge_does_not_wait_for_a_holder(world: &World, _: &mut Random) {
+    let directories = ["/top/0", "/top/1"];
+    directories
+        .iter()
+        .for_each(|it| world.apps()[2].mkdir(it).unwrap());
+    sleep(2 * SECOND);
+    let (apps, start) = (world.apps(), std::sync::Barrier::new(3));
+    std::thread::scope(|scope| {
+        for (app, directory) in apps.iter().zip(directories) {
+            let start = &start;
+            scope.spawn(move || {
+                take(app, directory);
+                start.wait();
+                start.wait();
+                app.commit(&format!("{}/new", &directory[5..]));
+                start.wait();
+            });
+        }
+        start.wait();
+        let _cut = crate::split_brain::partition();
+        start.wait();
+        start.wait();
+    });
+    world.wait_for_contents("/top", &["0/new", "1/new", "old", "old"]);
+}

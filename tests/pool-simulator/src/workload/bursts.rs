@@ -1,0 +1,278 @@
+//! A mount with `write-behind=full` changes a tree in bursts. It and the other mounts must see each change at once.
+//! If it loses its log, it must fail, and the volume must have a state from after the last fsync.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use fuse_client::cache::{Attrs, Timestamp};
+use mortar_common::FsError;
+
+use super::content;
+use crate::checker::{Anomaly, Excuse, ensure};
+use crate::kernel::{App, Failed};
+use crate::os::scheduler::{now, sleep};
+use crate::plan::{CLIENTS, FULL, Part};
+use crate::pool::eventually;
+use crate::random::Random;
+use crate::world::World;
+
+const PATHS_MAX: usize = 25;
+const NAMES: u64 = 8;
+
+/// By path, the content of a file, or `None` for a directory.
+type Tree = BTreeMap<String, Option<Rc<Vec<u8>>>>;
+
+pub struct Bursts<'a> {
+    world: &'a World,
+    root: &'a str,
+    tree: Tree,
+    /// The states since the last fsync.
+    unsynced: Vec<Tree>,
+}
+
+pub fn run(world: &World, root: &str, random: &mut Random) -> Result<(), Anomaly> {
+    let (host, began) = (random.pick(&CLIENTS), now());
+    let writer = App::new(&eventually("the volume can be mounted", || {
+        world.pool.mount_with(host, "/v", FULL)
+    }));
+    let has_failed = || {
+        let excuses = [
+            Excuse::Eviction(host),
+            Excuse::Outage(host),
+            Excuse::NoSpace,
+        ];
+        excuses
+            .iter()
+            .any(|it| world.checker.applied_since(*it, began))
+            && writer.fsync_dir("").is_err()
+    };
+    for root in (0..).map(|it| format!("{root}-{it}")) {
+        let mut bursts = match Bursts::new(world, &writer, &root) {
+            Err(_) if has_failed() => break,
+            created => created?,
+        };
+        match bursts.run(&writer, random) {
+            Err(anomaly) if has_failed() => {
+                tracing::info!("the mount has lost its log: {anomaly:?}");
+                return bursts.verify_loss(&world.any_app(random));
+            }
+            outcome => outcome?,
+        }
+        if !world.pause(random) {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the attributes that must not change when a batch is applied.
+fn essence(attrs: Attrs) -> impl PartialEq + std::fmt::Debug {
+    (
+        attrs.ino,
+        attrs.mode,
+        attrs.uid,
+        attrs.gid,
+        (attrs.file_type() == libc::S_IFREG).then_some((attrs.size, attrs.mtime)),
+    )
+}
+
+impl<'a> Bursts<'a> {
+    pub fn new(world: &'a World, app: &App, root: &'a str) -> Result<Self, Failed> {
+        app.mkdir(root).and_then(|()| app.fsync_dir(root))?;
+        let tree = Tree::from([(root.to_owned(), None)]);
+        Ok(Bursts {
+            world,
+            root,
+            unsynced: vec![tree.clone()],
+            tree,
+        })
+    }
+
+    fn run(&mut self, writer: &App, random: &mut Random) -> Result<(), Anomaly> {
+        // A recalled directory is not delegated for a while, so the other mounts look only at the end.
+        while self.world.pause(random) {
+            let longest = random.pick(&[3, 10, 40]);
+            (0..random.within(1..longest)).try_for_each(|_| self.change(writer, random))?;
+            let path = random.any(self.tree.keys()).unwrap().clone();
+            match random.below(24) {
+                0 => self.verify(writer)?,
+                1 | 2 => self.sync(writer)?,
+                3 => {
+                    let other = self.world.any_app(random);
+                    let seen = [essence(writer.stat(&path)?), essence(other.stat(&path)?)];
+                    ensure!(seen[0] == seen[1], "two mounts see {path} as {seen:?}");
+                    self.verify(&other)?;
+                    self.sync(writer)?;
+                    self.change(&other, random)?;
+                    self.verify(writer)?;
+                    return Ok(());
+                }
+                _ => self.verify_path(writer, &path)?,
+            }
+        }
+        self.verify(&self.world.any_app(random))
+    }
+
+    pub fn sync(&mut self, app: &App) -> Result<(), Failed> {
+        app.fsync_dir(self.root)
+            .map(|()| self.unsynced = vec![self.tree.clone()])
+    }
+
+    /// Must precede the call, which may take effect although it fails.
+    fn expect(&mut self, removed: Option<&str>, added: Option<(&str, Option<Rc<Vec<u8>>>)>) {
+        removed.map(|it| self.tree.remove(it));
+        self.tree.extend(added.map(|it| (it.0.to_owned(), it.1)));
+        self.unsynced.push(self.tree.clone());
+    }
+
+    pub fn change(&mut self, app: &App, random: &mut Random) -> Result<(), Anomaly> {
+        let (old, value) = random
+            .any(&self.tree)
+            .map(|it| (it.0.clone(), it.1.clone()))
+            .unwrap();
+        let directory = random
+            .any(self.tree.iter().filter(|it| it.1.is_none()))
+            .unwrap()
+            .0;
+        let new = format!("{directory}/{}", random.within(0..NAMES));
+        let (is_free, is_directory) = (
+            !self.tree.contains_key(&new),
+            self.tree.get(&new) == Some(&None),
+        );
+        match random.below(if self.tree.len() < PATHS_MAX { 10 } else { 4 }) {
+            0 if value.is_some() && !is_directory && old != new => self.rename(app, &old, &new)?,
+            1..4 if old != self.root
+                && !self
+                    .tree
+                    .keys()
+                    .any(|it| it.starts_with(&format!("{old}/"))) =>
+            {
+                self.expect(Some(&old), None);
+                app.remove(&old)?;
+            }
+            1 if old != self.root => match app.remove(&old) {
+                Err(failed) if failed.error == FsError::NotEmpty => {}
+                outcome => {
+                    return outcome
+                        .map_err(Anomaly::from)
+                        .and(Err(Anomaly::Wrong(format!("{old} was not empty"))));
+                }
+            },
+            4 if is_free => {
+                self.expect(None, Some((&new, None)));
+                app.mkdir(&new)?;
+            }
+            5..8 if is_free => self.create(app, &new, random)?,
+            8.. if !is_directory => {
+                let temporary = format!("{new}.part");
+                self.create(app, &temporary, random)?;
+                self.rename(app, &temporary, &new)?;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn rename(&mut self, app: &App, from: &str, to: &str) -> Result<(), Failed> {
+        self.expect(Some(from), Some((to, self.tree[from].clone())));
+        app.rename(from, to)
+    }
+
+    fn create(&mut self, app: &App, path: &str, random: &mut Random) -> Result<(), Failed> {
+        let mut data = Vec::new();
+        self.expect(None, Some((path, Some(Rc::default()))));
+        let file = app.open(path, libc::O_CREAT | libc::O_EXCL | libc::O_WRONLY)?;
+        for _ in 0..random.below(5) {
+            match random.below(12) {
+                0 | 1 => file.set_mode(random.pick(&[0o600, 0o755]))?,
+                2 | 3 => file.set_mtime(Timestamp {
+                    secs: random.within(0..1 << 30) as i64,
+                    nanos: 7,
+                })?,
+                4 => sleep(random.millis(0..12)),
+                choice => {
+                    let (at, bytes) = (
+                        if choice == 5 { 0 } else { data.len() },
+                        content(random.next(), random.within(1..1_000) as usize),
+                    );
+                    data.splice(at..data.len().min(at + bytes.len()), bytes.iter().copied());
+                    self.expect(None, Some((path, Some(Rc::new(data.clone())))));
+                    file.write(at as u64, &bytes)?;
+                }
+            }
+        }
+        file.close()
+    }
+
+    fn verify_path(&self, app: &App, path: &str) -> Result<(), Anomaly> {
+        let Some(data) = &self.tree[path] else {
+            return Ok(());
+        };
+        let (predicted, seen) = (app.stat(path)?, app.load(path)?);
+        ensure!(
+            seen == **data && predicted.size == data.len() as u64,
+            "{path} has other content"
+        );
+        let seen = [essence(predicted), essence(app.stat(path)?)];
+        ensure!(seen[0] == seen[1], "{path} has changed: {seen:?}");
+        Ok(())
+    }
+
+    fn read(&self, app: &App) -> Result<Tree, Failed> {
+        let (mut tree, mut left) = (Tree::new(), vec![self.root.to_owned()]);
+        while let Some(path) = left.pop() {
+            let value = match app.stat(&path)?.file_type() {
+                libc::S_IFDIR => {
+                    left.extend(app.list(&path)?.iter().map(|it| format!("{path}/{it}")));
+                    None
+                }
+                _ => Some(Rc::new(app.load(&path)?)),
+            };
+            tree.insert(path, value);
+        }
+        Ok(tree)
+    }
+
+    pub fn verify(&self, app: &App) -> Result<(), Anomaly> {
+        let seen = self.read(app)?;
+        let differing = seen
+            .keys()
+            .chain(self.tree.keys())
+            .find(|it| seen.get(*it) != self.tree.get(*it));
+        ensure!(
+            differing.is_none(),
+            "{:?} sees another {differing:?}",
+            app.host()
+        );
+        Ok(())
+    }
+
+    /// One replica set has a prefix of the changes. With several, that shows only in each path.
+    pub fn verify_loss(&self, app: &App) -> Result<(), Anomaly> {
+        // A rename between sets may be unfinished.
+        sleep(Duration::from_secs(1));
+        let (seen, plan) = (self.read(app)?, &self.world.plan);
+        let is_known = |path: &&String| {
+            self.unsynced
+                .iter()
+                .any(|it| it.get(*path) == seen.get(*path))
+        };
+        let wrong = seen.keys().chain(self.tree.keys()).find(|it| !is_known(it));
+        ensure!(
+            wrong.is_none(),
+            "{wrong:?} has a state that it has not had since the last fsync"
+        );
+        let has_one_set = plan.sets == 1
+            && !plan
+                .parts
+                .iter()
+                .any(|it| matches!(it.1, Part::Maintenance(_)));
+        ensure!(
+            !has_one_set || self.unsynced.contains(&seen),
+            "{} has no prefix of its changes",
+            self.root
+        );
+        Ok(())
+    }
+}

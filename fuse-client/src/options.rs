@@ -311,6 +311,14 @@ impl MountOptions {
         self.flags.iter().map(bit).collect()
     }
 
+    /// Returns whether the options demand that a change of names is replicated when it returns.
+    pub fn excludes_logging(&self) -> bool {
+        self.write_behind == WriteBehind::Never
+            || self
+                .mount_flags()
+                .intersects(MountFlags::SYNCHRONOUS | MountFlags::DIRSYNC)
+    }
+
     /// Returns whether `source`, from the mount table, names the same directory on one of the same hosts.
     pub fn has_source(&self, source: &str) -> bool {
         parse_spec(source).is_ok_and(|(hosts, volume, subdir)| {
@@ -382,6 +390,11 @@ impl MountOptions {
             return Err(OptionError(
                 "write-behind=full needs leases: remove attribute-timeout and entry-timeout"
                     .to_owned(),
+            ));
+        }
+        if options.write_behind == WriteBehind::Full && options.excludes_logging() {
+            return Err(OptionError(
+                "write-behind=full contradicts sync and dirsync: remove one of them".to_owned(),
             ));
         }
         if (options.inode_width, options.fuse_loop) == (InodeWidth::Bits32, FuseLoop::Fuser) {

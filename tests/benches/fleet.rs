@@ -50,6 +50,7 @@ impl CallbackHandler for NoKernel {
     }
     fn invalidate(&self, _: &KernelTask) {}
     fn flush(&self, _: Gfid) {}
+    fn return_delegations(&self) {}
 }
 
 /// Opens a session with every set. Then uses one set for each line of input, and exits at its end.

@@ -5,6 +5,7 @@ use std::fmt::Write;
 use brickd_pool::admin::health::role_name;
 use mortar_common::{BrickId, Incarnation, SessionId};
 use mortar_proto::control::{BrickState, VolumeStatusReply};
+use mortar_proto::data::LogStatus;
 use mortar_proto::registry::Volume;
 
 use serde_json::{Value, json};
@@ -290,6 +291,11 @@ fn brick_json(brick: &BrickState, set: u32) -> Value {
             "planned_restarts": client.restarts.unwrap_or_default().planned,
             "crashes": client.restarts.unwrap_or_default().crashes,
             "silent_secs": client.silent_secs,
+            "change_log": match client.log_status() {
+                LogStatus::LogNone => None,
+                LogStatus::LogIntact => Some("intact"),
+                LogStatus::LogLost => Some("lost"),
+            },
         })
     };
     json!({

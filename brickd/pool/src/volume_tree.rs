@@ -27,8 +27,8 @@ use mortar_proto::registry::{Quotas, Volume};
 use crate::admin::Registry;
 use crate::registry::LocalBricks;
 
-/// How long one operation may wait for a primary.
-const TIMEOUT: Duration = Duration::from_secs(10);
+/// How long one operation may wait for a primary. That may wait 12 s for a frozen mount to count as silent.
+const TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// Maximum number of components in a path that is reconstructed.
 const DEPTH_MAX: usize = 2_048;

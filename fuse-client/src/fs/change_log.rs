@@ -19,7 +19,7 @@ mod sender;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Once, OnceLock};
 use std::time::Duration;
 
 use mortar_client::records::Record;
@@ -59,6 +59,8 @@ struct ChangeLog {
     state: Mutex<State>,
     due: Signal,
     progress: Signal,
+    /// The warning that the volume grants no delegations.
+    warned: Once,
 }
 
 #[derive(Debug)]
@@ -129,6 +131,9 @@ impl ChangeLog {
             .session
             .call(Call::new(caller, vec![op.into()], Idempotency::Repeatable))
             .map(|mut it| it.take(0));
+        if matches!(reply, Ok(Err(FsError::NotSupported))) {
+            self.warned.call_once(|| tracing::warn!("write-behind=full has no effect: turn on the volume option performance.write-behind, and upgrade all peers"));
+        }
         let (mut state, mut cache) = (self.state.lock(), self.session.lease_cache());
         match &reply {
             Ok(Ok(data::Result {

@@ -27,6 +27,8 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(90);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(8);
 
 pub(super) enum Order {
+    /// Succeeds if the mount has `write-behind=full`.
+    ConfirmLogging,
     /// Replace the worker with this executable.
     Restart(File),
     /// Pass the mount's descriptors, unless this group has a keeper.
@@ -144,6 +146,11 @@ pub fn restart(socket: &Path, program: &File) -> io::Result<()> {
     ask(socket, *b"R\0", &[program.as_fd()], RESTART_TIMEOUT).map(drop)
 }
 
+/// Returns whether the mount of `socket` has `write-behind=full`. A keeper that predates the option does not answer.
+pub fn is_logging(socket: &Path) -> bool {
+    ask(socket, *b"L\0", &[], ANSWER_TIMEOUT).is_ok()
+}
+
 impl Group {
     /// Puts the mount or the keeper that `command` starts into this group.
     pub fn admit<'a>(&self, command: &'a mut Command) -> &'a mut Command {
@@ -227,6 +234,7 @@ impl Listener {
             [b'R', _] => Order::Restart(descriptors.pop()?.into()),
             [b'S', group] => Order::Share(group),
             [b'H', group] => Order::HandOver(group),
+            [b'L', _] => Order::ConfirmLogging,
             _ => return None,
         };
         Some((order, Caller(stream)))

@@ -142,6 +142,10 @@ impl Memory {
         Ok(Box::leak(Box::new(Memory { file, words })))
     }
 
+    pub fn has_logs(&self) -> bool {
+        self.words[0].load(SeqCst) == FORMAT_WITH_LOGS
+    }
+
     pub fn header(&self) -> &'static Header {
         // SAFETY: the header consists of atomic words.
         unsafe { &*self.words.as_ptr().cast() }

@@ -260,6 +260,9 @@ impl Keeper {
         let has_keeper =
             |group| group == control::group() || memory.holder(Seat::Keeper(group)).is_some();
         match order {
+            Order::ConfirmLogging => {
+                caller.answer(memory.has_logs().then_some(()).ok_or_else(String::new), &[])
+            }
             Order::Restart(program) => caller.answer(self.restart(program), &[]),
             Order::Share(group) if has_keeper(group) => caller.answer(Ok(()), &[]),
             Order::Share(_) => caller.answer(Ok(()), &[self.estate.device.as_fd(), memory.as_fd()]),

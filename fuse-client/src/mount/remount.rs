@@ -6,6 +6,7 @@ use std::time::Duration;
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, mount_remount};
 
+use crate::keeper::control;
 use crate::mounts;
 use crate::options::MountOptions;
 
@@ -24,9 +25,18 @@ pub(super) fn remount(options: &MountOptions) -> Result<(), String> {
     let at = options.mount_point.display();
     let found = mounts::at(&options.mount_point)
         .map_err(|error| format!("cannot read the mount table: {error}"))?;
-    if found.is_none_or(|mount| !mount.is_mortar()) {
+    let Some(mount) = found.filter(|it| it.is_mortar()) else {
         return Err(format!(
             "no Mortar volume is mounted on {at}; mount it without the option 'remount'"
+        ));
+    };
+    if options.excludes_logging()
+        && control::sockets(&control::directory(), Some(&mount.device))
+            .iter()
+            .any(|it| control::is_logging(it))
+    {
+        return Err(format!(
+            "{at} has write-behind=full, which a remount cannot turn off: unmount it, and mount it again"
         ));
     }
     let flags = remount_flags(options);

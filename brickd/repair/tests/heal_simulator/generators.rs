@@ -88,6 +88,7 @@ every_kind! {
     Release => [],
     Lock => [],
     Settled => [],
+    Delegate => [],
     // Only the healer sends these steps.
     HealObject => [],
     HealData => [],

@@ -170,6 +170,7 @@ mod tests {
                 by_name,
                 held: false,
                 search: None,
+                is_optional: false,
             })),
         };
         assert!(names.may_be_stale(&get(true), two, 100));

@@ -9,6 +9,7 @@ use brickd_options::ClientActivity;
 use mortar_common::SessionId;
 use mortar_common::latency::{Latencies, OperationKind};
 use mortar_proto::control::ClientState;
+use mortar_proto::data::LogStatus;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{KeepAlive, Op, OperationTimes, Restarts};
 use mortar_proto::wire::VersionSupport;
@@ -45,6 +46,7 @@ pub struct ClientStats {
     /// The operation latencies that applications saw on the mount, as reported by the client.
     times: Mutex<Vec<OperationTimes>>,
     restarts: Mutex<Option<Restarts>>,
+    log_status: Mutex<LogStatus>,
 }
 
 impl Usage {
@@ -67,6 +69,7 @@ impl Usage {
                 bytes_written: AtomicU64::new(0),
                 times: Mutex::default(),
                 restarts: Mutex::default(),
+                log_status: Mutex::default(),
             })
         };
         Arc::clone(clients.entry(session).or_insert_with(new))
@@ -121,11 +124,15 @@ impl Usage {
 
     /// Stores what the client of `session` reports about itself. It sends its latencies only when they change.
     pub fn store_report(&self, session: SessionId, alive: &KeepAlive) {
-        if alive.times.is_empty() && alive.restarts.is_none() {
+        if alive.times.is_empty()
+            && alive.restarts.is_none()
+            && alive.log_status() == LogStatus::LogNone
+        {
             return;
         }
         if let Some(client) = self.clients().get(&session) {
             *client.restarts.lock() = alive.restarts;
+            *client.log_status.lock() = alive.log_status();
             if !alive.times.is_empty() {
                 *client.times() = alive
                     .times
@@ -210,6 +217,7 @@ impl Replica {
             state.bytes_read = client.bytes_read.load(Ordering::Relaxed);
             state.bytes_written = client.bytes_written.load(Ordering::Relaxed);
             state.restarts = *client.restarts.lock();
+            state.set_log_status(*client.log_status.lock());
             state.level = client.speaks.level;
             state.release.clone_from(&client.speaks.release);
             state.operations.clone_from(&client.times());

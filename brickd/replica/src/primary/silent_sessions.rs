@@ -80,8 +80,12 @@ impl Replica {
         session: SessionId,
         need: Need,
     ) -> Result<(), NotServed> {
+        let mount = self
+            .lock_session_state()
+            .session_state(session)
+            .map(|it| format!("{}:{}", it.host, it.mount_point));
         if self.end_session_if(session, |it| it.is_silent(session))? {
-            info!(%session, "evicting a client session that is silent: {need}");
+            info!(%session, mount, "evicting a client session that is silent: {need}");
         }
         Ok(())
     }

@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use mortar_common::Gfid;
+use mortar_proto::data::LogStatus;
 use mortar_proto::data::{Object, Time};
 use mortar_proto::lease::facts::Target;
 use mortar_proto::lease::{KeyKind, LeaseKey};
@@ -37,6 +38,8 @@ pub struct Overlay {
     pub delegated: HashSet<LeaseKey>,
     /// Counts the recalls of all delegations, which include any that this process does not know.
     pub total_recalls: u64,
+    /// What the keepalives report.
+    pub status: LogStatus,
     clock: Option<Reading>,
 }
 

@@ -102,7 +102,9 @@ impl Session {
     /// replica set also carries the mount's latency histograms, if they have changed.
     pub(super) fn keepalive(&self, brick: BrickId, reports: &mut LatencyReports) -> KeepAlive {
         let (primary, heard_ms_ago) = self.route.primary_and_silence();
+        let log_status = self.lease_cache().overlay.status.into();
         let mut keepalive = KeepAlive {
+            log_status,
             primary: primary.map_or(0, |primary| primary.0),
             heard_ms_ago: heard_ms_ago.min(u64::from(u32::MAX)) as u32,
             locked_in: self.incarnation().locked_in(),

@@ -1,13 +1,13 @@
 //! The thread that sends the batches of one log and returns its delegations, and what follows a loss.
 
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Once, Weak};
 use std::time::{Duration, Instant};
 
 use mortar_client::session::{Call, Idempotency, Session, WaitPolicy};
 use mortar_common::FsError;
 use mortar_proto::data::op::Op;
-use mortar_proto::data::{Caller, Delegate};
+use mortar_proto::data::{Caller, Delegate, LogStatus};
 use mortar_proto::mount::Backlog;
 use mortar_sys::{Mutex, Signal, now_ms};
 
@@ -32,7 +32,9 @@ fn patiently() -> WaitPolicy {
 
 impl ChangeLog {
     fn run(&self, fs: &Weak<Fs>) {
-        while !self.session.is_closing() && fs.strong_count() > 0 {
+        while !self.session.is_closing()
+            && let Some(loss) = fs.upgrade().map(|it| it.change_logs.check())
+        {
             let (mut state, mut cache, now_ms) =
                 (self.state.lock(), self.session.lease_cache(), now_ms());
             let State {
@@ -40,6 +42,7 @@ impl ChangeLog {
                 delegations,
                 ..
             } = &mut *state;
+            cache.overlay.status = loss.map_or(LogStatus::LogLost, |()| LogStatus::LogIntact);
             let returned = delegations.next_return(entries, &mut cache.overlay, now_ms);
             let tick_ms = match (
                 delegations.has_recalled(&cache.overlay),
@@ -55,7 +58,8 @@ impl ChangeLog {
                 self.send_return(&op);
             } else if let Some(batch) = entries.take_due(now_ms) {
                 drop(state);
-                fs.upgrade().map(|it| it.send_entries(self, batch));
+                let Some(fs) = fs.upgrade() else { return };
+                fs.send_entries(self, batch);
             } else {
                 let wait_ms = entries
                     .due_ms()
@@ -109,6 +113,7 @@ impl Fs {
             state: Mutex::new(state),
             due: Signal::default(),
             progress: Signal::default(),
+            warned: Once::new(),
         });
         if self.has_predecessor.load(Ordering::Relaxed) {
             log.surrender();
@@ -144,7 +149,9 @@ impl Fs {
             Ok(()) => (state.entries.acknowledge(now_ms()), Vec::new()),
             Err(error) => {
                 let cause = match error {
-                    FsError::Io => "this mount has lost its session or a lock".to_owned(),
+                    FsError::Io => {
+                        "the bricks have evicted this mount, or all have restarted".to_owned()
+                    }
                     error => format!("the bricks have refused one ({error})"),
                 };
                 state

@@ -150,6 +150,7 @@ impl Fs {
                 by_name: !unnamed,
                 held: false,
                 search: None,
+                is_optional: false,
             };
             (op::Op::Getattr(get), Idempotency::Read)
         };

@@ -30,6 +30,9 @@ scenarios! {
     a_restart_without_a_backlog_returns_the_delegations { parts: BUFFERING, mount_options: FULL }
     a_rename_waits_for_the_logs_of_other_sets { sets: 2, replicas: 1, parts: BUFFERING, mount_options: FULL }
     a_rename_from_another_set_takes_no_logged_name { sets: 2, parts: BUFFERING, mount_options: FULL }
+    a_restore_evicts_a_silent_holder { parts: WITH_QUOTA, mount_options: FULL }
+    monitoring_and_listings_evict_no_holder { sets: 2, parts: WITH_QUOTA, mount_options: FULL }
+    a_shutdown_of_all_hosts_waits_for_logs { parts: BUFFERING, mount_options: FULL }
     commands_wait_for_logs { parts: WITH_QUOTA, mount_options: FULL }
     logged_changes_pass_a_quota_and_a_full_disk { parts: WITH_QUOTA, mount_options: FULL }
     logged_times_are_those_of_the_primary { parts: BUFFERING, mount_options: FULL }
@@ -93,6 +96,18 @@ fn logged_changes_are_seen_at_once(world: &World, _: &mut Random) {
         })
         .unwrap();
         assert_eq!(other.load(&format!("{c}/old")).unwrap(), b"new");
+    }
+    writer
+        .mkdir("/top/now")
+        .and_then(|()| writer.store("/top/now/a", b"a"))
+        .unwrap();
+    for name in ["/top/now/b", "/top/now/c"] {
+        writer.store(name, b"data").unwrap();
+        assert_eq!(writer.load(name).unwrap(), b"data");
+        writer
+            .remove(name)
+            .and_then(|()| writer.link("/top/now/a", name))
+            .unwrap();
     }
     // The attributes come from a lookup in the parent.
     let seen = while_logged(&writer, "/top/times", 2 * SECOND, || {
@@ -382,7 +397,7 @@ fn bursts_survive_a_drain(world: &World, random: &mut Random) {
         .pool
         .run(&format!("add-brick v {} force", world.pool.new_set(2, 2)));
     sleep(11 * SECOND);
-    while_logged(&writer, directory, 4 * SECOND, || world.remove_set(1 - set));
+    while_logged(&writer, directory, 6 * SECOND, || world.remove_set(1 - set));
     assert_eq!(other.list(directory).unwrap(), ["new"]);
 }
 
@@ -410,4 +425,54 @@ fn a_merge_does_not_wait_for_a_holder(world: &World, _: &mut Random) {
         start.wait();
     });
     world.wait_for_contents("/top", &["0/new", "1/new", "old", "old"]);
+}
+
+fn a_restore_evicts_a_silent_holder(world: &World, _: &mut Random) {
+    let [other, writer, _] = world.apps();
+    writer.mkdir("/top/d").unwrap();
+    world
+        .pool
+        .mortar("snapshot create s v no-timestamp --directory /top")
+        .unwrap();
+    sleep(11 * SECOND);
+    let cut = log_in(&writer, "/top/d");
+    world.pool.mortar("snapshot restore s").unwrap();
+    drop(cut);
+    assert_has_failed(&writer);
+    assert!(other.list("/top/d").unwrap().is_empty());
+}
+
+fn monitoring_and_listings_evict_no_holder(world: &World, _: &mut Random) {
+    let [other, writer, _] = world.apps();
+    sleep(11 * SECOND);
+    while_logged(&writer, "/top", 50 * SECOND, || {
+        let began = now();
+        assert_eq!(other.list("").unwrap(), ["top"]);
+        assert!(now() - began < SECOND);
+        sleep(10 * SECOND);
+        [
+            "doctor",
+            "status",
+            "volume quota v list",
+            "volume check v",
+            "volume rebalance v start force",
+        ]
+        .iter()
+        .for_each(|it| drop(world.pool.mortar(it)));
+    });
+}
+
+fn a_shutdown_of_all_hosts_waits_for_logs(world: &World, _: &mut Random) {
+    let ([other, writer, _], hosts) = (world.apps(), world.plan.brick_hosts());
+    writer.mkdir("/top/d").unwrap();
+    take(&writer, "/top/d");
+    writer.store("/top/d/new", b"new").unwrap();
+    std::thread::scope(|scope| {
+        hosts
+            .iter()
+            .for_each(|it| _ = scope.spawn(|| world.pool.stop(*it)))
+    });
+    hosts.iter().for_each(|it| world.pool.start(*it));
+    assert_eq!(other.load("/top/d/new").unwrap(), b"new");
+    writer.fsync_dir("").unwrap();
 }

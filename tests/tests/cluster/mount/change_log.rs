@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
-use tests::cluster::{Cluster, Mount, VOLUME, signal_process, wait_until};
+use tests::cluster::{Cluster, Mount, VOLUME, program, signal_process, wait_until};
 use tests::counted::CountedVolume;
 
 const FULL: &str = "write-behind=full";
@@ -133,6 +133,31 @@ fn a_killed_primary_loses_no_logged_change() {
 }
 
 #[test]
+fn a_mount_with_a_log_refuses_synchronous_options() {
+    let cluster = Cluster::three_peers_and(2, &["client"]);
+    let [full, plain] = two_mounts(&cluster);
+    let mount = |at: &Mount, options: &str| {
+        cluster.host("client").run(
+            &format!(
+                "{} gfs01:/v01 {} -o {options}",
+                program("mount-mortar").display(),
+                at.path().display()
+            ),
+            TIMEOUT,
+        )
+    };
+    for options in [
+        "write-behind=full,sync",
+        "remount,dirsync",
+        "remount,write-behind=off",
+    ] {
+        assert!(mount(&full, options).refused().contains(FULL), "{options}");
+    }
+    mount(&full, "remount,noatime").ok();
+    mount(&plain, "remount,dirsync").ok();
+}
+
+#[test]
 fn a_killed_client_leaves_a_prefix_and_its_mount_fails() {
     let cluster = Cluster::three_peers_and(2, &["client"]);
     let (mounts, mut attempts) = (two_mounts(&cluster), 0..);
@@ -157,4 +182,11 @@ fn a_killed_client_leaves_a_prefix_and_its_mount_fails() {
             .raw_os_error(),
         Some(libc::EIO)
     );
+    wait_until(TIMEOUT, "doctor reports the loss", || {
+        cluster
+            .any_peer()
+            .mortar("doctor")
+            .stdout
+            .contains("has lost logged changes")
+    });
 }

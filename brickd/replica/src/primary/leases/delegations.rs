@@ -230,6 +230,33 @@ impl Replica {
             })
     }
 
+    pub(crate) fn is_delegated_to_other(
+        &self,
+        operation: &Operation<'_>,
+        objects: &[Gfid],
+    ) -> bool {
+        !held_by_others(
+            &self.lock_session_state(),
+            objects.iter().copied(),
+            operation.requester(),
+        )
+        .is_empty()
+    }
+
+    /// Waits until only silent sessions hold any of `objects`.
+    pub(crate) fn recall_from_responsive(
+        self: &Arc<Self>,
+        objects: &[Gfid],
+    ) -> Result<(), NotServed> {
+        let held = |state: &SessionTable| {
+            let mut all = held_by_others(state, objects.iter().copied(), None);
+            all.retain(|it| !state.is_silent(it.1));
+            all
+        };
+        self.await_returns(SilentHolder::Spare, &held, || ())
+            .map(drop)
+    }
+
     /// Waits until none of `objects` is delegated.
     ///
     /// # Errors

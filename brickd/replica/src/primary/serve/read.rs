@@ -7,7 +7,7 @@ use brickd_namespace::plan::{self, OtherSets, PlanError, READ_BYTES_MAX};
 use brickd_store::brick::BrickError;
 use mortar_common::{FsError, Gfid, ProjectId};
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{self, Read, ReplyStatus, result};
+use mortar_proto::data::{self, Read, ReplyStatus, SplitWork, result};
 
 use super::{NotServed, Operation, brick_failed, error_result};
 use crate::Replica;
@@ -51,14 +51,30 @@ impl Replica {
         output: &mut Vec<u8>,
     ) -> Result<data::Result, NotServed> {
         let (request, op, before) = (operation.request, operation.op.op.as_ref(), output.len());
-        // Another set asks only whether the object exists.
-        if request.for_set && matches!(op, Some(OpKind::Getattr(_))) {
+        // A server does not need the times or the link count of a directory.
+        if request.for_set
+            && matches!(
+                op,
+                Some(OpKind::Getattr(_) | OpKind::Getxattr(_) | OpKind::GetQuota(_))
+            )
+        {
             return self.read_once(operation, others, output);
         }
         let mut used = Vec::from_iter(
             op.and_then(mortar_proto::routing_target)
                 .or(operation.previous),
         );
+        // Monitoring must not cost a silent mount its log. A change that follows from such a read does evict it.
+        if request.for_set && request.split_work() == SplitWork::SplitNone {
+            self.recall_from_responsive(&used)
+                .map_err(NotServed::without_effect)?;
+            return self.read_once(operation, others, output);
+        }
+        if matches!(op, Some(OpKind::Getattr(it)) if it.is_optional)
+            && self.is_delegated_to_other(operation, &used)
+        {
+            return Ok(plan::error_reply(FsError::Again));
+        }
         for _ in 0..READ_ATTEMPTS_MAX {
             let ended = self
                 .recall_delegations_for(operation, &used)

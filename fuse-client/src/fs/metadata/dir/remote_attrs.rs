@@ -108,6 +108,7 @@ impl Fs {
             let fetch = |gfid: &Gfid| Op {
                 op: Some(op::Op::Getattr(GetAttr {
                     gfid: Some(*gfid),
+                    is_optional: true,
                     ..GetAttr::default()
                 })),
             };
@@ -128,8 +129,8 @@ impl Fs {
                         RemoteAttrs::Object(*object)
                     }
                     (_, 0 | libc::ESTALE) => missing,
-                    // The object is outside the quota of a confined client.
-                    (_, libc::EACCES) => RemoteAttrs::Unknown,
+                    // The object is outside the quota of a confined client, or delegated to another mount.
+                    (_, libc::EACCES | libc::EAGAIN) => RemoteAttrs::Unknown,
                     (_, errno) => return Err(FsError::from_errno(errno)),
                 });
             }

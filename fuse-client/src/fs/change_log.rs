@@ -226,7 +226,12 @@ impl Fs {
         if is_remote || is_suspended || entries.is_overdue(now_ms) {
             return Err(Obstacle::Final);
         }
-        let time = entries.next_time(cache.overlay.clock_ns(mortar_sys::now()).unwrap_or(0));
+        let time = entries.next_time(
+            cache
+                .overlay
+                .clock_ns(mortar_sys::since_boot())
+                .unwrap_or(0),
+        );
         let predictor = Predictor {
             cache: &cache,
             opens: session.open_state(),

@@ -2,7 +2,7 @@
 //! until the primary has acknowledged the last entry on each. Otherwise the reply to a create would revive a
 //! name whose unlink is still in the log.
 
-use std::time::Instant;
+use std::time::Duration;
 
 use bytes::Bytes;
 use mortar_common::Gfid;
@@ -47,8 +47,8 @@ pub struct Overlay {
 #[derive(Clone, Copy, Debug)]
 struct Reading {
     time_ns: i128,
-    arrived: Instant,
-    arrived_ms: u64,
+    /// On the monotonic clock.
+    arrived: Duration,
 }
 
 impl Overlay {
@@ -66,28 +66,19 @@ impl Overlay {
     }
 
     /// Adopts the `time` in the reply to a request from `sent_ms`, unless another reply has overtaken it.
-    pub(crate) fn set_clock(
-        &mut self,
-        time: Time,
-        sent_ms: u64,
-        (arrived, arrived_ms): (Instant, u64),
-    ) {
+    pub(crate) fn set_clock(&mut self, time: Time, sent_ms: u64, arrived: Duration) {
         let time_ns = time.as_ns();
         if self
             .clock
-            .is_none_or(|it| it.time_ns < time_ns || it.arrived_ms <= sent_ms)
+            .is_none_or(|it| it.time_ns < time_ns || it.arrived.as_millis() <= u128::from(sent_ms))
         {
-            self.clock = Some(Reading {
-                time_ns,
-                arrived,
-                arrived_ms,
-            });
+            self.clock = Some(Reading { time_ns, arrived });
         }
     }
 
     /// Estimates the primary's clock at `now`, in nanoseconds. The estimate is late by the delay of a reply.
-    pub fn clock_ns(&self, now: Instant) -> Option<i128> {
+    pub fn clock_ns(&self, now: Duration) -> Option<i128> {
         self.clock
-            .map(|it| it.time_ns + now.saturating_duration_since(it.arrived).as_nanos() as i128)
+            .map(|it| it.time_ns + now.saturating_sub(it.arrived).as_nanos() as i128)
     }
 }

@@ -80,7 +80,7 @@ impl Session {
             if let Some(time) = reply.lease.as_ref().and_then(|it| it.time) {
                 cache
                     .overlay
-                    .set_clock(time, ticket.sent_ms, (mortar_sys::now(), now_ms));
+                    .set_clock(time, ticket.sent_ms, mortar_sys::since_boot());
             }
         }
     }

@@ -59,7 +59,7 @@ const METHODS: [(Caller, &str); 7] = [
     ),
 ];
 const READS: &str = "lookup getattr readlink read readdir statfs getxattr listxattr seek getlock fsync get_quota \
-    session_open session_close open release setlock release_owner keepalive snapshot_read";
+    session_open session_close open release setlock release_owner keepalive snapshot_read delegate";
 const WRITES: &str = "create link unlink rmdir rename setattr write fallocate copy_range setxattr removexattr update";
 
 /// Returns a secured pool, and the credentials of each caller but `Peer`.
@@ -309,6 +309,12 @@ fn every_operation_is_open_only_to_its_callers() {
             })),
         };
         assert_eq!(may_send(open(true), Request::default()), writes);
+        // A reader may only return delegations.
+        let delegate = op::Op::Delegate(mortar_proto::data::Delegate {
+            directory: Some(mortar_common::Gfid::ROOT),
+            ..Default::default()
+        });
+        assert!(writes || !may_send(delegate.into(), Request::default()));
         assert!(!may_send(
             open(false),
             Request {

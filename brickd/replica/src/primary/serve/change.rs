@@ -305,8 +305,9 @@ impl Replica {
             self.delegation_refusal(operation.op, operation.requester()),
         ) {
             (Some(logged), _) => plan::plan_logged(operation.op, logged, context),
-            (None, Some(error)) => return Ok(refuse(error)),
-            (None, None) => plan::plan(operation.op, context),
+            // A confined client must not learn whether a directory is in use.
+            (None, refusal) => plan::plan(operation.op, context)
+                .and_then(|it| refusal.map_or(Ok(it), |error| Err(error.into()))),
         };
         Ok(match plan {
             Err(PlanError::Brick(failure)) => return Err(brick_failed(&failure)),

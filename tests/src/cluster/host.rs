@@ -353,14 +353,6 @@ impl Host {
     #[track_caller]
     pub fn freeze_brickd(&self) {
         self.signal_brickd(Signal::STOP);
-        // Its threads go on serving until the main thread is scheduled and starts the stop.
-        let stat = format!("/proc/{}/stat", self.brickd_pid().unwrap_or_default());
-        let is_running = |stat: String| stat.contains(") R ") || stat.contains(") S ");
-        let deadline = std::time::Instant::now() + Duration::from_secs(10);
-        while fs::read_to_string(&stat).is_ok_and(is_running) {
-            assert!(std::time::Instant::now() < deadline, "brickd does not stop");
-            std::thread::sleep(Duration::from_micros(200));
-        }
     }
 
     /// Resumes brickd with SIGCONT.

@@ -305,9 +305,19 @@ impl Drop for Process {
 }
 
 /// Sends `signal` to process `pid`. Errors, such as an already exited process, are ignored.
+///
+/// Waits for SIGSTOP to take effect: all threads go on until the main thread is scheduled and starts the stop.
 pub fn signal_process(pid: u32, signal: Signal) {
     if let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) {
         let _ = kill_process(pid, signal);
+    }
+    let is_running = |stat: String| stat.contains(") R ") || stat.contains(") S ");
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while signal == Signal::STOP
+        && std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(is_running)
+    {
+        assert!(Instant::now() < deadline, "process {pid} does not stop");
+        std::thread::sleep(Duration::from_micros(200));
     }
 }
 

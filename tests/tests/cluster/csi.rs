@@ -276,3 +276,32 @@ fn key_in_the_secret_forbids_plaintext() {
         .extend(["host.key", "token"].map(|it| (it.to_owned(), keys.read(it).unwrap().unwrap())));
     assert_eq!(kubelet.create("claim", 1 << 20), Err(Code::Unavailable));
 }
+
+#[test]
+fn unstaging_waits_for_logged_changes() {
+    let cluster = Cluster::three_peers_and(2, &["node"]);
+    cluster
+        .any_peer()
+        .mortar("volume set v01 performance.write-behind on")
+        .ok();
+    let (mut kubelet, node) = (Kubelet::start(&cluster, "node"), cluster.host("node"));
+    kubelet.mount_options.push("write-behind=full".to_owned());
+    let claim = kubelet.create("claim", 1 << 30).unwrap();
+    kubelet.stage(&claim);
+    let pod = kubelet.publish(&claim, "pod", false).unwrap();
+    fs::create_dir(pod.join("work")).unwrap();
+    (0..20).for_each(|it| fs::write(pod.join(format!("work/{it}")), "data").unwrap());
+    File::open(&pod).unwrap().sync_all().unwrap();
+    node.cut_link();
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            // The length of the outage.
+            std::thread::sleep(Duration::from_secs(1));
+            node.restore_link();
+        });
+        fs::write(pod.join("work/last"), "data").unwrap();
+        kubelet.release(&claim, &[&pod]);
+        let stored = cluster.brick("gfs01").join("csi/claim/work/last");
+        assert_eq!(fs::read(stored).unwrap(), b"data");
+    });
+}

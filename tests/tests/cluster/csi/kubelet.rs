@@ -23,16 +23,8 @@ pub struct Kubelet<'a> {
     host: &'a Host,
     pub dir: PathBuf,
     pub secret: HashMap<String, String>,
+    pub mount_options: Vec<String>,
     processes: HashMap<&'static str, Process>,
-}
-
-fn access() -> Access {
-    Access {
-        mount: Some(MountAccess::default()),
-        mode: Some(csi::Code {
-            value: AccessMode::ManyWrite.into(),
-        }),
-    }
 }
 
 fn at(volume: &Volume, path: &Path) -> VolumePath {
@@ -49,6 +41,7 @@ impl<'a> Kubelet<'a> {
             host: cluster.host(host),
             dir: cluster.scratch_dir(&format!("k-{host}")),
             secret,
+            mount_options: Vec::new(),
             processes: HashMap::new(),
         };
         for role in ["controller", "mounter", "node"] {
@@ -131,6 +124,10 @@ impl<'a> Kubelet<'a> {
                 .inspect_err(|it| println!("{it}"))
                 .map_err(|it| it.code())
         });
+        // The cause of such a failure may end at any time, so kubelet retries it.
+        if matches!(first, Err(Code::Internal | Code::Unavailable)) {
+            return first;
+        }
         assert_eq!(first, second);
         first
     }
@@ -179,7 +176,7 @@ impl<'a> Kubelet<'a> {
                 bytes_min,
                 bytes_max: 0,
             }),
-            access: vec![access()],
+            access: vec![self.access()],
             parameters: [("volume".to_owned(), "v01".to_owned())].into(),
             secrets: self.secret.clone(),
             content_source: source.map(|it| csi::Source { kind: Some(it) }),
@@ -224,7 +221,7 @@ impl<'a> Kubelet<'a> {
         let request = csi::ValidateRequest {
             id: volume.id.clone(),
             context: volume.context.clone(),
-            access: vec![access()],
+            access: vec![self.access()],
             secrets: self.secret.clone(),
         };
         self.call("controller", async |it| {
@@ -248,6 +245,18 @@ impl<'a> Kubelet<'a> {
         .unwrap();
     }
 
+    fn access(&self) -> Access {
+        Access {
+            mount: Some(MountAccess {
+                flags: self.mount_options.clone(),
+                ..MountAccess::default()
+            }),
+            mode: Some(csi::Code {
+                value: AccessMode::ManyWrite.into(),
+            }),
+        }
+    }
+
     fn staging(&self, volume: &Volume) -> PathBuf {
         self.dir.join(volume.id.replace('/', "-"))
     }
@@ -258,7 +267,7 @@ impl<'a> Kubelet<'a> {
         let request = csi::StageRequest {
             id,
             staging_path: path,
-            access: Some(access()),
+            access: Some(self.access()),
             secrets: self.secret.clone(),
             context: volume.context.clone(),
         };
@@ -275,7 +284,7 @@ impl<'a> Kubelet<'a> {
             id,
             staging_path: path,
             target_path: target.display().to_string(),
-            access: Some(access()),
+            access: Some(self.access()),
             read_only,
             secrets: self.secret.clone(),
             context: volume.context.clone(),

@@ -215,6 +215,8 @@ impl LeaseTable {
             .session()
             .and_then(|it| self.indexes.get(&it).copied());
         let indirect = author == Author::Server;
+        // A delegation or a migration changes nothing, so the keys need no cooldown after it.
+        let is_handover = keys.iter().any(|it| it.0.kind() == KeyKind::Names);
         for &(key, cause) in keys {
             self.changes.begin(key, now_ms);
             if key == LeaseKey::ALL {
@@ -232,7 +234,7 @@ impl LeaseTable {
             for other in self.take_other_holders(key, own) {
                 self.push(other, recall(cause));
                 // The holder itself may be the author of an indirect change.
-                if !indirect {
+                if !indirect && !is_handover {
                     self.changes.mark_contended(key);
                 }
             }

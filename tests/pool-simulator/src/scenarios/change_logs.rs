@@ -9,7 +9,7 @@ use super::{BUFFERING, assert_fails, scenarios};
 use crate::faults::{both_ways, isolate};
 use crate::kernel::App;
 use crate::os::disk::Disk;
-use crate::os::network::{Cut, wait_for_packets};
+use crate::os::network::{Cut, move_away, wait_for_packets};
 use crate::os::scheduler::{now, set_clock_error, sleep, true_time};
 use crate::plan::Part::{self, Quota, VolumeOption};
 use crate::plan::{FULL, WRITE_BEHIND};
@@ -22,6 +22,7 @@ const WITH_QUOTA: &[Part] = &[VolumeOption(WRITE_BEHIND), Quota];
 
 scenarios! {
     logged_changes_are_seen_at_once { parts: BUFFERING, mount_options: FULL }
+    a_returned_directory_is_cached_again_at_once { parts: BUFFERING, mount_options: FULL }
     a_delegation_survives_its_primary { parts: BUFFERING, mount_options: FULL }
     batches_survive_failovers { parts: BUFFERING, mount_options: FULL, seeds: 2 }
     a_silent_holder_keeps_its_log_until_it_is_needed { parts: BUFFERING, mount_options: FULL }
@@ -109,11 +110,30 @@ fn logged_changes_are_seen_at_once(world: &World, _: &mut Random) {
             .and_then(|()| writer.link("/top/now/a", name))
             .unwrap();
     }
-    // The attributes come from a lookup in the parent.
+    // Without leases, the attributes come from a lookup in the parent.
+    let other = App::new(
+        &world
+            .pool
+            .mount_with(other.host(), "/v", "attribute-timeout=10")
+            .unwrap(),
+    );
     let seen = while_logged(&writer, "/top/times", 2 * SECOND, || {
         [&writer, &other].map(|it| it.stat("/top/times").unwrap().mtime)
     });
     assert_eq!(seen[0], seen[1]);
+}
+
+fn a_returned_directory_is_cached_again_at_once(world: &World, _: &mut Random) {
+    const ROUND_TRIP: Duration = Duration::from_millis(10);
+    let [other, writer, _] = world.apps();
+    other.mkdir("/top/d").unwrap();
+    move_away(other.host(), ROUND_TRIP);
+    sleep(2 * SECOND);
+    while_logged(&writer, "/top/d", Duration::ZERO, || ());
+    other.stat("/top/d/new").unwrap();
+    let began = now();
+    (0..20).for_each(|_| _ = other.stat("/top/d/new").unwrap());
+    assert!(now() - began < 3 * ROUND_TRIP, "{:?}", now() - began);
 }
 
 fn a_delegation_survives_its_primary(world: &World, _: &mut Random) {
@@ -435,7 +455,10 @@ fn a_restore_evicts_a_silent_holder(world: &World, _: &mut Random) {
         .mortar("snapshot create s v no-timestamp --directory /top")
         .unwrap();
     sleep(11 * SECOND);
-    let cut = log_in(&writer, "/top/d");
+    // The directory is unchanged on the bricks, so the restore has nothing to do in it.
+    writer.list("/top/d").unwrap();
+    writer.store("/top/d/new", b"new").unwrap();
+    let cut = isolate(writer.host());
     world.pool.mortar("snapshot restore s").unwrap();
     drop(cut);
     assert_has_failed(&writer);

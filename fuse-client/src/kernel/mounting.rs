@@ -26,8 +26,8 @@ const ZERO_TIMEOUT: Timespec = Timespec {
     tv_sec: 0,
     tv_nsec: 0,
 };
-/// Kernel read-ahead in KiB. Several READ requests are then in flight.
-const READ_AHEAD_KB: &str = "4096";
+/// Kernel read-ahead in KiB. A sequential read gets this much per round trip. A page fault reads as much.
+const READ_AHEAD_KB: &str = "2048";
 
 /// A failure to mount or to initialize FUSE, as a message for the user.
 #[derive(Debug, thiserror::Error)]

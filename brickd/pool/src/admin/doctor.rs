@@ -212,6 +212,7 @@ fn volume_findings(
     findings.extend(
         health::quota_problems(known)
             .chain(health::snapshot_problems(&volume.status))
+            .chain(health::mount_problems(&volume.status))
             .map(|it| fault(&format!("{name}: {it}"), "")),
     );
     for issue in volume.heals.iter().flat_map(health::heal_problems) {

@@ -1,7 +1,10 @@
 //! The health problem messages shared by `volume status --check`, the status page and `doctor`.
 
+use std::collections::BTreeSet;
+
 use mortar_common::name::{QUARANTINE_DIR, REMOTE_DIR};
 use mortar_proto::control::{BrickHeal, BrickState, CopyRole, PeerState, VolumeStatusReply};
+use mortar_proto::data::LogStatus;
 use mortar_proto::registry::{QuotaState, Volume};
 
 /// A disk with less than this percentage of its space or inodes free is reported.
@@ -174,6 +177,25 @@ pub fn snapshot_problems(status: &VolumeStatusReply) -> Vec<String> {
     found
 }
 
+/// Returns a problem message, with its fix, for each mount that has lost logged changes.
+pub fn mount_problems(status: &VolumeStatusReply) -> BTreeSet<String> {
+    let primaries = status
+        .bricks
+        .iter()
+        .filter(|it| it.role() == CopyRole::CopyPrimary);
+    primaries
+        .flat_map(|it| &it.clients)
+        .filter(|it| it.log_status() == LogStatus::LogLost)
+        .map(|it| {
+            format!(
+                "the mount on {}:{} has lost logged changes, and refuses further ones: unmount it, \
+                 mount it again, and repeat the work since the last fsync",
+                it.host, it.mount_point
+            )
+        })
+        .collect()
+}
+
 /// Returns all problem messages for a started volume, each prefixed with the volume name.
 pub fn volume_problems(status: &VolumeStatusReply, heals: &[BrickHeal]) -> Vec<String> {
     let name = status.volume.as_ref().map_or("?", |it| it.name.as_str());
@@ -187,7 +209,8 @@ pub fn volume_problems(status: &VolumeStatusReply, heals: &[BrickHeal]) -> Vec<S
     let found = found.chain(heals.iter().flat_map(heal_problems));
     let found = found
         .chain(status.volume.iter().flat_map(quota_problems))
-        .chain(snapshot_problems(status));
+        .chain(snapshot_problems(status))
+        .chain(mount_problems(status));
     found.map(|problem| format!("{name}: {problem}")).collect()
 }
 

@@ -182,11 +182,11 @@ fn a_killed_client_leaves_a_prefix_and_its_mount_fails() {
             .raw_os_error(),
         Some(libc::EIO)
     );
-    wait_until(TIMEOUT, "doctor reports the loss", || {
-        cluster
-            .any_peer()
-            .mortar("doctor")
-            .stdout
-            .contains("has lost logged changes")
-    });
+    for command in ["doctor", "volume status --check"] {
+        wait_until(TIMEOUT, &format!("{command} reports the loss"), || {
+            let output = cluster.any_peer().mortar(command);
+            !output.status.success()
+                && (output.stdout + &output.stderr).contains("has lost logged changes")
+        });
+    }
 }

@@ -1,11 +1,10 @@
-//! Reports the mounts that are silent or have lost changes, and those whose client has crashed.
+//! Reports the mounts that are silent, and those whose client has crashed.
 
 use std::collections::BTreeMap;
 
 use mortar_proto::control::{ClientState, CopyRole, Finding, VolumeStatusReply};
-use mortar_proto::data::LogStatus;
 
-use super::{fault, hint};
+use super::hint;
 
 /// A crash is reported for this long.
 const CRASH_AGE_MAX_SECS: u64 = 7 * 86_400;
@@ -36,12 +35,6 @@ fn finding(volume: &str, client: &ClientState) -> Option<Finding> {
         return Some(hint(
             &format!("{mount} has been silent for {secs} s"),
             &cure,
-        ));
-    }
-    if client.log_status() == LogStatus::LogLost {
-        return Some(fault(
-            &format!("{mount} has lost logged changes, and refuses further ones"),
-            "unmount it, mount it again, and repeat the work since the last fsync",
         ));
     }
     let restarts = client

@@ -23,6 +23,10 @@ const PACE_MS: (u64, u64) = (2, 25);
 const BACKOFF_FACTOR: u32 = 6;
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
+/// This client never has `write-behind=full`. A mount that loses its log refuses all further changes,
+/// whereas the workloads expect an evicted client to recover.
+pub(super) const UNLOGGED_CLIENT: ClientId = ClientId(0);
+
 /// A mount that can be killed and mounted again.
 pub(super) struct Client {
     pub id: ClientId,
@@ -64,8 +68,13 @@ impl Client {
     pub fn mount(&self, cluster: &Cluster) -> Result<(), String> {
         let start = Instant::now();
         let host = cluster.host(&self.host);
+        let options = if self.id == UNLOGGED_CLIENT {
+            "write-behind=on"
+        } else {
+            ""
+        };
         loop {
-            match host.try_mount("gfs01,gfs02,gfs03:/v01", "") {
+            match host.try_mount("gfs01,gfs02,gfs03:/v01", options) {
                 Ok(mount) => {
                     *self.lock() = Some(mount);
                     self.generation.fetch_add(1, Ordering::AcqRel);

@@ -149,6 +149,28 @@ impl Plan {
         }
     }
 
+    /// Replaces the faults that may cost a client its change log, so that they hit only `victim`.
+    pub fn spare_change_logs(&mut self, victim: usize) {
+        let faults = self
+            .groups
+            .iter_mut()
+            .flat_map(|it| &mut it.phases)
+            .flatten();
+        let at_return = self.evictions.iter_mut().flat_map(|it| &mut it.at_return);
+        for TimedFault { fault, .. } in faults.chain(at_return) {
+            if let Fault::KillClient(client)
+            | Fault::FreezeClient(client)
+            | Fault::CutClient(client, _)
+            | Fault::CutClientFromPrimary(client) = fault
+            {
+                *client = victim;
+            } else if *fault == Fault::KillAll {
+                *fault = Fault::FreezeAll;
+            }
+        }
+        self.evictions.iter_mut().for_each(|it| it.client = victim);
+    }
+
     /// Like [`Plan::new`], with evictions. They all hit one client, so that the other stays healthy.
     ///
     /// Round 0 is short. It has the two faults that involve the most features: a frozen primary, and

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use mortar_proto::control::VolumeHealReply;
 
 use super::check::{self, ClientInterval, ErrorCause, ErrorWindow, Rules, Violation};
-use super::clients::Client;
+use super::clients::{Client, UNLOGGED_CLIENT};
 use super::history::{Entry, History};
 use super::maintenance::{Drains, Maintenance};
 use super::nemesis::{Nemesis, Report};
@@ -20,6 +20,7 @@ use super::summary::Summary;
 use super::workload::{self, Workers};
 use super::{Counts, quota};
 use crate::cluster::{AllowedLogLine, Cluster, VOLUME, brick_differences};
+use crate::runner::Variant;
 use crate::simulator::Random;
 use crate::snapshots::SnapshotWatch;
 
@@ -149,13 +150,16 @@ impl Rig {
     /// # Errors
     /// Returns the violations if a consistency or liveness guarantee was broken.
     pub fn round(&self, seed: u64, round: u64) -> Result<Summary, Box<RoundFailed>> {
-        let (plan, directory) = match self.features {
+        let (mut plan, directory) = match self.features {
             Features::Plain => (Plan::new(seed, round, CLIENTS), format!("round-{round}")),
             Features::Combined => (
                 Plan::with_evictions(seed, round, CLIENTS),
                 format!("{}/round-{round}", quota::DIRECTORY),
             ),
         };
+        if Variant::ChangeLog.is_active() {
+            plan.spare_change_logs(UNLOGGED_CLIENT.0.into());
+        }
         let mut random = Random::new(seed ^ round);
         self.cluster.reset_watchdog();
         let history = Arc::new(History::default());

@@ -84,6 +84,7 @@ impl Tree<'_> {
             let excuses = CLIENTS
                 .map(Excuse::Eviction)
                 .into_iter()
+                .chain(CLIENTS.map(Excuse::Outage))
                 .chain([Excuse::NoSpace, Excuse::CrashLoop]);
             let may_block = { excuses }.any(|it| self.world.checker.applied_since(it, began));
             let took = now() - began;

@@ -19,6 +19,7 @@ use crate::workload::content;
 use crate::world::{TOP, World};
 
 scenarios! {
+    a_crash_after_a_migration_changes_no_mtime { sets: 2 }
     an_open_file_with_history_blocks_no_drain_of_its_directory { sets: 2 }
     snapshots_survive_the_deletion_of_others { reaches: &[Site::DeletedSnapshot] }
     snapshots_survive_the_deletion_of_others as spread { sets: 3, parts: &[SPREAD] }
@@ -469,4 +470,26 @@ fn an_open_file_with_history_blocks_no_drain_of_its_directory(world: &World, _: 
     let _open = app.open(&path(0), libc::O_RDWR).unwrap();
     world.remove_set(1);
     assert_eq!(app.load(&format!("{directory}/.snaps/s2/0")).unwrap(), [2]);
+}
+
+/// A migration changes the entries of a directory on the disk, and so its mtime there.
+fn a_crash_after_a_migration_changes_no_mtime(world: &World, _: &mut Random) {
+    let ([first, second, _], pool, top) = (world.apps(), &world.pool, world.set_of(TOP));
+    let far = world.mkdir_in(1 - top, "/top/far");
+    pool.mortar("snapshot create s v no-timestamp").unwrap();
+    let before = eventually("the mount knows the snapshot", || {
+        first.stat("/.snaps/s/top")
+    })
+    .mtime;
+    let (replicas, bricks) = (pool.replicas_of(top), pool.bricks_of(1 - top));
+    pool.run(&format!("remove-brick v {bricks} start"));
+    assert!((0..6_000).any(|_| {
+        sleep(Duration::from_millis(5));
+        replicas.iter().all(|it| it.path.join(&far[1..]).exists())
+    }));
+    pool.while_killed(&PEERS, || ());
+    pool.run(&format!("remove-brick v {bricks} commit"));
+    for path in ["/.snaps/s/top", TOP] {
+        assert_eq!(second.stat(path).unwrap().mtime, before, "{path}");
+    }
 }

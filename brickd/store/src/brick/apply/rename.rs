@@ -77,6 +77,8 @@ impl Inner {
             for inode in [&inode, &from.parent_inode, &to.parent_inode] {
                 self.update(inode, |state| state.touch_unseen(stamp.number));
             }
+            self.restore_mtime(&from.parent_inode);
+            self.restore_mtime(&to.parent_inode);
             return Ok(());
         }
         self.touch(&inode, Touch::Attributes, stamp.time, stamp.number);

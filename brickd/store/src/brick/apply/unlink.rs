@@ -58,8 +58,10 @@ impl Inner {
             Occupant::Nothing | Occupant::Stray => self.finish_removal(gfid)?,
         }
         match step.unseen {
-            // The unlink changed the on-disk mtime, which write-back must restore.
-            true => self.update(&parent_inode, |state| state.mark_dirty(Dirty::Times)),
+            true => {
+                self.update(&parent_inode, |state| state.mark_dirty(Dirty::Times));
+                self.restore_mtime(&parent_inode);
+            }
             false => self.touch(&parent_inode, Touch::Content, stamp.time, stamp.number),
         }
         self.touch_visible_parent(stamp, step.shown_in)

@@ -42,6 +42,16 @@ impl Inner {
         self.write_back_state(inode, &mut inode.state())
     }
 
+    /// Resets the on-disk mtime of a dirty `directory` after a change that clients must not see. A crash
+    /// before the next write-back would make that time visible, even in snapshots.
+    pub fn restore_mtime(&self, directory: &CachedInode) {
+        let state = directory.state();
+        // The change has been applied, so it must not fail. The write-back retries.
+        let _ = self
+            .target(directory)
+            .and_then(|it| self.set_times(&it, None, Some(state.mtime)));
+    }
+
     fn write_back_state(&self, inode: &CachedInode, state: &mut InodeState) -> Result<(), Errno> {
         if state.dirty == Dirty::Clean || state.freed {
             return Ok(());

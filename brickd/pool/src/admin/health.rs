@@ -9,6 +9,8 @@ use mortar_proto::registry::{QuotaState, Volume};
 
 /// A disk with less than this percentage of its space or inodes free is reported.
 const FREE_PERCENT_MIN: u64 = 10;
+/// Maximum number of mounts that the problems of one volume name.
+const LISTED_MOUNTS_MAX: usize = 10;
 /// How long a health check looks for quotas whose directory was just removed.
 pub const QUOTA_REFRESH_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
@@ -177,13 +179,13 @@ pub fn snapshot_problems(status: &VolumeStatusReply) -> Vec<String> {
     found
 }
 
-/// Returns a problem message, with its fix, for each mount that has lost logged changes.
-pub fn mount_problems(status: &VolumeStatusReply) -> BTreeSet<String> {
+/// Returns a problem message, with its fix, for the mounts that have lost logged changes.
+pub fn mount_problems(status: &VolumeStatusReply) -> Vec<String> {
     let primaries = status
         .bricks
         .iter()
         .filter(|it| it.role() == CopyRole::CopyPrimary);
-    primaries
+    let all: BTreeSet<String> = primaries
         .flat_map(|it| &it.clients)
         .filter(|it| it.log_status() == LogStatus::LogLost)
         .map(|it| {
@@ -193,6 +195,13 @@ pub fn mount_problems(status: &VolumeStatusReply) -> BTreeSet<String> {
                 it.host, it.mount_point
             )
         })
+        .collect();
+    let unlisted = all.len().saturating_sub(LISTED_MOUNTS_MAX);
+    let rest =
+        (unlisted > 0).then(|| format!("further mounts that have lost logged changes: {unlisted}"));
+    all.into_iter()
+        .take(LISTED_MOUNTS_MAX)
+        .chain(rest)
         .collect()
 }
 

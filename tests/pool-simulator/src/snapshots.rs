@@ -44,7 +44,10 @@ fn add(
         other => other?,
     };
     if attrs.file_type() == libc::S_IFDIR {
-        image.insert(below.to_owned(), format!("{:o}", attrs.mode));
+        image.insert(
+            below.to_owned(),
+            format!("{:o}, {:?}", attrs.mode, attrs.mtime),
+        );
         return app
             .list(&path)?
             .iter()
@@ -56,8 +59,9 @@ fn add(
     image.insert(
         below.to_owned(),
         format!(
-            "{:o}, {} bytes, sum {:x}",
+            "{:o}, {:?}, {} bytes, sum {:x}",
             attrs.mode,
+            attrs.mtime,
             attrs.size,
             sum.finish()
         ),

@@ -70,7 +70,7 @@ impl Tree<'_> {
         while self.world.pause(self.random) {
             let app = self.world.any_app(self.random);
             let (existing, any) = (self.existing_path(), self.any_path());
-            let began = now();
+            let (began, mut host) = (now(), app.host());
             match self.random.below(16) {
                 0 | 1 => self.create(&app, any)?,
                 2 => self.rename(&app, &existing, any)?,
@@ -79,13 +79,18 @@ impl Tree<'_> {
                 5 => self.verify(&app, &any)?,
                 6..9 => self.verify(&app, &existing)?,
                 9 | 10 => self.open(&app, &existing)?,
-                _ => self.use_open_file()?,
+                _ => {
+                    if let Some(at) = self.random.any(0..self.open_files.len()) {
+                        host = self.open_files[at].file.app.host();
+                        self.use_open_file(at)?;
+                    }
+                }
             }
-            let excuses = CLIENTS
-                .map(Excuse::Eviction)
-                .into_iter()
-                .chain(CLIENTS.map(Excuse::Outage))
-                .chain([Excuse::NoSpace, Excuse::CrashLoop]);
+            let excuses = CLIENTS.map(Excuse::Eviction).into_iter().chain([
+                Excuse::Outage(host),
+                Excuse::NoSpace,
+                Excuse::CrashLoop,
+            ]);
             let may_block = { excuses }.any(|it| self.world.checker.applied_since(it, began));
             let took = now() - began;
             ensure!(
@@ -293,10 +298,7 @@ impl Tree<'_> {
         Ok(())
     }
 
-    fn use_open_file(&mut self) -> Result<(), Anomaly> {
-        let Some(at) = self.random.any(0..self.open_files.len()) else {
-            return Ok(());
-        };
+    fn use_open_file(&mut self, at: usize) -> Result<(), Anomaly> {
         self.world.wait_until_current(&self.open_files[at].file.app);
         if !self.open_files[at].file.is_writable() || self.random.percent(30) {
             return self.verify_file(&self.open_files[at].file, self.open_files[at].content);

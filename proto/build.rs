@@ -21,6 +21,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         // Every change under a quota looks up its project in these, mostly among a few.
         .btree_map(".mortar.data.UsageTable.projects")
         .btree_map(".mortar.registry.Quotas")
+        .btree_map(".mortar.registry.Snapshots")
         .boxed(".mortar.data.ListUsage.own")
         .boxed(".mortar.data.Op.op.snapshot_order")
         .btree_map(".mortar.control.BrickState.snapshot_bytes")

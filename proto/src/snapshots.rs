@@ -1,7 +1,9 @@
 //! Queries on the registry's snapshots.
 
 use crate::data::Folder;
-use crate::registry::{FolderId, Schedule, Snapshot, SnapshotSettings, SnapshotState, Volume};
+use crate::registry::{
+    FolderId, Schedule, Snapshot, SnapshotSettings, SnapshotState, Snapshots, Volume,
+};
 
 /// Maximum number of snapshots of a whole volume, or of one directory.
 pub const PER_SCOPE_MAX: u32 = 256;
@@ -11,6 +13,16 @@ pub const BLOCK_BYTES: u64 = 64 << 10;
 pub const SEARCH_BYTES: u64 = 4096 * BLOCK_BYTES;
 /// As in GlusterFS.
 const DEFAULT_SOFT_PERCENT: u32 = 90;
+
+impl Snapshots {
+    /// Returns the era of the files that mounts open now. Each restore in place and each demotion begins one.
+    pub fn current_era(&self) -> u32 {
+        self.project_eras
+            .values()
+            .copied()
+            .fold(self.open_era, u32::max)
+    }
+}
 
 impl Snapshot {
     /// Returns its top directory.

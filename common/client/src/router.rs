@@ -147,12 +147,29 @@ impl Router {
             .map(|it| it.folder())
     }
 
-    /// Returns a number that rises whenever all open files become invalid.
+    /// Returns a number that rises whenever open files become invalid.
     pub fn open_era(&self) -> u32 {
         match self.view.current().0 {
-            Volume::Present(volume) => volume.open_era,
+            Volume::Present(volume) => volume.current_era,
             Volume::Absent => 0,
         }
+    }
+
+    /// Returns whether a restore or a demotion has invalidated an open of `file`, made in `era` and in the quota `project`.
+    pub fn has_open_ended(&self, file: Gfid, era: u32, project: mortar_common::ProjectId) -> bool {
+        let Volume::Present(volume) = self.view.current().0 else {
+            return false;
+        };
+        // The restore of a directory itself ends the opens that the primaries know. The others get registered again.
+        // Quotas may have changed before the restore, or after it.
+        let is_restored = |now| {
+            [project, now]
+                .iter()
+                .any(|it| volume.project_eras.get(&it.0) > Some(&era))
+        };
+        era < volume.open_era
+            || era < volume.current_era
+                && self.open_table().reopened_in(file).is_some_and(is_restored)
     }
 
     /// Returns whether quotas are enabled.

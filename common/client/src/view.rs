@@ -101,8 +101,12 @@ pub struct VolumeView {
     pub snapshots: Arc<[mortar_proto::registry::Snapshot]>,
     /// Of a secondary: the id of the one among them that is the root.
     pub shown_round: Option<u64>,
-    /// Files that were opened under a lower number are invalid.
+    /// Files that were opened in an earlier era are invalid.
     pub open_era: u32,
+    /// The same for the files of each quota that has been restored since.
+    pub project_eras: std::collections::BTreeMap<u32, u32>,
+    /// The highest of these eras.
+    pub current_era: u32,
 }
 
 /// One replica set as described by a registry view.
@@ -479,6 +483,12 @@ fn read_volume(view: &View, hosts: &HashMap<u64, Host>, name: &str) -> Option<Vo
             .map(|it| it.shown)
             .filter(|it| *it != 0),
         open_era: volume.snapshots.as_ref().map_or(0, |it| it.open_era),
+        project_eras: volume
+            .snapshots
+            .iter()
+            .flat_map(|it| it.project_eras.clone())
+            .collect(),
+        current_era: volume.snapshots.as_ref().map_or(0, |it| it.current_era()),
         is_read_only: option(READ_ONLY).and_then(values::switch) == Some(true),
     })
 }

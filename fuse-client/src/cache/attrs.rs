@@ -41,6 +41,7 @@ pub struct Attrs {
     pub presence: u32,
     pub begins: Option<Begins>,
     pub home: u32,
+    pub project: mortar_common::ProjectId,
 }
 
 impl Attrs {
@@ -67,6 +68,7 @@ impl Attrs {
             mtime: time(&object.mtime),
             ctime: time(&object.ctime),
             data_counter: object.data_counter,
+            project: mortar_common::ProjectId(object.project),
             attr_counter: object.attr_counter,
             presence: object.presence,
             begins: object.begins,

@@ -128,6 +128,7 @@ fn for_mount(view: &View, name: &str) -> View {
         volume.snapshots = volume.snapshots.as_ref().map(|all| Snapshots {
             list,
             open_era: all.open_era,
+            project_eras: all.project_eras.clone(),
             shown: volume.shown_round().map_or(0, |it| it.id),
             ..Snapshots::default()
         });

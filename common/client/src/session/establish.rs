@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use mortar_common::FsError;
+use mortar_common::{FsError, ProjectId};
 use mortar_proto::INTER_SET_MOUNT_POINT;
 use mortar_proto::data::{Caller, KeepAlive, Op, Request, Result as OpResult, SessionOpen, op};
 
@@ -68,6 +68,12 @@ impl Session {
                 let results =
                     self.send_setup_ops(incarnation, ops.clone(), &mut search, waiting)?;
                 let results = results.unwrap_or_default();
+                let objects = results.iter().filter_map(|it| it.objects.first());
+                for object in objects.filter(|it| !it.elsewhere) {
+                    self.mount
+                        .open_table
+                        .record_reopen(object.gfid.unwrap_or_default(), ProjectId(object.project));
+                }
                 ops.drain(..results.len().clamp(1, ops.len()));
             }
         }

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mortar_common::placement::SetIndex;
-use mortar_common::{FsError, Gfid};
+use mortar_common::{FsError, Gfid, ProjectId};
 use mortar_proto::data::{LockKind, Op, Open, op};
 use mortar_sys::{HashMap, Mutex, MutexGuard, Signal};
 
@@ -83,6 +83,8 @@ struct OpenObject {
     /// Another open is expected until this time, so the object is not released before.
     open_expected_until: Option<Instant>,
     locks: Vec<HeldLock>,
+    /// The quota of the file when it was last reopened at a primary that had lost its open.
+    reopened_in: Option<ProjectId>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -474,6 +476,19 @@ impl OpenTable {
             .for_each(|lock| self.suspects.add(lock));
     }
 
+    /// Records the quota of `gfid`, whose open the primary has lost.
+    pub fn record_reopen(&self, gfid: Gfid, project: ProjectId) {
+        if let Some(held) = self.lock().held.get_mut(&gfid) {
+            held.reopened_in = Some(project);
+            held.save(gfid);
+        }
+    }
+
+    /// Returns what [`OpenTable::record_reopen`] has last recorded for `gfid`.
+    pub fn reopened_in(&self, gfid: Gfid) -> Option<ProjectId> {
+        self.lock().held.get(&gfid)?.reopened_in
+    }
+
     /// Returns the list of processes that have lost a file lock, or may have.
     pub fn suspects(&self) -> &Suspects {
         &self.suspects
@@ -498,6 +513,7 @@ impl State {
             record: self.store.insert(&mount::Open {
                 file: Some(gfid),
                 set: set.0,
+                reopened_in: None,
             }),
             ..OpenObject::default()
         })
@@ -509,6 +525,15 @@ impl State {
 }
 
 impl OpenObject {
+    /// Updates the record from which a restarted client recovers this open.
+    fn save(&mut self, gfid: Gfid) {
+        self.record.set(&mount::Open {
+            file: Some(gfid),
+            set: self.set.0,
+            reopened_in: self.reopened_in.map(|it| it.0),
+        });
+    }
+
     fn add_handle(&mut self) -> Registration {
         self.handles += 1;
         self.idle_since = None;

@@ -135,6 +135,10 @@ impl Fs {
             self.router.session_with(found.set)?,
         );
         let (table, home) = (self.router.open_table(), SetIndex::to_home(Some(found.set)));
+        if found.open == OpenAtTarget::No {
+            // Other threads use the new set before the file is reopened there.
+            table.record_reopen(gfid, mortar_common::ProjectId(found.object.project));
+        }
         self.router.cache_home(gfid, home);
         let Some(transfer) = table.change_home(gfid, (from, found.set), found.open) else {
             return Ok(());

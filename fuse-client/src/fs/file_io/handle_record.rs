@@ -23,9 +23,11 @@ impl HandleRecord {
         **self.0.lock()
     }
 
-    pub(super) fn in_era(self, era: u32) -> Self {
-        if era != 0 {
-            self.0.lock().update(|it| it.open_era = era);
+    pub(super) fn in_era(self, era: u32, project: mortar_common::ProjectId) -> Self {
+        if (era, project.0) != (0, 0) {
+            self.0
+                .lock()
+                .update(|it| (it.open_era, it.project) = (era, project.0));
         }
         self
     }

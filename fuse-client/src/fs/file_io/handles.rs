@@ -55,6 +55,8 @@ pub struct File {
     pub is_writable: bool,
     /// See [`mortar_client::router::Router::open_era`].
     pub open_era: u32,
+    /// The quota of the file at the open.
+    pub project: mortar_common::ProjectId,
 
     /// Set if the file was opened without a request.
     pub local_open: OnceLock<LocalOpen>,
@@ -114,6 +116,7 @@ impl File {
             gfid,
             locks_lost: Arc::default(),
             open_era: record.get().open_era,
+            project: mortar_common::ProjectId(record.get().project),
             pages: match flags & libc::O_DIRECT {
                 0 => PageCacheMode::Keep,
                 _ => PageCacheMode::Direct,

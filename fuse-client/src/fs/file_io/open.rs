@@ -295,7 +295,7 @@ impl Fs {
         let file = File::new(
             self.handles
                 .new_record(gfid, Some(flags), session.loss_count())
-                .in_era(self.router.open_era()),
+                .in_era(self.router.open_era(), attrs.project),
             prefetched,
         );
         let handle = self.handles.add_file(file, attrs.size);

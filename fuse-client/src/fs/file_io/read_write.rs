@@ -416,6 +416,12 @@ impl Fs {
             false => Vec::new(),
         };
         let mut through: Vec<&File> = all.iter().map(|one| &**one).collect();
+        // One that a restore has invalidated matters only if it can have a writable mapping.
+        through.retain(|it| {
+            it.purpose == super::handles::OpenPurpose::ReadWrite
+                || self.check_handle(it).is_ok()
+                || it.check_locks().is_err()
+        });
         through.push(file);
         let needs = match flags.from_page_cache {
             // Writeback has no calling process, and any process may have dirtied the page.

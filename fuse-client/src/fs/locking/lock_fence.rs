@@ -73,12 +73,14 @@ impl Precondition for Fence<'_> {
 }
 
 impl Fs {
-    /// Fails with EIO if `file` has lost a lock, or its volume has been restored or demoted since the open.
+    /// Fails with EIO if `file` has lost a lock, or a restore or demotion has included it since the open.
     pub(in crate::fs) fn check_handle(&self, file: &File) -> FsResult<()> {
-        (file.open_era >= self.router.open_era())
-            .then_some(())
-            .ok_or(FsError::Io)
-            .and(file.check_locks())
+        (!self
+            .router
+            .has_open_ended(file.gfid, file.open_era, file.project))
+        .then_some(())
+        .ok_or(FsError::Io)
+        .and(file.check_locks())
     }
 
     fn check_buffer_locks(&self, file: mortar_common::Gfid, since_ms: u64) -> FsResult<()> {

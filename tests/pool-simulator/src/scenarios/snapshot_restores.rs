@@ -12,7 +12,7 @@ use super::{SPREAD, assert_fails, scenarios};
 use crate::faults::{Fault, isolate};
 use crate::kernel::{App, Mount};
 use crate::os::disk::{Backup, home};
-use crate::os::network::{address_of, wait_for_packets};
+use crate::os::network::{Cut, address_of, wait_for_packets};
 use crate::os::scheduler::sleep;
 use crate::plan::Part::{Quota, VolumeOption};
 use crate::plan::{PEERS, WRITE_BEHIND};
@@ -28,6 +28,10 @@ scenarios! {
     a_restore_returns_a_tree_and_keeps_the_replaced_one as spread { sets: 3, parts: &[SPREAD, Quota] }
     a_restore_fences_open_files { sets: 2, parts: &[SPREAD, Quota] }
     a_restore_fences_open_files as buffering { parts: &[VolumeOption(WRITE_BEHIND), Quota] }
+    a_restore_fences_the_opens_of_a_lost_session { sets: 2, parts: &[SPREAD, Quota] }
+    a_restore_fences_the_opens_of_a_lost_session as buffering { sets: 2, parts: &[VolumeOption(WRITE_BEHIND), SPREAD, Quota] }
+    a_fenced_open_outlives_its_quota_and_the_registry { parts: &[Quota] }
+    a_fenced_descriptor_that_cannot_map_stops_no_writeback { parts: &[Quota] }
     a_restore_resumes_after_a_power_loss { sets: 2, parts: &[SPREAD, Quota] }
     a_restore_repeats_what_another_set_has_lost { sets: 2, replicas: 1, parts: &[SPREAD, Quota] }
     an_aborted_restore_is_undone { sets: 2, parts: &[SPREAD, Quota] }
@@ -161,6 +165,80 @@ fn a_restore_fences_open_files(world: &World, random: &mut Random) {
             .unwrap()
             .starts_with(b"the later")
     );
+}
+
+/// Restores `s` while the mount of `absent` is unreachable, and no replica knows its session.
+fn restore_without(world: &World, absent: &App) -> Cut {
+    let cut = isolate(absent.host());
+    world.pool.while_killed(&PEERS, || ());
+    world.pool.wait_healed();
+    mortar(world, "restore s");
+    cut
+}
+
+fn a_fenced_descriptor_that_cannot_map_stops_no_writeback(world: &World, random: &mut Random) {
+    let ([app, _, absent], _) = (world.apps(), prepare(world, random));
+    let old = absent.open("/top/own/kept", libc::O_WRONLY).unwrap();
+    drop(restore_without(world, &absent));
+    assert_fails(old.write(0, b"stale"), FsError::Io);
+    let new = absent.open("/top/own/kept", O_RDWR).unwrap();
+    new.store(0, b'O').unwrap();
+    new.write_back(0, Duration::ZERO).unwrap();
+    assert_eq!(app.load("/top/own/kept").unwrap(), b"Own/kept");
+}
+
+fn a_fenced_open_outlives_its_quota_and_the_registry(world: &World, random: &mut Random) {
+    let ([.., absent], wanted) = (world.apps(), prepare(world, random));
+    let file = absent.open("/top/own/kept", O_RDWR).unwrap();
+    world
+        .pool
+        .run_on(PEERS[0], &format!("registry backup {REGISTRY_BACKUP}"));
+    // The bricks' definitions then no longer list the backup's revision.
+    for size in 1_001..1_070 {
+        world
+            .pool
+            .run(&format!("quota v limit-usage /top/own {size}MB"));
+    }
+    let cut = restore_without(world, &absent);
+    world.pool.run("quota v remove /top/own");
+    world.pool.run("quota v limit-usage /top/own 2GB");
+    create(world, "retagged", "--directory /top/own");
+    drop(cut);
+    assert_fails(file.write(0, b"stale"), FsError::Io);
+    restore_registry(&world.pool);
+    drop(world.pool.volume("start v"));
+    eventually("the mount has returned", || absent.store("/top/probe", b""));
+    assert_fails(file.write(0, b"stale"), FsError::Io);
+    assert_is(world, OWN, &wanted);
+}
+
+/// The files are opened before their directory has a quota, and one migrates before the mount returns.
+fn a_restore_fences_the_opens_of_a_lost_session(world: &World, random: &mut Random) {
+    let [app, _, absent] = world.apps();
+    world.mount_on(absent.host()).allow_kills();
+    app.mkdir(OWN).unwrap();
+    let paths = [0, 1].map(|it| world.store_in(it, &format!("{OWN}/in{it}-"), b"saved"));
+    let open = |path: &String| absent.open(path, O_CREAT | O_RDWR).unwrap();
+    let (files, outside) = (paths.each_ref().map(open), open(&format!("{TOP}/outside")));
+    let wanted = prepare(world, random);
+    let cut = restore_without(world, &absent);
+    world.remove_set(1);
+    drop(cut);
+    let assert_fenced = || {
+        files
+            .iter()
+            .for_each(|it| assert_fails(it.write(0, b"stale"), FsError::Io))
+    };
+    assert_fenced();
+    outside.write(0, b"fine").unwrap();
+    assert_is(world, OWN, &wanted);
+    // New descriptors work, also after another lost session, and revive no old one.
+    let new = paths.each_ref().map(open);
+    world.pool.while_killed(&PEERS, || ());
+    new.iter().for_each(|it| it.write(0, b"fresh").unwrap());
+    assert_fenced();
+    Fault::KillClient(absent.host(), random.next()).run(world, Duration::ZERO);
+    assert_fenced();
 }
 
 fn a_restore_resumes_after_a_power_loss(world: &World, random: &mut Random) {

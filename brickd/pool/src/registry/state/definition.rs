@@ -220,6 +220,7 @@ pub(super) fn adopt(view: &mut View, stored: &View) -> Result<(), String> {
     }
     volume.rebalance = volume.rebalance.or(theirs.rebalance);
     volume.layout_version = volume.layout_version.max(theirs.layout_version);
+    super::snapshots::adopt_eras(&mut volume, theirs);
     if is_newer {
         record_bricks(&mut restored, stored, theirs);
     }
@@ -304,6 +305,7 @@ fn adopt_after_rollback(
     let layout_version = volume.layout_version.max(theirs.layout_version);
     adopt_bricks(&mut volume, theirs, &peers);
     volume.layout_version = layout_version;
+    super::snapshots::adopt_eras(&mut volume, theirs);
     volume.options.clone_from(&theirs.options);
     volume.rebalance = volume.rebalance.or(theirs.rebalance);
     view.peers.extend(peers.into_values().map(|it| (it.id, it)));

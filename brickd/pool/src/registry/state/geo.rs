@@ -78,7 +78,7 @@ pub(super) fn swap(
             // A round must get neither EDQUOT nor EXDEV, and the layout does not place foreign gfids.
             new.quotas = replace_quotas(volume, Quotas::default());
             super::drain::allow(volume);
-            end_opens(volume, all);
+            super::snapshots::end_opens(volume, all, &[]);
         }
         [_, GeoPrimary] => _ = replace_quotas(volume, new.quotas.take().unwrap_or_default()),
         [_, _] => {}
@@ -86,12 +86,6 @@ pub(super) fn swap(
     all.sessions.push(new);
     all.sessions.sort_by_key(|it| it.id);
     Ok(())
-}
-
-/// Invalidates the files that mounts have open. The new layout version makes them wait for this view.
-pub(super) fn end_opens(volume: &mut Volume, all: &mut Snapshots) {
-    all.open_era = all.open_era.saturating_add(1);
-    volume.layout_version = volume.layout_version.saturating_add(1);
 }
 
 fn replace_quotas(volume: &mut Volume, mut new: Quotas) -> Option<Quotas> {

@@ -77,6 +77,13 @@ pub(super) fn swap(all: &mut [Mirror], swap: &SwapMirror) -> Result<(), String> 
     Ok(())
 }
 
+/// Returns the quotas of a directory, if `swap` records that its restore in place has made all changes.
+pub(super) fn restored_projects(swap: &SwapMirror) -> Option<&[u32]> {
+    let job = swap.new.as_ref()?;
+    let has_copied = (swap.state(), job.state()) == (MirrorCopying, MirrorEnding);
+    (has_copied && job.kind() == MirrorInPlace && !job.projects.is_empty()).then_some(&job.projects)
+}
+
 pub(super) fn abort(all: &mut [Mirror], order: AbortMirror) -> Result<(), String> {
     const TOO_LATE: &str =
         "the job has made all its changes: see 'mortar snapshot jobs' for what it has kept";

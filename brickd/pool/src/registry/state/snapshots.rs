@@ -78,10 +78,16 @@ pub(super) fn change(view: &mut View, command: &ChangeSnapshots) -> Result<(), S
             super::mirrors::begin(view, &mut all.mirrors, new)?;
             if new.stops_volume && volume.mirror(new.id).is_none() {
                 volume.set_status(mortar_proto::registry::VolumeStatus::VolumeStarted);
-                super::geo::end_opens(&mut volume, &mut all);
+                end_opens(&mut volume, &mut all, &[]);
             }
         }
-        What::Mirror(swap) => super::mirrors::swap(&mut all.mirrors, swap)?,
+        What::Mirror(swap) => {
+            super::mirrors::swap(&mut all.mirrors, swap)?;
+            // The job has replaced the open files, but it cannot know those of an evicted mount.
+            if let Some(projects) = super::mirrors::restored_projects(swap) {
+                end_opens(&mut volume, &mut all, projects);
+            }
+        }
         What::AbortMirror(order) => super::mirrors::abort(&mut all.mirrors, *order)?,
         What::Delete(named) => update(&named.ids, |it| {
             it.set_state(SnapshotState::SnapshotDeleting)
@@ -231,6 +237,38 @@ fn check_new(view: &View, volume: &Volume, new: &Snapshot) -> Result<(), String>
         )),
         None => Ok(()),
     }
+}
+
+/// The era of a quota is forgotten after this many later restores.
+const PROJECT_ERAS_MAX: u32 = 256;
+
+/// Keeps the opens invalid that `theirs` has ended, after the registry has gone back in time.
+pub(super) fn adopt_eras(volume: &mut Volume, theirs: &Volume) {
+    let own = volume.snapshots.as_ref().map_or(0, Snapshots::current_era);
+    if let Some(newer) = theirs
+        .snapshots
+        .as_ref()
+        .filter(|it| it.current_era() > own)
+    {
+        let all = volume.snapshots.get_or_insert_default();
+        (all.open_era, all.project_eras) = (newer.open_era, newer.project_eras.clone());
+    }
+}
+
+/// Invalidates the files that mounts have open in the quotas `projects`, or else in the whole volume.
+/// The new layout version makes mounts wait for this view.
+pub(super) fn end_opens(volume: &mut Volume, all: &mut Snapshots, projects: &[u32]) {
+    let era = all.current_era().saturating_add(1);
+    if projects.is_empty() {
+        all.open_era = era;
+        all.project_eras.clear();
+    } else {
+        all.project_eras
+            .retain(|_, it| era.saturating_sub(*it) < PROJECT_ERAS_MAX);
+        all.project_eras
+            .extend(projects.iter().map(|it| (*it, era)));
+    }
+    volume.layout_version = volume.layout_version.saturating_add(1);
 }
 
 fn swap_schedule(

@@ -137,18 +137,14 @@ impl State {
         let announcement = self.migrating.remove(&gfid);
         // An open alone proves nothing about the locks: a later request may have registered it.
         let was_announced = announcement.as_ref().and_then(|it| it.target_from(from)) == Some(to);
-        let moved = mount::Open {
-            file: Some(gfid),
-            set: to.0,
-        };
         if was_announced && open == OpenAtTarget::Yes {
-            held.record.set(&moved);
+            held.save(gfid);
             held.left_behind_in = None;
             return Some(Transfer::Complete);
         }
         held.left_behind_in = Some(from);
         held.flag_locks_lost(suspects);
-        held.record.set(&moved);
+        held.save(gfid);
         if open == OpenAtTarget::No && held.stage == Stage::Registered {
             held.stage = Stage::Unregistered;
             if held.handles == 0 {

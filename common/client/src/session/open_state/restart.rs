@@ -19,6 +19,7 @@ impl OpenTable {
         for mut open in store.inherit::<mount::Open>() {
             let held = OpenObject {
                 set: SetIndex(open.set),
+                reopened_in: open.reopened_in.map(mortar_common::ProjectId),
                 record: open.take_record(),
                 stage: Stage::Unconfirmed,
                 idle_since: Some(mortar_sys::now()),

@@ -20,6 +20,7 @@ mod error;
 mod generations;
 mod host_names;
 mod identity;
+mod leader_placement;
 mod levels;
 mod local_bricks;
 mod log;
@@ -177,6 +178,7 @@ impl Registry {
         let threads = Arc::new(OwnedRuntime(Some(runtime)));
         let inner = run_on(&handle, Inner::open(config, identity, handle.clone())).await??;
         handle.spawn(membership::run(Arc::downgrade(&inner)));
+        handle.spawn(leader_placement::run(Arc::downgrade(&inner)));
         handle.spawn(levels::run(Arc::downgrade(&inner)));
         handle.spawn(generations::run(Arc::downgrade(&inner)));
         handle.spawn(claims::run(Arc::downgrade(&inner)));

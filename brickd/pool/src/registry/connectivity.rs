@@ -1,4 +1,4 @@
-//! Connectivity checks from this peer to the others, for `mortar doctor`.
+//! Connectivity checks from this peer to the others.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, UNIX_EPOCH};
@@ -8,7 +8,7 @@ use mortar_proto::control::pool_client::PoolClient;
 use mortar_proto::control::{Empty, Examined, WayToPeer};
 use mortar_proto::registry::Peer;
 
-use super::Registry;
+use super::{Inner, Registry};
 
 /// Problem reported when a peer's address reaches a different member of the pool.
 pub const ANOTHER_PEER: &str = "another peer answers there";
@@ -22,7 +22,13 @@ impl Registry {
     /// Checks connectivity for `mortar doctor`: resolves and contacts every other peer and verifies
     /// its identity. Returns the results, along with this host's current time and Mortar version.
     pub async fn examine(&self) -> Examined {
-        let (view, me) = (self.view(), self.local());
+        self.inner.examine().await
+    }
+}
+
+impl Inner {
+    pub(super) async fn examine(&self) -> Examined {
+        let (view, me) = (self.instance().applied.view(), self.local());
         let others = view.peers.values().filter(|peer| peer.id != me.id);
         let ways = join_all(others.map(|peer| self.check_peer(peer))).await;
         let now = UNIX_EPOCH.elapsed().unwrap_or_default();
@@ -35,18 +41,16 @@ impl Registry {
 
     async fn check_peer(&self, peer: &Peer) -> WayToPeer {
         let addresses = resolve(peer).await;
-        let problem = match self.connections().open_uncached(peer) {
+        let problem = match self.connections.open_uncached(peer) {
             Err(problem) => problem,
             Ok(channel) => {
                 let mut client = PoolClient::new(channel);
                 match tokio::time::timeout(STEP_TIMEOUT, client.identify(Empty {})).await {
                     Ok(Ok(identity)) if identity.get_ref().peer == peer.id => String::new(),
-                    Ok(Ok(identity)) => {
-                        match self.view().peers.contains_key(&identity.get_ref().peer) {
-                            true => ANOTHER_PEER.to_owned(),
-                            false => NEW_PEER.to_owned(),
-                        }
-                    }
+                    Ok(Ok(identity)) => match self.peer(identity.get_ref().peer).is_some() {
+                        true => ANOTHER_PEER.to_owned(),
+                        false => NEW_PEER.to_owned(),
+                    },
                     Ok(Err(_)) | Err(_) => "no answer".to_owned(),
                 }
             }

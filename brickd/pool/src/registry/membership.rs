@@ -269,6 +269,11 @@ async fn unresponsive_voters(node: &Node, leads_since: tokio::time::Instant) -> 
 /// Returns the other voters that have not acknowledged a heartbeat within `silence`. Returns an
 /// empty set if this peer is not the leader.
 fn voters_silent_for(metrics: &Metrics, silence: Duration) -> BTreeSet<u64> {
+    &peers_silent_for(metrics, silence) & &current_membership(metrics).voters
+}
+
+/// Like [`voters_silent_for`], but includes the learners.
+pub(super) fn peers_silent_for(metrics: &Metrics, silence: Duration) -> BTreeSet<u64> {
     let Some(heartbeat) = &metrics.heartbeat else {
         return BTreeSet::new();
     };
@@ -279,8 +284,8 @@ fn voters_silent_for(metrics: &Metrics, silence: Duration) -> BTreeSet<u64> {
         let acked = heartbeat.get(id).cloned().flatten();
         acked.is_none_or(|acked| acked.elapsed() >= silence)
     };
-    let voters = metrics.membership_config.membership().voter_ids();
-    voters.filter(is_silent).collect()
+    let peers = metrics.membership_config.membership().nodes();
+    peers.map(|it| *it.0).filter(is_silent).collect()
 }
 
 async fn apply_step(inner: &Arc<Inner>, node: &Node, step: MembershipStep) {

@@ -4,9 +4,12 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
+use mortar_proto::registry::Peer;
 use mortar_sys::{Mutex, MutexGuard};
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::raft::TransferLeaderRequest;
 use openraft::{BasicNode, Config, EntryPayload, SnapshotPolicy};
 
 use super::claims::RenewalTracker;
@@ -14,12 +17,12 @@ use super::disk::{Disk, Stored, from_json, to_json};
 use super::generations::{GenerationStatus, GenerationTracker};
 use super::levels::Levels;
 use super::log::Log;
-use super::network::{PeerClientFactory, Rpc, SnapshotMessage, Transport};
+use super::network::{PeerClientFactory, Rpc, SnapshotMessage, Target, Transport, address};
 use super::rollback_detection::PeerPositions;
 use super::rollback_gate::RollbackGate;
 use super::state::State;
 use super::state_machine::{AppliedState, StateMachine};
-use super::types::{Metrics, PoolMeta, Raft, Snapshot};
+use super::types::{Metrics, PoolMeta, Raft, Snapshot, Types};
 
 /// Raft timeouts, in milliseconds, and compaction thresholds, in log entries.
 #[derive(Clone, Debug)]
@@ -56,6 +59,7 @@ impl Default for Timing {
 
 /// Timeout for sending and installing a snapshot, in milliseconds.
 const SNAPSHOT_MS: u64 = 5000;
+const INVITE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of log entries per append RPC.
 const ENTRIES_PER_MESSAGE: u64 = 300;
 
@@ -74,6 +78,7 @@ pub struct Node {
     /// Whether this generation has been superseded.
     pub generation_tracker: GenerationTracker,
     log: Log,
+    transport: Arc<dyn Transport>,
     /// Whether the generation's bootstrap commands are in the log.
     bootstrapped: AtomicBool,
     /// Claim renewal times, tracked while this peer is the leader.
@@ -117,7 +122,7 @@ impl Node {
         let machine = StateMachine::new(disk, applied.clone(), &mut stored)
             .map_err(|error| format!("the registry's Raft snapshot is corrupt: {error}"))?;
         let clients = PeerClientFactory {
-            transport,
+            transport: Arc::clone(&transport),
             applied,
             seen: peer_positions.clone(),
         };
@@ -137,9 +142,31 @@ impl Node {
             rollback_gate,
             generation_tracker,
             log,
+            transport,
             bootstrapped,
             renewals: Mutex::default(),
         })
+    }
+
+    /// Asks the voter `peer` to start an election. Returns `None` if it does not reply, or this peer is not the leader.
+    ///
+    /// This peer leads until it sees the new term. openraft's own transfer stops it at once and for good,
+    /// which can leave the pool without a leader if `peer` then fails.
+    pub async fn invite_to_lead(&self, peer: &Peer) -> Option<()> {
+        let metrics = Some(self.metrics()).filter(|it| it.state.is_leader())?;
+        let request =
+            TransferLeaderRequest::<Types>::new(metrics.vote, peer.id, metrics.last_applied);
+        let target = Target {
+            id: peer.id,
+            address: address(peer),
+        };
+        let call = self.transport.call(
+            target,
+            Rpc::TransferLeader,
+            to_json(&request).ok()?,
+            INVITE_TIMEOUT,
+        );
+        call.await.ok().map(drop)
     }
 
     /// Locks the leader's record of lease renewals for locks and group memberships. Hold the guard

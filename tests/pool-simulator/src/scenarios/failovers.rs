@@ -7,9 +7,10 @@ use mortar_proto::data::LockType;
 use super::{QUICK_EVICTION, SPREAD, scenarios};
 use crate::faults::{ServerFault, both_ways};
 use crate::os::Host;
-use crate::os::network::Cut;
+use crate::os::network::{Cut, address_of};
 use crate::os::scheduler::{now, sleep};
 use crate::plan::{CLIENTS, PEERS, Part};
+use crate::pool::eventually;
 use crate::random::Random;
 use crate::world::World;
 
@@ -22,6 +23,7 @@ scenarios! {
     without_a_quorum_changes_wait_and_locks_are_kept {}
     no_partition_of_three_peers_causes_a_split_brain { parts: &[QUICK_EVICTION] }
     a_short_partition_evicts_no_replica {}
+    a_primary_cut_from_the_leader_learns_a_new_layout {}
 }
 
 pub(super) const QUICK_FAILBACK: Part = Part::VolumeOption("cluster.failback-delay 1");
@@ -168,4 +170,42 @@ fn a_distant_witness_completes_the_quorum(world: &World, _: &mut Random) {
         });
         pool.wait_healed();
     }
+}
+
+/// The primary keeps its backup, so there is no failover. It serves no client that has a newer layout.
+fn a_primary_cut_from_the_leader_learns_a_new_layout(world: &World, _: &mut Random) {
+    let (pool, witness) = (&world.pool, PEERS[2]);
+    let status = || {
+        serde_json::from_str::<serde_json::Value>(&pool.run_on(witness, "registry status --json"))
+            .unwrap()
+    };
+    pool.run(&format!("add-brick v {} force", pool.new_set(1, 2)));
+    eventually("the witness is the leader", || {
+        let seen = status();
+        if seen["leader"] == seen["local"] {
+            return Ok(());
+        }
+        let leader = seen["members"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .find(|it| it["id"] == seen["leader"])
+            .ok_or(())?;
+        let host = PEERS
+            .into_iter()
+            .find(|it| leader["host"] == address_of(*it).to_string())
+            .unwrap();
+        fail_and_recover(world, host, ServerFault::Kill, Duration::from_secs(2));
+        Err(())
+    });
+    let (primary, drained) = (pool.primary_of(0), pool.bricks_of(1));
+    let pause = longest_pause(world, || {
+        let _cut = both_ways(witness, &[primary]);
+        pool.run_on(witness, &format!("volume remove-brick v {drained} start"));
+        sleep(OUTAGE);
+        let term = status()["term"].take();
+        sleep(OUTAGE);
+        assert_eq!(status()["term"], term, "the leader keeps changing");
+    });
+    assert!(pause.as_secs() < 10, "a write paused for {pause:?}");
 }

@@ -388,6 +388,14 @@ fn only_administrators_and_peers_change_the_registry() {
     }
     let leader = cluster.leader();
     lagging.drop_between(leader);
+    // Every other voter must miss a peer too, or the leader would hand over to it.
+    lagging.drop_between(cluster.host("gfs04"));
+    let informant = if leader.name == "gfs01" {
+        "gfs02"
+    } else {
+        "gfs01"
+    };
+    cluster.host(informant).drop_between(cluster.host("gfs05"));
     lagging.start_brickd();
     let empty = Command::default();
     wait_until(SOON, "the new member is admitted", || {

@@ -6,6 +6,7 @@ Needs root, rsync, /dev/net/tun and 8 GiB of disk. Two secured pools of four rep
 
 import collections
 import fcntl
+import itertools
 import json
 import multiprocessing
 import os
@@ -83,10 +84,13 @@ class Session:
     def run(self, words: str, site: int = NEAR) -> str:
         return admin(site, f"volume geo-replication {self.volume} {words}")
 
+    def tree(self) -> Path:
+        return next(self.near.glob("tree*"))
+
     def status(self) -> Any:
         return json.loads(self.run("status --json", FAR))["sessions"][0]
 
-    def round(self, command: str = "config checkpoint now") -> dict[str, int]:
+    def round(self, command: str) -> dict[str, int]:
         before = self.status()["last_round"]
         self.run(command)
         wait(lambda: self.status()["last_round"] != before)
@@ -157,34 +161,42 @@ def rounds() -> None:
         cost = {key: statistics.median(it[key] for it in costs) for key in costs[0]}
         print(f"{what}: {cost['millis']} ms, {cost['requests']} requests and {cost['bytes'] / 1024:.0f} KiB on the link, {cost['operations']} to replica sets")
 
-    def measure(files: int, top: str, turn: int) -> dict[str, int]:
-        change(sessions[files].near / top, files, turn)
-        return sessions[files].round()
+    def measure(files: int, event: Callable[[Session, int], None]) -> dict[str, int]:
+        session, turn = sessions[files], next(turns[files])
+        session.run("pause")
+        session.run("config checkpoint now")
+        change(session.tree(), files, turn)
+        event(session, turn)
+        return session.round("resume")
+
+    def nothing(_session: Session, _turn: int) -> None:
+        pass
+
+    def rename(session: Session, turn: int) -> None:
+        session.tree().rename(session.near / f"tree{turn}")
+
+    def migrate(session: Session, turn: int) -> None:
+        for site in NEAR, FAR:
+            job = f"volume remove-brick {session.volume} {bricks(site, session.volume, range(turn % 4, turn % 4 + 1))}"
+            admin(site, f"{job} start")
+            wait(lambda: any(int(it.split("<")[0]) >= most // 100 for it in admin(site, f"--xml {job} status").split("<files>")[1:]))
+            admin(site, f"{job} stop")
 
     most = int(os.environ.get("MORTAR_TEST_FILES", 300_000))
     sessions = {files: Session(f"files{files}") for files in (3_000, most)}
+    turns = {files: itertools.count() for files in sessions}
     for files, session in sessions.items():
         fill(session.near / "tree", files, 0)
         report(f"first copy of {files} empty files", [session.round("start")])
-    costs = [{files: measure(files, "tree", turn) for files in sessions} for turn in range(5)]
-    for files in sessions:
-        report(f"100 changes in {files} files", [it[files] for it in costs])
-    (session.near / "tree").rename(session.near / "renamed")
-    report("after a rename of the tree", [measure(most, "renamed", 5)])
-    session.run("pause")
-    session.run("config checkpoint now")
-    change(session.near / "renamed", most, 6)
-    for site in NEAR, FAR:
-        job = f"volume remove-brick {session.volume} {bricks(site, session.volume, range(1))}"
-        admin(site, f"{job} start")
-        wait(lambda: any(int(it.split("<")[0]) >= most // 100 for it in admin(site, f"--xml {job} status").split("<files>")[1:]))
-        admin(site, f"{job} stop")
-    report("after migrations at both sites", [session.round("resume")])
+    for when, event in ("", nothing), (" after a rename of the tree", rename), (" after migrations at both sites", migrate):
+        costs = [(measure(3_000, nothing), measure(most, event)) for _ in range(5)]
+        report("100 changes in 3000 files", [it[0] for it in costs])
+        report(f"100 changes in {most} files{when}", [it[1] for it in costs])
     session.run("config interval 5")
     before = session.status()
     wait(lambda: session.status()["last_synced_secs"] > before["last_synced_secs"] + 9)
     print(f"snapshots of idle rounds: {len(set(session.status()['rounds']) - set(before['rounds']))}")
-    change(session.near / "renamed", most, 7)
+    change(session.tree(), most, next(turns[most]))
     (session.near / "last").touch()
     print(f"lag with an interval of 5 s: {seconds(lambda: wait((session.far / 'last').exists)):.1f} s")
     print(f"promotion: {seconds(lambda: session.run('promote force', FAR)):.1f} s")

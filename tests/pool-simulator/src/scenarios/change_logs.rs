@@ -22,6 +22,7 @@ const WITH_QUOTA: &[Part] = &[VolumeOption(WRITE_BEHIND), Quota];
 
 scenarios! {
     logged_changes_are_seen_at_once { parts: BUFFERING, mount_options: FULL }
+    an_open_file_loses_its_link_when_the_log_arrives { parts: BUFFERING, mount_options: FULL }
     a_returned_directory_is_cached_again_at_once { parts: BUFFERING, mount_options: FULL }
     a_delegation_survives_its_primary { parts: BUFFERING, mount_options: FULL }
     batches_survive_failovers { parts: BUFFERING, mount_options: FULL, seeds: 2 }
@@ -51,6 +52,22 @@ fn take(app: &App, directory: &str) {
     app.store(&format!("{directory}/old"), b"old")
         .and_then(|()| app.fsync_dir(directory))
         .unwrap();
+}
+
+fn an_open_file_loses_its_link_when_the_log_arrives(world: &World, _: &mut Random) {
+    let [app, observer, _] = world.apps();
+    app.store("/top/open", b"data").unwrap();
+    sleep(SECOND * 2);
+    let file = observer.open("/top/open", libc::O_RDONLY).unwrap();
+    take(&app, "/top");
+    app.stat("/top/open").unwrap();
+    let cut = isolate(app.host());
+    app.remove("/top/open").unwrap();
+    assert_eq!(file.stat().unwrap().nlink, 1, "the unlink is only logged");
+    drop(cut);
+    app.fsync_dir("").unwrap();
+    assert_eq!(file.stat().unwrap().nlink, 0);
+    assert_eq!(file.read().unwrap(), b"data");
 }
 
 /// Replaces `old` by `new` in the log, which cannot leave until the result is dropped.

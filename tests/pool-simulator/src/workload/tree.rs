@@ -11,7 +11,7 @@ use crate::checker::{Anomaly, Excuse, ensure};
 use crate::kernel::{App, Failed, File};
 use crate::os::Host;
 use crate::os::scheduler::{now, true_time};
-use crate::plan::{CLIENTS, Part, WRITE_BEHIND};
+use crate::plan::{CLIENTS, FULL, Part, WRITE_BEHIND};
 use crate::random::Random;
 use crate::world::World;
 
@@ -262,7 +262,11 @@ impl Tree<'_> {
             difference(&seen, expected),
             file.name
         );
-        let attrs = file.stat()?;
+        let mut attrs = file.stat()?;
+        if (attrs.nlink, self.links_of(index)) == (1, 0) && self.flush_logs_except(host)? {
+            // docs/two-mounts.md: the link count follows a logged unlink late.
+            attrs = file.stat()?;
+        }
         let (seen, expected) = (
             (attrs.size, attrs.nlink),
             (expected.len() as u64, self.links_of(index)),
@@ -276,6 +280,14 @@ impl Tree<'_> {
             file.name
         );
         Ok(())
+    }
+
+    /// Flushes the change logs of the other mounts. Returns whether any mount has one.
+    fn flush_logs_except(&self, host: Host) -> Result<bool, Failed> {
+        let mounts = std::iter::zip(self.world.apps(), &self.world.plan.mount_options);
+        let logging = Vec::from_iter(mounts.filter(|it| it.0.host() != host && *it.1 == FULL));
+        logging.iter().try_for_each(|it| it.0.fsync_dir(""))?;
+        Ok(!logging.is_empty())
     }
 
     fn open(&mut self, app: &App, path: &str) -> Result<(), Anomaly> {

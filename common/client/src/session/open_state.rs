@@ -50,7 +50,8 @@ pub struct OpenState {
 #[derive(Debug, Default)]
 pub struct OpenTable {
     state: Mutex<State>,
-    changed: Signal,
+    /// Wakes the callers that wait for a release in flight.
+    release_ended: Signal,
     /// Lock order: its mutex is taken after `state`.
     suspects: Suspects,
     store: Store,
@@ -66,6 +67,8 @@ struct State {
     announcements: usize,
     /// Per replica set, the number of the last session that expired and so lost its locks.
     lost: HashMap<SetIndex, IncarnationNumber>,
+    /// Wakes [`OpenState::wait_idle`]. With one signal for all sets, each close would wake a thread per set.
+    became_idle: HashMap<SetIndex, Arc<Signal>>,
 }
 
 #[derive(Debug, Default)]
@@ -161,7 +164,7 @@ impl OpenState {
         state: MutexGuard<'a, State>,
         check_cancel: CheckCancel<'_>,
     ) -> Result<MutexGuard<'a, State>, FsError> {
-        let state = self.table.changed.wait_timeout(state, POLL_INTERVAL);
+        let state = self.table.release_ended.wait_timeout(state, POLL_INTERVAL);
         check_cancel()?;
         Ok(state)
     }
@@ -205,7 +208,8 @@ impl OpenState {
                 state.held.remove(&gfid);
             } else {
                 held.idle_since = Some(mortar_sys::now());
-                self.table.changed.notify_all();
+                let set = held.set;
+                state.notify_idle(set);
             }
         }
     }
@@ -285,7 +289,7 @@ impl OpenState {
             }
         }
         drop(state);
-        self.table.changed.notify_all();
+        self.table.release_ended.notify_all();
     }
 
     /// Waits until a file of this replica set is idle: closed locally, but still open at the
@@ -295,7 +299,8 @@ impl OpenState {
         let any = |state: &State| state.held.values().any(is_idle);
         let mut state = self.lock();
         if !any(&state) {
-            state = self.table.changed.wait_timeout(state, timeout);
+            let became_idle = state.became_idle.entry(self.set).or_default().clone();
+            state = became_idle.wait_timeout(state, timeout);
         }
         any(&state)
     }
@@ -517,6 +522,12 @@ impl State {
             }),
             ..OpenObject::default()
         })
+    }
+
+    fn notify_idle(&self, set: SetIndex) {
+        if let Some(signal) = self.became_idle.get(&set) {
+            signal.notify_all();
+        }
     }
 
     fn last_fenced(&self, set: SetIndex) -> Option<IncarnationNumber> {

@@ -98,8 +98,7 @@ impl OpenTable {
         let mut state = self.lock();
         state.held.get(&gfid).filter(|held| held.set == from)?;
         let transfer = state.change_home(gfid, to, open, &self.suspects);
-        drop(state);
-        self.changed.notify_all();
+        state.notify_idle(to);
         transfer
     }
 }

@@ -307,3 +307,36 @@ fn held_lock(handle: u64, lost: Arc<LostLocks>) -> HeldLock {
     };
     HeldLock::new(Store::default(), FILE, holder, LockKind::LockPosix, lost)
 }
+
+#[test]
+fn an_idle_file_wakes_only_the_waiter_of_its_set() {
+    let deadline = Duration::from_secs(60);
+    let (here, there) = (SetIndex(0), SetIndex(1));
+    for migrates_while_open in [false, true] {
+        let table = Arc::new(OpenTable::default());
+        let [busy, quiet] = [here, there].map(|set| OpenState::of(set, table.clone()));
+        let (sender, woken) = std::sync::mpsc::channel();
+        std::thread::spawn(move || sender.send(quiet.wait_idle(2 * deadline)));
+        let began = Instant::now();
+        while table.lock().became_idle.is_empty() {
+            assert!(began.elapsed() < deadline);
+            std::thread::yield_now();
+        }
+
+        open(&busy);
+        busy.mark_registered(FILE);
+        busy.close(FILE);
+        assert!(take(&busy));
+        busy.abort_release(&[FILE]);
+        assert!(woken.recv_timeout(POLL_INTERVAL).is_err());
+
+        if migrates_while_open {
+            open(&busy);
+            OpenState::of(there, table).accept_migration(FILE, there);
+            busy.close(FILE);
+        } else {
+            table.change_home(FILE, (here, there), OpenAtTarget::Yes);
+        }
+        assert_eq!(woken.recv_timeout(deadline), Ok(true));
+    }
+}

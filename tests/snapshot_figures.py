@@ -2,6 +2,8 @@
 """Prints what snapshots cost, for the programs of `cargo build --release`. Arguments select measurements by name.
 
 Needs root and 12 GiB of disk. Two pools of four replica sets take turns, and only the second has snapshots.
+
+`MORTAR_TEST_SCALE=full snapshot_figures.py image` makes a million writes. Their 250 GiB go to a zram device.
 """
 
 import itertools
@@ -14,13 +16,14 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 
 sys.dont_write_bytecode = True
 from figures import BIN, TESTS, mortar, sh  # noqa: E402
 
 ROUNDS = 5
+FULL_SCALE = os.environ.get("MORTAR_TEST_SCALE") == "full"
 PAGE, BLOCK, MIB, TB = 1 << 12, 1 << 16, 1 << 20, 10**12
 NAMES = (f"s{it}" for it in itertools.count())
 
@@ -97,14 +100,27 @@ def removals(plain: Path, snapped: Path) -> None:
 
 def image(_: Path, snapped: Path) -> None:
     def memory() -> int:
-        return sum(map(int, sh("ps -C brickd -o rss=").split()))
+        return sum(map(int, sh("ps -C brickd -o rss=").split())) >> 10
 
-    blocks = random.sample(range(0, TB, BLOCK), 10_000)
-    write(snapped / "huge", blocks, BLOCK)
-    snapshot(snapped)
-    before = memory()
-    write(snapped / "huge", blocks, PAGE)
-    print(f"10,000 scattered writes to a sparse image of 1 TB: {history_bytes(snapped) / len(blocks) / 1024:.1f} KiB each, {memory() - before} KiB more memory")
+    def content(offset: int) -> bytes:
+        """Differs for each block. A page that repeats one word takes no memory in zram."""
+        return (offset + 1).to_bytes(8, "little") * (BLOCK // 8)
+
+    blocks = random.sample(range(0, TB, BLOCK), 1_000_000 if FULL_SCALE else 10_000)
+    step, update = len(blocks) // 10, b"\xff" * PAGE
+    with open(snapped / "huge", "w+b", buffering=0) as live:
+        for offset in sorted(blocks):
+            os.pwrite(live.fileno(), content(offset), offset)
+        name = snapshot(snapped)
+        print(f"a sparse image of 1 TB: the servers use {memory()} MiB of memory")
+        for done, offset in enumerate(blocks, 1):
+            os.pwrite(live.fileno(), update, offset)
+            if done % step == 0:
+                print(f"after {done:,} scattered writes: {history_bytes(snapped) >> 20:,} MiB of history, {memory()} MiB of memory")
+        with open(snapped / f".snaps/{name}/huge", "rb") as saved:
+            for offset in random.sample(blocks, len(blocks) // 50):
+                assert os.pread(saved.fileno(), BLOCK, offset) == content(offset), offset
+                assert os.pread(live.fileno(), BLOCK, offset) == update + content(offset)[PAGE:], offset
     print(f"its removal: {seconds(os.unlink, snapped / 'huge'):.3f} s")
 
 
@@ -188,7 +204,19 @@ def migrations(_: Path, snapped: Path) -> None:
     assert sums == {it: checksum(it) for it in sums}
 
 
+@contextmanager
+def compressed_disk() -> Iterator[None]:
+    """Sets ZRAM_DEVICE to a new zram device. Unlike a mount, it does not disappear with the sandbox."""
+    os.environ["ZRAM_DEVICE"] = sh("zramctl --find --size 400G").strip()
+    try:
+        yield
+    finally:
+        sh("for _ in $(seq 300); do zramctl --reset $ZRAM_DEVICE && exit; sleep 1; done; false")
+
+
 if sys.argv[1:2] == ["--sandboxed"]:
+    if FULL_SCALE:
+        sh("mkfs.ext4 -q -E nodiscard $ZRAM_DEVICE; mount -o noinit_itable $ZRAM_DEVICE $TMPDIR")
     os.chdir(os.environ["TMPDIR"])
     mounts = mortar(1, 4), mortar(2, 4)
     for measurement in writes, removals, image, reads, migrations, pause:
@@ -197,4 +225,5 @@ if sys.argv[1:2] == ["--sandboxed"]:
             admin(mounts[1], "snapshot delete all")
             sh("while find [ab]*/ -maxdepth 2 -path '*/.mortar-history/*' | grep -q .; do sleep 0.5; done", mounts[1].parent)
 else:
-    subprocess.run([TESTS / "sandbox.sh", sys.executable, "-u", Path(__file__).resolve(), "--sandboxed", *sys.argv[1:]], check=True)
+    with compressed_disk() if FULL_SCALE else nullcontext():
+        subprocess.run([TESTS / "sandbox.sh", sys.executable, "-u", Path(__file__).resolve(), "--sandboxed", *sys.argv[1:]], check=True)

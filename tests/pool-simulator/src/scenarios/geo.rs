@@ -13,7 +13,7 @@ use crate::faults::black_out;
 use crate::geo::{Secondary, cut_link, exact_image, fail_over_and_back, wait_for_image};
 use crate::kernel::App;
 use crate::os::disk::{Backup, Disk, corrupt, home};
-
+use crate::os::scheduler::sleep;
 use crate::plan::Part::{Geo, Quota, VolumeOption};
 use crate::plan::{FAR_PEERS, PEERS, WRITE_BEHIND};
 use crate::pool::{Pool, eventually};
@@ -137,6 +137,8 @@ fn a_round_sends_no_data_twice(world: &World, random: &mut Random) {
     file.write(1_500_000, b"appended")
         .and_then(|()| app.remove("/top/many/1"))
         .unwrap();
+    // A file in another set than its name is removed in the background. The volume is not idle until then.
+    sleep(Duration::from_secs(10));
     world.pool.geo("resume");
     assert!(sync(world) < 80_000);
     let rounds =

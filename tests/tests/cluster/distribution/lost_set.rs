@@ -62,6 +62,7 @@ fn entries_pointing_to_a_lost_set_return_eio_and_can_be_removed() {
         output.contains("replica set 1 has been recreated empty"),
         "{output}"
     );
+    cluster.wait_in_sync(VOLUME);
     let listed = host.mortar(&format!("volume check {VOLUME}")).refused();
     assert!(
         listed.contains("/lost") && listed.contains("/kept/remote"),
@@ -103,6 +104,7 @@ fn check_lists_lost_entries_although_a_quota_has_lost_its_parent() {
         host.mortar(&format!("volume reset-brick {VOLUME} {brick} {step}"))
             .ok();
     }
+    cluster.wait_in_sync(VOLUME);
     let listed = host.mortar(&format!("volume check {VOLUME}")).refused();
     assert!(listed.contains("/other"), "{listed}");
 }

@@ -27,6 +27,7 @@ mod split;
 mod volume_paths;
 
 use std::collections::{HashMap, HashSet};
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -218,9 +219,14 @@ impl BrickHost {
     /// directly. The client's handshake `hello` names the brick.
     ///
     /// Returns `None` if the connection must not be proxied. This host proxies only clients, only
-    /// for one hop, and only to remote bricks whose replica set also has a brick running on this
-    /// host.
-    pub fn relay_target(&self, hello: &Hello) -> Option<ConnectTarget> {
+    /// for one hop, and only to remote bricks. A client outside the pool, as the `endpoints` of its
+    /// connection tell, also needs a brick of that replica set running on this host. So a witness
+    /// is no way around a firewall.
+    pub fn relay_target(
+        &self,
+        hello: &Hello,
+        endpoints: (IpAddr, IpAddr),
+    ) -> Option<ConnectTarget> {
         if hello.role() != Role::Client || hello.relayed {
             return None;
         }
@@ -234,14 +240,14 @@ impl BrickHost {
             .iter()
             .find(|set| set.bricks.contains(&hello.to_brick))?;
         let running = self.lock_running();
-        if !set
+        let has_replica = set
             .bricks
             .iter()
-            .any(|id| running.contains_key(&BrickId(*id)))
-        {
+            .any(|id| running.contains_key(&BrickId(*id)));
+        drop(running);
+        if !has_replica && !self.is_from_pool(endpoints) {
             return None;
         }
-        drop(running);
         let brick = volume
             .bricks
             .iter()

@@ -3,7 +3,7 @@
 //! thread.
 
 use std::io;
-use std::net::Shutdown;
+use std::net::{IpAddr, Shutdown};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -181,7 +181,7 @@ fn serve(
     let mount = || (!host.is_from_pool(endpoints)).then_some(&hello);
     let acquire = || limits.try_acquire_client(mount());
     match is_client.then(acquire).transpose() {
-        Ok(_permit) => dispatch(connection, hello, (privilege, &principal), host),
+        Ok(_permit) => dispatch(connection, endpoints, hello, (privilege, &principal), host),
         Err(refusal) => {
             host.overload().record_refusal(&refusal);
             let reply = Hello {
@@ -195,6 +195,7 @@ fn serve(
 
 fn dispatch(
     mut connection: Socket,
+    endpoints: (IpAddr, IpAddr),
     hello: Hello,
     (privilege, principal): (Privilege, &Principal),
     host: &Arc<BrickHost>,
@@ -224,7 +225,7 @@ fn dispatch(
                     .replica()
                     .serve(connection, &hello, (privilege, confined_to), &*brick)
             }
-            Err(refusal) => match host.relay_target(&hello) {
+            Err(refusal) => match host.relay_target(&hello, endpoints) {
                 Some(target) => match relay::open(&connection, &hello, target) {
                     Ok(opened) => relay::serve(connection, opened),
                     Err(refusal) => refuse(&mut connection, host, refusal),

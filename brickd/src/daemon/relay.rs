@@ -1,5 +1,4 @@
-//! Relays a client's connection to a brick that it cannot reach directly, through the host of
-//! another brick in the same replica set.
+//! Relays a client's connection to a brick that it cannot reach directly.
 //!
 //! The relay only forwards bytes, starting with the client's own Hello. The session, its slots and
 //! all guarantees remain between the client and the brick, as on a direct connection. The relay

@@ -15,7 +15,7 @@ use mortar_proto::wire;
 use mortar_sys::ProcessLocal;
 use mortar_sys::net::{SocketOption, TcpStream};
 
-use crate::view::BrickAddress;
+use crate::view::{BrickAddress, Host};
 
 /// Timeout for the TCP connect to one address of a host.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -126,30 +126,30 @@ impl Connection {
         volume: &[u8],
         session: u64,
     ) -> Result<Connection, ConnectionError> {
-        Connection::open_via(dialer, to, to.brick, volume, session, &|| false)
+        Connection::open_via(dialer, None, to, volume, session, &|| false)
     }
 
-    /// Connects to `brick` via the host of `to` and performs the handshake. If `to` is another
-    /// brick of the replica set, its host relays the traffic. `should_cancel` cancels the wait for the
-    /// handshake.
+    /// Connects to the brick `to`, through the peer `relay` if one is given, and performs the
+    /// handshake. `should_cancel` cancels the wait for the handshake.
     ///
     /// # Errors
     /// Returns [`ConnectionError`] if the connect or the handshake fails. No request has been sent at that
     /// point.
     pub fn open_via(
         dialer: &Dialer,
+        relay: Option<&Host>,
         to: &BrickAddress,
-        brick: BrickId,
         volume: &[u8],
         session: u64,
         should_cancel: ShouldCancel<'_>,
     ) -> Result<Connection, ConnectionError> {
-        let address = to.to_string();
+        let (brick, peer) = (to.brick, relay.cloned().unwrap_or_else(|| to.peer()));
+        let address = relay.map_or_else(|| to.to_string(), Host::to_string);
         let failed = |source| ConnectionError::Connect {
             address: address.clone(),
             source,
         };
-        let stream = connect(&to.host, to.port)
+        let stream = connect(&peer.name, peer.port)
             .and_then(|stream| configure_socket(&stream).map(|()| stream));
         let mut socket = Socket::from(stream.map_err(failed)?);
         let mut hello = Hello {
@@ -167,7 +167,7 @@ impl Connection {
             let mut connection = Connection {
                 reader: BufReader::with_capacity(READ_BUFFER_BYTES, started),
                 address: address.clone(),
-                is_relayed: to.brick != brick,
+                is_relayed: relay.is_some(),
                 page_caches: Vec::new(),
             };
             let answer = connection.handshake(&hello, brick, &is_late)?;
@@ -493,16 +493,20 @@ mod tests {
             assert_eq!(closed.kind(), io::ErrorKind::ConnectionReset);
             rest.len()
         });
-        let relay = BrickAddress {
-            brick: BrickId(1),
+        let to = BrickAddress {
+            brick: BrickId(2),
             host: "127.0.0.1".to_owned(),
             port,
         };
-        let mut connection =
-            Connection::open_via(&Dialer::default(), &relay, BrickId(2), &[7; 16], 5, &|| {
-                false
-            })
-            .unwrap();
+        let mut connection = Connection::open_via(
+            &Dialer::default(),
+            Some(&to.peer()),
+            &to,
+            &[7; 16],
+            5,
+            &|| false,
+        )
+        .unwrap();
         assert!(connection.is_relayed() && connection.is_open());
         let started = Instant::now();
         let lost = connection.exchange(&Request::default(), &[], &|| false);

@@ -49,6 +49,16 @@ pub struct BrickAddress {
     pub port: u16,
 }
 
+impl BrickAddress {
+    /// Returns the address of the brick's peer.
+    pub fn peer(&self) -> Host {
+        Host {
+            name: self.host.clone(),
+            port: self.port,
+        }
+    }
+}
+
 impl fmt::Display for BrickAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.host, self.port)
@@ -56,7 +66,7 @@ impl fmt::Display for BrickAddress {
 }
 
 /// The address of a peer from which the registry view can be fetched.
-#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Host {
     /// Host name or IP address.
     pub name: String,
@@ -306,6 +316,14 @@ impl ViewWatch {
             Some(Volume::Present(volume)) => volume.sets.iter().map(|it| it.index).collect(),
             Some(Volume::Absent) | None => Vec::new(),
         }
+    }
+
+    /// Returns the peers that have no brick of `set`, in ascending order.
+    pub fn peers_outside(&self, set: &SetView) -> Vec<Host> {
+        let mut peers = self.shared.lock().hosts.clone();
+        peers.retain(|peer| set.bricks.iter().all(|it| it.peer() != *peer));
+        peers.sort();
+        peers
     }
 
     /// Returns the lowest index of the volume's replica sets.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{IdleConnection, Session};
 use crate::connection::{Connection, ConnectionError};
-use crate::view::{BrickAddress, SetView};
+use crate::view::{BrickAddress, Host, SetView};
 
 /// Maximum size of the idle connection pool: one per FUSE thread, plus some spare.
 const IDLE_CONNECTIONS_MAX: usize = 32;
@@ -12,9 +12,9 @@ const IDLE_CONNECTIONS_MAX: usize = 32;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Session {
-    /// Connects to the brick `to`. If its host is unreachable, connects through the host of another
-    /// brick of the replica set, which acts as a relay. Later calls then skip the direct attempt,
-    /// until relaying fails or is stopped.
+    /// Connects to the brick `to`. If its host is unreachable, connects through a relay: the host of
+    /// another brick of the replica set, or else another peer. Later calls then skip the direct
+    /// attempt, until relaying fails or is stopped.
     pub(super) fn connect(
         &self,
         set: &SetView,
@@ -22,33 +22,62 @@ impl Session {
         session: u64,
         should_cancel: &dyn Fn() -> bool,
     ) -> Result<Connection, ConnectionError> {
-        let mut problem = None;
-        if !self.route.is_relayed(to.brick) {
-            match Connection::open(self.view.dialer(), to, &set.volume, session) {
-                Err(lost) if lost.is_unreachable() && !should_cancel() => problem = Some(lost),
-                outcome => return outcome,
-            }
-        }
-        for through in set.bricks.iter().filter(|one| one.brick != to.brick) {
-            match Connection::open_via(
-                self.view.dialer(),
-                through,
-                to.brick,
+        let dialer = self.view.dialer();
+        let open_via = |relay: Host| {
+            let opened = Connection::open_via(
+                dialer,
+                Some(&relay),
+                to,
                 &set.volume,
                 session,
                 should_cancel,
-            ) {
-                Ok(connection) => {
-                    if self.route.start_relaying(to.brick) {
-                        tracing::info!("{to} is unreachable; relaying requests through {through}");
-                        self.drop_idle(to);
-                    }
-                    return Ok(connection);
-                }
-                Err(lost) => problem = problem.or(Some(lost)),
+            );
+            if opened.is_ok() && self.route.start_relaying(to.brick, relay.clone()) {
+                tracing::info!("{to} is unreachable; relaying requests through {relay}");
+                self.drop_idle(to);
+            }
+            opened
+        };
+        // A refusal by such a peer tells nothing about the brick.
+        let open_outside = || {
+            let peers = self.view.peers_outside(set);
+            open_via(self.route.next_outside_relay(to.brick, &peers)?).ok()
+        };
+        let was_relayed = self.route.is_relayed(to.brick);
+        // Callers with a short deadline would never get to that peer if each started over.
+        let resumes = self.route.take_cut_short(to.brick) && !was_relayed;
+        if resumes && let Some(connection) = open_outside() {
+            return Ok(connection);
+        }
+        let mut problem = None;
+        if !was_relayed {
+            match Connection::open(dialer, to, &set.volume, session) {
+                Err(lost) if lost.is_unreachable() => problem = Some(lost),
+                outcome => return outcome,
             }
         }
-        self.route.stop_relaying(to.brick);
+        if was_relayed || !should_cancel() {
+            for relay in self.route.relays_to(to.brick, set) {
+                match open_via(relay) {
+                    Ok(connection) => return Ok(connection),
+                    Err(lost) => problem = problem.or(Some(lost)),
+                }
+            }
+        }
+        if !resumes {
+            if !should_cancel()
+                && let Some(connection) = open_outside()
+            {
+                return Ok(connection);
+            }
+            if should_cancel() {
+                self.route.record_cut_short(to.brick);
+            }
+        }
+        // Another thread may have found a relay in the meantime.
+        if was_relayed {
+            self.route.stop_relaying(to.brick);
+        }
         Err(problem.unwrap_or_else(|| ConnectionError::Cancelled {
             address: to.to_string(),
         }))

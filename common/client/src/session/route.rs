@@ -9,7 +9,7 @@ use mortar_proto::data::EpochRef;
 use mortar_sys::{Mutex, Signal};
 
 use crate::records::Kept;
-use crate::view::{BrickAddress, SetView};
+use crate::view::{BrickAddress, Host, SetView};
 use mortar_proto::mount::ServedEpoch;
 
 /// Initial backoff after a round in which no brick served the request.
@@ -50,12 +50,17 @@ struct State {
     /// The epoch of the last successful reply to an operation.
     served: Kept<ServedEpoch>,
     relayed: Vec<RelayedBrick>,
+    /// How often a peer outside the replica set has been chosen as a relay.
+    outside_turns: usize,
+    /// The primary to which the last attempt to connect was cancelled.
+    cut_short: Option<BrickId>,
 }
 
 /// A brick that this client can reach only through a relay.
 #[derive(Debug)]
 struct RelayedBrick {
     brick: BrickId,
+    through: Host,
     since: Instant,
     last_direct_attempt: Instant,
 }
@@ -280,22 +285,63 @@ impl Route {
         state.primary != Some(brick) || state.relayed.iter().any(is_relayed)
     }
 
-    /// Returns whether requests to `brick` are currently relayed through another brick's host.
+    /// Returns whether requests to `brick` are currently relayed through another host.
     pub fn is_relayed(&self, brick: BrickId) -> bool {
         let state = self.lock();
         state.relayed.iter().any(|relayed| relayed.brick == brick)
     }
 
-    /// Marks `brick` as reachable only through a relay, and returns `false` if it already was.
-    /// Requests waiting on a direct connection to it stop waiting.
-    pub fn start_relaying(&self, brick: BrickId) -> bool {
+    /// Returns the peers that may relay to `brick`: the current relay, then the set's other hosts.
+    pub fn relays_to(&self, brick: BrickId, set: &SetView) -> Vec<Host> {
+        let state = self.lock();
+        let current = state
+            .relayed
+            .iter()
+            .find(|it| it.brick == brick)
+            .map(|it| &it.through);
+        let others = set.bricks.iter().filter(|it| it.brick != brick);
+        let others = others
+            .map(BrickAddress::peer)
+            .filter(|it| Some(it) != current);
+        current.cloned().into_iter().chain(others).collect()
+    }
+
+    /// Returns the next of the peers `outside` the set to try as a relay to `brick`. They take
+    /// turns, so that a dead host costs one more timeout in a pool of any size. Returns `None`
+    /// unless `brick` is the presumed primary.
+    pub fn next_outside_relay(&self, brick: BrickId, outside: &[Host]) -> Option<Host> {
         let mut state = self.lock();
-        if state.relayed.iter().any(|relayed| relayed.brick == brick) {
+        state.primary.filter(|it| *it == brick)?;
+        let turn = state.outside_turns.checked_rem(outside.len())?;
+        state.outside_turns += 1;
+        Some(outside[turn].clone())
+    }
+
+    /// Records that an attempt to connect to `brick` was cancelled, if it is the presumed primary.
+    pub fn record_cut_short(&self, brick: BrickId) {
+        let mut state = self.lock();
+        if state.primary == Some(brick) {
+            state.cut_short = Some(brick);
+        }
+    }
+
+    /// Returns and forgets whether [`Route::record_cut_short`] has recorded `brick`.
+    pub fn take_cut_short(&self, brick: BrickId) -> bool {
+        self.lock().cut_short.take_if(|it| *it == brick).is_some()
+    }
+
+    /// Records that `brick` is reached `through` a relay, and returns `false` if it already had one.
+    /// Requests waiting on a direct connection to it stop waiting.
+    pub fn start_relaying(&self, brick: BrickId, through: Host) -> bool {
+        let mut state = self.lock();
+        if let Some(relayed) = state.relayed.iter_mut().find(|it| it.brick == brick) {
+            relayed.through = through;
             return false;
         }
         let now = mortar_sys::now();
         state.relayed.push(RelayedBrick {
             brick,
+            through,
             since: now,
             last_direct_attempt: now,
         });
@@ -420,13 +466,33 @@ mod tests {
     }
 
     #[test]
+    fn outside_peers_take_turns_and_a_working_relay_comes_first() {
+        let (route, primary) = (Route::default(), BrickId(1));
+        route.update_primary(Some(primary), &epoch(1));
+        let outside = [1, 2].map(|port| Host {
+            name: "witness".to_owned(),
+            port,
+        });
+        let turns = [(); 3].map(|()| route.next_outside_relay(primary, &outside).unwrap().port);
+        assert_eq!(turns, [1, 2, 1]);
+        assert_eq!(route.next_outside_relay(BrickId(2), &outside), None);
+        assert_eq!(route.next_outside_relay(primary, &[]), None);
+        route.start_relaying(primary, outside[1].clone());
+        assert_eq!(
+            route.relays_to(primary, &set())[..2],
+            [outside[1].clone(), set().bricks[1].peer()]
+        );
+    }
+
+    #[test]
     fn switching_to_a_relay_abandons_direct_requests() {
         let route = Route::default();
         route.update_primary(Some(BrickId(1)), &epoch(1));
         let (version, sent_at) = (route.version(), Instant::now());
         assert!(!route.should_abandon(BrickId(1), version, sent_at));
         std::thread::sleep(Duration::from_millis(2));
-        assert!(route.start_relaying(BrickId(1)) && !route.start_relaying(BrickId(1)));
+        let start = || route.start_relaying(BrickId(1), set().bricks[1].peer());
+        assert!(start() && !start());
         assert!(route.should_abandon(BrickId(1), version, sent_at));
         assert!(!route.should_abandon(BrickId(1), route.version(), Instant::now()));
         assert!(route.is_relayed(BrickId(1)) && !route.is_direct_retry_due(BrickId(1)));

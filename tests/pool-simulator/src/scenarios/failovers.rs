@@ -24,6 +24,7 @@ scenarios! {
     no_partition_of_three_peers_causes_a_split_brain { parts: &[QUICK_EVICTION] }
     a_short_partition_evicts_no_replica {}
     a_primary_cut_from_the_leader_learns_a_new_layout {}
+    the_witness_relays_between_two_primaries { sets: 2, parts: &[Part::Witness, QUICK_FAILBACK] }
 }
 
 pub(super) const QUICK_FAILBACK: Part = Part::VolumeOption("cluster.failback-delay 1");
@@ -43,11 +44,18 @@ fn longest_pause(world: &World, outage: impl FnOnce() + Send) -> Duration {
     let file = world.apps()[0]
         .open("/top/file", libc::O_CREAT | libc::O_WRONLY)
         .unwrap();
+    longest_call(outage, || {
+        file.write(0, b"data").unwrap();
+    })
+}
+
+/// Repeats `call` while `outage` runs, and returns the longest time that it takes.
+fn longest_call(outage: impl FnOnce() + Send, mut call: impl FnMut()) -> Duration {
     std::thread::scope(|scope| {
         let (outage, mut longest) = (scope.spawn(outage), Duration::ZERO);
         while !outage.is_finished() {
             let began = now();
-            file.write(0, b"data").unwrap();
+            call();
             longest = longest.max(now() - began);
             sleep(Duration::from_millis(50));
         }
@@ -208,4 +216,37 @@ fn a_primary_cut_from_the_leader_learns_a_new_layout(world: &World, _: &mut Rand
         assert_eq!(status()["term"], term, "the leader keeps changing");
     });
     assert!(pause.as_secs() < 10, "a write paused for {pause:?}");
+}
+
+/// Each primary evicts the replica on the other's host, so no host of either set can relay.
+fn the_witness_relays_between_two_primaries(world: &World, _: &mut Random) {
+    let ([app, observer, _], pool) = (world.apps(), &world.pool);
+    let dirs = [0, 1].map(|set| world.mkdir_in(set, &format!("/in{set}-")));
+    let here = world.store_in(0, &format!("{}/file", dirs[0]), b"data");
+    let there = format!("{}/file", dirs[1]);
+    let links = [(PEERS[0], PEERS[1]), (PEERS[1], PEERS[0])];
+    for &host in &PEERS[..2] {
+        fail_and_recover(world, host, ServerFault::Kill, Duration::from_secs(2));
+    }
+    for links in [&links[..1], &links[1..], &links[..]] {
+        eventually("each host has a primary", || {
+            let hosts = [0, 1].map(|set| pool.primary_of(set));
+            (hosts[0] != hosts[1]).then_some(()).ok_or(hosts)
+        });
+        // After the restarts, the first round must also open a session between the sets.
+        let cut = Cut::new(links.iter().copied());
+        let outage = || {
+            sleep(OUTAGE * 2);
+            drop(cut);
+        };
+        let mut names = [&here, &there];
+        let pause = longest_call(outage, || {
+            app.rename(names[0], names[1]).unwrap();
+            names.reverse();
+        });
+        assert!(pause.as_secs() < 10, "a rename paused for {pause:?}");
+        pool.wait_healed();
+        app.rename(names[0], &here).unwrap();
+    }
+    assert_eq!(observer.load(&here).unwrap(), b"data");
 }

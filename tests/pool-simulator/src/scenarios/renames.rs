@@ -84,7 +84,7 @@ fn a_request_to_an_unreachable_set_does_not_outlast_a_stop(world: &World, random
         let from = world.store_in(0, &format!("{}/{round}-", dirs[0]), b"data");
         let to = format!("{}/{round}", dirs[1]);
         std::thread::scope(|scope| {
-            let cut = both_ways(hosts[0], &hosts[1..]);
+            let cut = both_ways(hosts[1], world.pool.hosts);
             scope.spawn(|| app.rename(&from, &to));
             sleep(random.millis(10..3_000));
             world.pool.while_stopped(&[hosts[stopped]], || drop(cut));

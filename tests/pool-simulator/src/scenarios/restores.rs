@@ -89,7 +89,7 @@ fn a_file_with_a_name_is_never_quarantined(world: &World, _: &mut Random) {
     world.store_in(1, &format!("{new}/file"), b"kept");
     world.remove_set(0);
     for is_cut in [false, true] {
-        let _cut = is_cut.then(|| both_ways(pool.primary_of(1), &[pool.primary_of(2)]));
+        let _cut = is_cut.then(|| both_ways(pool.primary_of(2), pool.hosts));
         pool.kill_and_restart(pool.primary_of(1));
         for _ in 0..20 {
             sleep(Duration::from_secs(3));

@@ -134,3 +134,33 @@ fn two_peers_keep_one_side_while_mounts_reach_both() {
     }
     cluster.assert_volume_check_clean(VOLUME);
 }
+
+/// Each primary evicts the other host's replica, so each mount needs both hosts.
+#[test]
+fn a_witness_relays_between_two_primaries_but_not_for_outside_clients() {
+    let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client"]);
+    cluster.bootstrap_sets(&["gfs01", "gfs02", "gfs03"], 2, 2);
+    wait_for_primaries(&cluster, &[0, 1]);
+    let [one, two, client] = ["gfs01", "gfs02", "client"].map(|it| cluster.host(it));
+    let [first, second] =
+        ["gfs01", "gfs02"].map(|it| cluster.mount(it, "gfs03:/v01", "io-timeout=30"));
+    let outside = cluster.mount("client", "gfs03:/v01", "io-timeout=10");
+    for (from, to) in [(one, two), (client, one), (client, two)] {
+        from.drop_between(to);
+    }
+    std::thread::scope(|scope| {
+        scope.spawn(|| fs::create_dir(outside.join("refused")).unwrap_err());
+        for number in 0..16 {
+            let [from, to] = [format!("{number}/file"), format!("moved{number}")];
+            fs::create_dir(first.join(number.to_string())).unwrap();
+            fs::write(first.join(&from), &from).unwrap();
+            fs::rename(second.join(&from), second.join(&to)).unwrap();
+            assert_eq!(fs::read_to_string(first.join(&to)).unwrap(), from);
+        }
+    });
+    for host in [one, two, client] {
+        host.clear_packet_filters();
+    }
+    cluster.wait_healed(VOLUME);
+    cluster.assert_volume_check_clean(VOLUME);
+}

@@ -27,6 +27,8 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// kernel keeps acknowledging data. A request that is merely slow is retried, and the primary
 /// recognizes the retry as in flight.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(3);
+/// How often the retries of one request double [`RELAY_TIMEOUT`].
+const RELAY_DOUBLINGS_MAX: u32 = 4;
 /// `TCP_USER_TIMEOUT`: the kernel aborts a connection whose data stays unacknowledged this long.
 const USER_TIMEOUT: Duration = Duration::from_secs(5);
 /// TCP keepalive idle time. After it, [`KEEPALIVE_PROBES`] probes are sent at intervals of one second.
@@ -109,6 +111,7 @@ pub struct Connection {
     /// Whether another host relays the traffic. If so, a timeout does not imply that the brick is
     /// unresponsive.
     is_relayed: bool,
+    relay_timeout: Duration,
     /// Page cache ids from the handshake: the brick's own, then those of its in-sync replicas.
     page_caches: Vec<PageCache>,
 }
@@ -168,6 +171,7 @@ impl Connection {
                 reader: BufReader::with_capacity(READ_BUFFER_BYTES, started),
                 address: address.clone(),
                 is_relayed: relay.is_some(),
+                relay_timeout: RELAY_TIMEOUT,
                 page_caches: Vec::new(),
             };
             let answer = connection.handshake(&hello, brick, &is_late)?;
@@ -186,7 +190,7 @@ impl Connection {
     ///
     /// # Errors
     /// Fails if the connection breaks, the reply does not match the request, `should_cancel`
-    /// returns `true`, or a relayed connection exceeds `RELAY_TIMEOUT`. The connection must then be
+    /// returns `true`, or a relayed connection exceeds its timeout. The connection must then be
     /// dropped.
     pub fn exchange(
         &mut self,
@@ -195,8 +199,8 @@ impl Connection {
         should_cancel: ShouldCancel<'_>,
     ) -> Result<(Reply, Bytes), ConnectionError> {
         let started = mortar_sys::now();
-        let is_relayed = self.is_relayed;
-        let relay_is_silent = || is_relayed && started.elapsed() >= RELAY_TIMEOUT;
+        let (is_relayed, timeout) = (self.is_relayed, self.relay_timeout);
+        let relay_is_silent = || is_relayed && started.elapsed() >= timeout;
         let should_cancel = || relay_is_silent() || should_cancel();
         let mut retrying = RetryingIo {
             reader: &mut self.reader,
@@ -239,6 +243,12 @@ impl Connection {
     /// reboot.
     pub fn page_caches(&self) -> &[PageCache] {
         &self.page_caches
+    }
+
+    /// Doubles the relay timeout for each of the `earlier` timeouts of the next request.
+    /// Otherwise a transfer that a slow relay cannot finish in time would be repeated forever.
+    pub fn scale_relay_timeout(&mut self, earlier: u32) {
+        self.relay_timeout = RELAY_TIMEOUT * (1 << earlier.min(RELAY_DOUBLINGS_MAX));
     }
 
     /// Returns whether the connection is relayed through another host.

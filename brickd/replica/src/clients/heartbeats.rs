@@ -9,7 +9,7 @@ use mortar_net::Fingerprint;
 use mortar_proto::control::{SessionHeartbeat, SessionReport, Standing};
 use mortar_proto::data::{EpochRef, Hello};
 
-use crate::core::{Role, VotingMode};
+use crate::core::{Awaited, Role, VotingMode};
 use crate::{Replica, Summons};
 
 /// What applies to all sessions in one heartbeat.
@@ -70,6 +70,9 @@ impl CoveredSession {
             _ if core.may_have_primary(now_ms) => Standing::Elsewhere,
             Role::Primary | Role::Recovering | Role::Backup => Standing::Paused,
             Role::Out | Role::Syncing => Standing::Elsewhere,
+            // The newer replica may serve behind a partition. It may also be dead, so only the clients
+            // that can lose locks are sent to look for a relay.
+            Role::Waiting(Awaited::Newer(_)) if locked_in.is_some() => Standing::Elsewhere,
             Role::Starting | Role::Waiting(_) | Role::Split | Role::Stopped(_) => Standing::Unknown,
         };
         drop(core);

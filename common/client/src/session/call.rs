@@ -15,7 +15,7 @@ use super::incarnation::{SessionIncarnation, SlotGuard};
 use super::route::BrickSearch;
 use super::{Call, CallReply, Idempotency, Journal, Precondition};
 use super::{IdleConnection, OPEN_POLL_INTERVAL, Session, WaitPolicy};
-use crate::connection::ConnectionError;
+use crate::connection::{Connection, ConnectionError};
 use crate::view::{BrickAddress, SetView, Volume};
 
 /// How long a client retries after access is denied, before it returns EACCES.
@@ -355,9 +355,7 @@ impl Session {
         let should_cancel = || !keep_waiting();
         request.layout_version = set.layout_version;
         while let Some(mut idle) = self.take_idle(brick, incarnation.id()) {
-            let outcome = idle
-                .connection
-                .exchange(request, &[payload], &should_cancel);
+            let outcome = attempts.send(&mut idle.connection, (request, payload), &should_cancel);
             request.again = true;
             match outcome {
                 Ok(answer) => {
@@ -385,7 +383,7 @@ impl Session {
             }
         }
         let mut connection = self.connect(set, brick, incarnation.id(), &should_cancel)?;
-        let outcome = connection.exchange(request, &[payload], &should_cancel);
+        let outcome = attempts.send(&mut connection, (request, payload), &should_cancel);
         request.again = true;
         let answer = outcome?;
         if answer.0.status() == ReplyStatus::ReplyOk {
@@ -457,6 +455,8 @@ pub(super) struct Attempts {
     effect: Option<Idempotency>,
     /// When a brick first denied this client access.
     denied_since: Option<Instant>,
+    /// The number of relayed attempts that got no reply in time.
+    relay_timeouts: u32,
 }
 
 impl Attempts {
@@ -465,6 +465,21 @@ impl Attempts {
             effect: Some(idempotency),
             ..Attempts::default()
         }
+    }
+
+    /// Makes one attempt on `connection`.
+    fn send(
+        &mut self,
+        connection: &mut Connection,
+        (request, payload): (&Request, &[u8]),
+        should_cancel: &dyn Fn() -> bool,
+    ) -> Result<(Reply, Bytes), ConnectionError> {
+        connection.scale_relay_timeout(self.relay_timeouts);
+        let outcome = connection.exchange(request, &[payload], should_cancel);
+        if connection.is_relayed() && matches!(outcome, Err(ConnectionError::Cancelled { .. })) {
+            self.relay_timeouts = self.relay_timeouts.saturating_add(1);
+        }
+        outcome
     }
 
     /// Returns whether a retry that bypasses the reply cache could apply this request twice. True if

@@ -70,7 +70,7 @@ impl Heartbeats {
     /// Returns whether any brick of `set` is on a host that knows no heartbeats.
     pub(super) fn has_old_host(&self, set: &SetView) -> bool {
         let old = self.old_hosts.lock();
-        !old.is_empty() && set.bricks.iter().any(|it| old.contains(&host_of(it)))
+        !old.is_empty() && set.bricks.iter().any(|it| old.contains(&it.peer()))
     }
 
     /// The result must not be held over an await, because it keeps the mount's threads alive.
@@ -107,7 +107,7 @@ impl Heartbeats {
                     delay = BUSY_CHECK_INTERVAL;
                 }
                 match session.set_view() {
-                    Some(set) => hosts.extend(set.bricks.iter().map(host_of)),
+                    Some(set) => hosts.extend(set.bricks.iter().map(BrickAddress::peer)),
                     None if session.view.is_retired(session.set) && retired.insert(session.set) => {
                         session.record_removal();
                     }
@@ -297,11 +297,4 @@ impl SentSession {
 
 fn closed() -> Status {
     Status::unavailable("the host has closed the stream")
-}
-
-fn host_of(brick: &BrickAddress) -> Host {
-    Host {
-        name: brick.host.clone(),
-        port: brick.port,
-    }
 }

@@ -81,6 +81,36 @@ fn idle_mount_that_is_cut_off_from_the_primary_keeps_its_lock_through_a_relay() 
 }
 
 #[test(long)]
+fn idle_mount_on_a_partitioned_backup_keeps_its_lock_and_writes_through_a_slow_witness() {
+    /// Longer than a session lasts without heartbeats, plus the eviction of the backup.
+    const SILENCE: Duration = Duration::from_secs(18);
+    /// The mount is idle after this long without a request.
+    const UNUSED: Duration = Duration::from_secs(15);
+    let cluster = Cluster::three_peers();
+    let [primary, backup, witness] = PEERS.map(|it| cluster.host(it));
+    let mount = backup.mount("gfs03:/v01", "io-timeout=60");
+    let mut holder = File::create(mount.join("file")).unwrap();
+    flock(&holder, FlockOperation::LockExclusive).unwrap();
+    let other = cluster.mount("client", "gfs03:/v01", "");
+    let file = File::open(other.join("file")).unwrap();
+    std::thread::sleep(UNUSED);
+
+    backup.drop_between(primary);
+    std::thread::sleep(SILENCE);
+    let locked = flock(&file, FlockOperation::NonBlockingLockExclusive);
+    assert_eq!(locked, Err(Errno::WOULDBLOCK));
+    // The write then takes longer than the first relay timeout.
+    witness
+        .run(
+            "tc qdisc add dev eth0 root tbf rate 2mbit burst 32k latency 100ms",
+            IDLE_TIMEOUT,
+        )
+        .ok();
+    holder.write_all(&vec![7; 1 << 20]).unwrap();
+    holder.sync_all().unwrap();
+}
+
+#[test(long)]
 fn threads_grow_with_neither_idle_mounts_nor_bricks() {
     /// Less than one for each mount or brick below.
     const MARGIN: u64 = 12;

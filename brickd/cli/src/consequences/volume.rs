@@ -31,14 +31,21 @@ pub(super) async fn of(command: &VolumeCommand, session: &Session<'_>) -> Option
                 clients.map(|it| it.name).collect(),
             )
         }
-        VolumeCommand::Start { words, .. } => {
+        VolumeCommand::Start { name, words, .. } => {
             let ["force", brick] = strs(words)[..] else {
                 return None;
+            };
+            let snapshots = match volume(name)
+                .await
+                .is_some_and(|it| !it.all_snapshots().is_empty())
+            {
+                true => " In all snapshots, the files of that set can become unreadable.",
+                false => "",
             };
             ask(
                 "volume start",
                 format!(
-                    "{brick} serves with the data that it has. Changes that only the other replicas of its set have can be lost for good."
+                    "{brick} serves with the data that it has. Changes that only the other replicas of its set have can be lost for good.{snapshots}"
                 ),
             )
         }
@@ -132,7 +139,8 @@ pub(super) async fn of(command: &VolumeCommand, session: &Session<'_>) -> Option
             ["split-brain", "source-brick", _] => ask(
                 "volume heal",
                 format!(
-                    "This discards the other bricks' version of every file that 'mortar volume heal {name} info split-brain' lists, including changes made since the hosts reconnected."
+                    "This discards the other bricks' version of every file that 'mortar volume heal {name} info split-brain' lists, including changes made since the hosts reconnected.{}",
+                    volume(name).await.as_ref().map_or("", of_damaged_snapshots)
                 ),
             ),
             ["split-brain", "source-brick", _, file]
@@ -161,6 +169,17 @@ pub(super) async fn of(command: &VolumeCommand, session: &Session<'_>) -> Option
         | VolumeCommand::Rebalance { .. }
         | VolumeCommand::Profile { .. }
         | VolumeCommand::Check { .. } => None,
+    }
+}
+
+/// The replica that returns after a forced start is reconciled like a backup, which damages its snapshots.
+fn of_damaged_snapshots(volume: &Volume) -> &'static str {
+    let mut snapshots = volume.all_snapshots().iter();
+    match volume.is_distributed() && snapshots.any(|it| !it.damaged_sets.is_empty()) {
+        true => {
+            " Damaged snapshots stay damaged, even if one side has them intact: copy them out first with 'mortar salvage --snapshot'."
+        }
+        false => "",
     }
 }
 

@@ -61,7 +61,7 @@ pub fn sets_without_primary(status: &VolumeStatusReply) -> Vec<String> {
     unserved
         .map(|set| {
             format!(
-                "replica set {} has no primary, so its files are unavailable",
+                "replica set {} has no primary that this peer reaches, so its files may be unavailable",
                 set.index
             )
         })

@@ -11,7 +11,7 @@ use super::{BUFFERING, SPREAD, assert_fails, scenarios};
 use crate::os::bad_blocks;
 use crate::os::disk::{Backup, corrupt};
 use crate::os::scheduler::sleep;
-use crate::plan::PEERS;
+use crate::plan::{PEERS, Part};
 use crate::pool::eventually;
 use crate::random::Random;
 use crate::snapshots::{Image, OWN, assert_same, change, image};
@@ -31,6 +31,7 @@ scenarios! {
     a_directory_snapshot_outlives_changes_of_quotas { sets: 2, parts: &[SPREAD] }
     a_snapshot_survives_a_merge { peers: 2 }
     a_restored_set_serves_no_snapshot {}
+    a_replica_that_replaces_a_forced_one_brings_its_snapshots_back { parts: &[Part::VolumeOption("cluster.split-unit volume")] }
     damaged_history_is_eio_and_blocks_no_write { replicas: 1 }
     a_full_disk_drops_no_snapshot {}
     a_scrub_repairs_a_kept_file_and_hides_a_suspect_block {}
@@ -326,6 +327,32 @@ fn a_restored_set_serves_no_snapshot(world: &World, _: &mut Random) {
     let all = [take(world, "new")];
     app.remove("/top/f").unwrap();
     verify(world, &all);
+}
+
+fn a_replica_that_replaces_a_forced_one_brings_its_snapshots_back(world: &World, _: &mut Random) {
+    let ([app, ..], pool, bricks) = (world.apps(), &world.pool, world.pool.bricks());
+    app.commit("f");
+    let all = [take(world, "s")];
+    let cut = crate::faults::both_ways(PEERS[0], &PEERS[1..2]);
+    app.remove("/top/f").unwrap();
+    app.commit("missed");
+    pool.while_stopped(&PEERS[..1], || {
+        drop(cut);
+        eventually("the force", || {
+            pool.mortar_on(PEERS[1], &format!("volume start v force {}", bricks[1]))
+        });
+        pool.wait_for_text(PEERS[2], "snapshot info", "s is damaged");
+    });
+    pool.wait_for_text(PEERS[0], "volume status v", "split-brain");
+    eventually("the choice", || {
+        pool.volume(&format!("heal v split-brain source-brick {}", bricks[0]))
+    });
+    pool.wait_healed();
+    verify(world, &all);
+    eventually("the restore", || {
+        pool.mortar("snapshot restore s --directory /top")
+    });
+    eventually("the file is back", || app.load("/top/f"));
 }
 
 fn damaged_history_is_eio_and_blocks_no_write(world: &World, _: &mut Random) {

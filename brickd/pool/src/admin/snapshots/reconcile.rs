@@ -163,6 +163,11 @@ fn corrected(view: &View, volume: &Volume, replies: &Replies, abandoned: &[u64])
             if !is_sound && !snapshot.damaged_sets.contains(&list.set) {
                 snapshot.damaged_sets.push(list.set);
             }
+            // An intact replica has replaced a forced one. With several sets, history may have
+            // migrated to the forced one.
+            if is_sound && !volume.is_distributed() {
+                snapshot.damaged_sets.clear();
+            }
         }
         !(snapshot.state() == SnapshotDeleting && is_complete && states.is_empty())
     });

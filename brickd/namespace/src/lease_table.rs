@@ -28,7 +28,7 @@ use holders::HolderSet;
 pub use broken_keys::{BrokenKey, broken_by, broken_by_migration};
 pub use changes::{Author, Stamp};
 pub use grants::Served;
-pub use writers::WRITER_GRACE_MS;
+pub use writers::{FLUSH_WAIT_MAX_MS, WRITER_GRACE_MS};
 
 /// How long a primary assumes that a lease runs. The margin covers clock drift and kernel timeouts.
 pub const LEASE_WAIT_MS: u64 = TERM_MS + TERM_MS / 10;

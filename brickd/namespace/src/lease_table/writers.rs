@@ -11,7 +11,7 @@ use mortar_proto::lease::LeaseKey;
 use super::{Author, LEASE_WAIT_MS, LeaseTable, RecallStage, Stamp};
 
 /// Maximum wait for a holder that keeps sending requests, but does not complete its flush.
-const FLUSH_WAIT_MAX_MS: u64 = 30_000;
+pub const FLUSH_WAIT_MAX_MS: u64 = 30_000;
 /// How long a healthy client may need to reach the primary after an outage: it waits for a heartbeat,
 /// a probe or a TCP retransmission. With the default ping timeout, a failover stays below 10 s even if
 /// the writer has failed too.

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use super::{BUFFERING, scenarios};
-use crate::faults::isolate;
-use crate::os::scheduler::sleep;
+use crate::faults::{ServerFault, isolate};
+use crate::os::network::Cut;
+use crate::os::scheduler::{now, sleep};
 use crate::random::Random;
 use crate::world::World;
 
@@ -12,10 +13,13 @@ scenarios! {
     a_primary_that_stalls_in_a_recall_passes_over_no_writer { parts: BUFFERING }
     a_short_partition_of_the_primary_passes_over_no_writer { parts: BUFFERING }
     a_primary_that_may_be_cut_off_passes_over_no_writer { parts: BUFFERING }
+    a_retransmitted_flush_does_not_wait_for_its_own_lease { parts: BUFFERING }
 }
 
 /// Exceeds the silence for which a writer is otherwise passed over.
 const LATENESS: Duration = Duration::from_secs(1);
+/// The longest pause that the failure of one host may cause.
+const PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// Freezes the replica number `victim` at the time `after` the recall begins. The writer replies only some
 /// time after that outage has ended.
@@ -80,5 +84,38 @@ fn a_short_partition_of_the_primary_passes_over_no_writer(world: &World, random:
         drop(cut);
         assert_eq!(reader.load(&path).unwrap(), b"new", "after {millis} ms");
         file.close().unwrap();
+    }
+}
+
+/// The primary fails after it has executed a flush with its fsync, and before the reply arrives. Its successor
+/// repeats the fsync, while the writer still holds the write lease and waits for that reply.
+fn a_retransmitted_flush_does_not_wait_for_its_own_lease(world: &World, _: &mut Random) {
+    let ([writer, reader, _], pool) = (world.apps(), &world.pool);
+    for fault in [ServerFault::Kill, ServerFault::Freeze] {
+        let (path, primary) = (format!("/top/{fault:?}"), pool.primary_of(0));
+        let file = writer.open(&path, libc::O_CREAT | libc::O_WRONLY).unwrap();
+        (0..3).for_each(|_| file.write(0, b"old").and_then(|()| file.fsync()).unwrap());
+        let cut = Cut::new([(primary, writer.host())]);
+        let began = now();
+        file.write(0, b"new").unwrap();
+        assert!(now() - began < Duration::from_millis(5), "not buffered");
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                sleep(Duration::from_millis(50));
+                fault.run(pool, primary, PAUSE_MAX);
+                drop(cut);
+            });
+            let sync = scope.spawn(|| file.fsync().map(|()| now() - began).unwrap());
+            // A silent writer would be passed over.
+            while !sync.is_finished() {
+                sleep(Duration::from_millis(100));
+                writer.fsync_dir("/top").unwrap();
+            }
+            let pause = sync.join().unwrap();
+            assert!(pause < PAUSE_MAX, "{fault:?} paused an fsync for {pause:?}");
+        });
+        assert_eq!(reader.load(&path).unwrap(), b"new");
+        sleep(Duration::from_secs(1));
+        pool.wait_healed();
     }
 }

@@ -4,13 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use brickd_namespace::lease_table::Stamp;
+use brickd_namespace::lease_table::{FLUSH_WAIT_MAX_MS, Stamp};
 use brickd_namespace::session_state::SessionTable;
 use brickd_options::WriteBehind;
 use mortar_common::{Gfid, ProjectId, SessionId};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, Presence, Request};
 use mortar_sys::{MutexGuard, now_ms};
+use tracing::warn;
 
 use crate::Replica;
 
@@ -180,7 +181,7 @@ impl Replica {
     /// Blocks until all sessions but `session` have flushed `files`, or are passed over.
     /// The caller must not hold the files' conflict keys.
     pub(crate) fn recall_writes(&self, files: &[Gfid], session: Option<SessionId>) {
-        let mut due_ms = None;
+        let (began_ms, mut due_ms) = (now_ms(), None);
         while !self.is_stopped() {
             let (mut state, now_ms) = self.lock_leases_checked(due_ms);
             let Some(until_ms) = files
@@ -188,6 +189,15 @@ impl Replica {
                 .filter_map(|it| state.leases.recall_write(*it, session, now_ms))
                 .min()
             else {
+                drop(state);
+                if now_ms >= began_ms + FLUSH_WAIT_MAX_MS {
+                    warn!(
+                        volume = self.setting.volume_name,
+                        "a request has waited {} s for the buffered writes of a mount, and now \
+                         continues without them; see that client's log for lost writes",
+                        FLUSH_WAIT_MAX_MS / 1_000
+                    );
+                }
                 return;
             };
             let wait_ms = WAIT_STEP_MS.min(until_ms - now_ms);

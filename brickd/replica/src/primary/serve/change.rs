@@ -137,7 +137,7 @@ impl Replica {
                 recalled.push(self.recall_for(&next, operation));
             }
             if let Next::Order(planned) = &next
-                && self.has_other_writer(&planned.touched, operation.requester())
+                && self.must_wait_for_writer(planned, operation)
             {
                 // The writer needs the conflict keys to flush.
                 drop((recalled, guard));
@@ -214,7 +214,7 @@ impl Replica {
                 (_, Next::Acquire(more)) | (Err(Delay::Keys(more)), _) => keys = keys.union(&more),
                 (Ok(pass), Next::Order(planned))
                     if planned.is_self_contained()
-                        && !self.has_other_writer(&planned.touched, operation.requester()) =>
+                        && !self.must_wait_for_writer(&planned, operation) =>
                 {
                     return Some((
                         planned,
@@ -230,6 +230,14 @@ impl Replica {
                 }
             }
         }
+    }
+
+    /// Returns whether another session must flush its buffers before `planned` is ordered.
+    fn must_wait_for_writer(&self, planned: &Planned, operation: &Operation<'_>) -> bool {
+        // An internal fsync repeats that of a retransmitted request, which may be the writer's own flush.
+        let is_internal_sync =
+            operation.requester().is_none() && matches!(operation.op.op, Some(OpKind::Fsync(_)));
+        !is_internal_sync && self.has_other_writer(&planned.touched, operation.requester())
     }
 
     /// Amends the steps of `next` for the snapshots. The result must live until they are applied.

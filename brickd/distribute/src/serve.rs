@@ -153,14 +153,7 @@ impl Distributor {
         invalidation::receive(self, operation.op)?;
         let layout = self.layout.get();
         let others = other_sets(self, layout.as_deref(), operation, &[]);
-        let collapses = self.migrations.collapses();
         let mut result = self.replica.execute_read(operation, others, output)?;
-        if layout.is_some()
-            && let Some(keys) = location::keys_to_repeat_under(self, operation, &result, collapses)
-        {
-            let _guard = self.replica.lock_keys(keys);
-            result = self.replica.execute_read(operation, others, output)?;
-        }
         if let Some(OpKind::ListUsage(request)) = &operation.op.op
             && result.errno == 0
         {

@@ -64,7 +64,7 @@ pub use cross_set::remote_request::{RemoteObject, RemoteRequest, RemoteResult};
 pub use cross_set::rename_decision::Decision;
 pub use delegation::{describe_batch, plan_logged};
 pub use project::growth_of;
-pub use read::{READ_BYTES_MAX, read};
+pub use read::{READ_BYTES_MAX, keys_to_repeat_under, read};
 pub use reply::{build_reply, error_reply, rebuild_reply, returned_gfid};
 pub use space::{Space, min_statfs, per_set_share, reserve_fits_pointer};
 

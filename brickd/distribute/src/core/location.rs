@@ -3,9 +3,7 @@
 
 use std::time::Duration;
 
-use brickd_namespace::keys::{Key, Keys, Mode};
-use brickd_namespace::plan;
-use brickd_replica::Operation;
+use brickd_namespace::keys::Keys;
 use bytes::Bytes;
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{Gfid, pointer};
@@ -75,39 +73,6 @@ pub(super) fn pointer_resolves_here(
         return Some(home == set.index() && name_matches && has_left);
     }
     Some(false)
-}
-
-/// Returns the conflict keys under which a lookup or listing must be repeated, if its `result`
-/// may lack an entry. Both read a directory and then its pointers, so they miss a pointer that a
-/// local object replaces in between. `collapses` was read before the operation.
-pub fn keys_to_repeat_under(
-    set: &Distributor,
-    operation: &Operation<'_>,
-    result: &data::Result,
-    collapses: u64,
-) -> Option<Keys> {
-    let has_collapsed = set.migrations.collapses() != collapses;
-    let (directory, keys) = match &operation.op.op {
-        Some(OpKind::Lookup(lookup)) if result.errno == libc::ENOENT => {
-            let parent = lookup.parent.or(operation.previous)?;
-            (parent, Keys::for_entry(parent, &lookup.name))
-        }
-        Some(OpKind::Readdir(_)) => {
-            let before = result.objects.first()?;
-            let directory = before.gfid?;
-            if set.store().object(directory).ok()?.data_counter == before.data_counter
-                && !has_collapsed
-            {
-                return None;
-            }
-            let mut keys = Keys::none();
-            keys.add(Key::Object(directory), Mode::Change);
-            (directory, keys)
-        }
-        _ => return None,
-    };
-    let has_pointers = || set.store().object(plan::pointer_dir_of(directory)).is_ok();
-    (!plan::is_internal(directory) && (has_collapsed || has_pointers())).then_some(keys)
 }
 
 /// Returns whether the directory `gfid`, which is not internal, is stored in this set.

@@ -15,6 +15,7 @@ use super::lock::validated_lock;
 use super::space::per_set_share;
 use super::xattr::is_private;
 use super::{Context, PlanError, min_statfs};
+use crate::keys::{Key, Keys, Mode};
 
 /// The maximum number of bytes that one read returns.
 pub const READ_BYTES_MAX: u32 = 1 << 20;
@@ -91,6 +92,39 @@ pub fn read(
         OpKind::Getlock(op) => get_lock(op, context),
         _ => Err(FsError::Invalid.into()),
     }
+}
+
+/// Returns the conflict keys under which a lookup or listing must be repeated, if its `result`
+/// may lack an entry. Both read a directory and then its pointers, so they miss a pointer that a
+/// local object replaces in between. `collapses` was read before the operation.
+pub fn keys_to_repeat_under(
+    op: &Op,
+    context: &Context<'_>,
+    result: &Answered,
+    collapses: u64,
+) -> Option<Keys> {
+    let has_collapsed = context.others?.migrations.collapses() != collapses;
+    let (directory, keys) = match &op.op {
+        Some(OpKind::Lookup(lookup)) if result.errno == libc::ENOENT => {
+            let parent = lookup.parent.or(context.previous)?;
+            (parent, Keys::for_entry(parent, &lookup.name))
+        }
+        Some(OpKind::Readdir(_)) => {
+            let before = result.objects.first()?;
+            let directory = before.gfid?;
+            if context.store.object(directory).ok()?.data_counter == before.data_counter
+                && !has_collapsed
+            {
+                return None;
+            }
+            let mut keys = Keys::none();
+            keys.add(Key::Object(directory), Mode::Change);
+            (directory, keys)
+        }
+        _ => return None,
+    };
+    let has_pointers = || context.store.object(pointer_dir_of(directory)).is_ok();
+    (!is_internal(directory) && (has_collapsed || has_pointers())).then_some(keys)
 }
 
 fn reply_with(object: Object, ok: Option<result::Ok>) -> Answered {

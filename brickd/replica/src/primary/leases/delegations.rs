@@ -22,6 +22,7 @@ use mortar_proto::wire::LEVEL_DELEGATIONS;
 use mortar_sys::{HashMap, now_ms};
 
 use super::writes::FREE_BYTES_MIN;
+use crate::primary::conflict_scheduler::assert_holds_no_keys;
 use crate::{NotServed, Operation, Replica};
 
 /// With fewer free inodes nothing is delegated, so that a create itself reports ENOSPC or EDQUOT.
@@ -366,6 +367,7 @@ impl Replica {
         held: &dyn Fn(&SessionTable) -> Vec<(Gfid, SessionId)>,
         on_poll: impl Fn(),
     ) -> Result<u64, NotServed> {
+        assert_holds_no_keys();
         let (mut began_ms, mut asked) = (None, BTreeSet::new());
         loop {
             on_poll();

@@ -14,6 +14,7 @@ use mortar_sys::{MutexGuard, now_ms};
 use tracing::warn;
 
 use crate::Replica;
+use crate::primary::conflict_scheduler::assert_holds_no_keys;
 
 /// With less free space, writes are not buffered, so that write(2) itself reports ENOSPC.
 pub(super) const FREE_BYTES_MIN: u64 = 256 << 20;
@@ -179,8 +180,9 @@ impl Replica {
     }
 
     /// Blocks until all sessions but `session` have flushed `files`, or are passed over.
-    /// The caller must not hold the files' conflict keys.
+    /// The caller must hold no conflict key.
     pub(crate) fn recall_writes(&self, files: &[Gfid], session: Option<SessionId>) {
+        assert_holds_no_keys();
         let (began_ms, mut due_ms) = (now_ms(), None);
         while !self.is_stopped() {
             let (mut state, now_ms) = self.lock_leases_checked(due_ms);

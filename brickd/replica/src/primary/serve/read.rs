@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use brickd_namespace::keys::Keys;
-use brickd_namespace::plan::{self, OtherSets, PlanError, READ_BYTES_MAX};
+use brickd_namespace::plan::{self, Context, OtherSets, PlanError, READ_BYTES_MAX};
 use brickd_store::brick::BrickError;
 use mortar_common::{FsError, Gfid, ProjectId};
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{self, Read, ReplyStatus, SplitWork, result};
+use mortar_proto::data::{self, Op, Read, ReplyStatus, SplitWork, result};
 
 use super::{NotServed, Operation, brick_failed, error_result};
 use crate::Replica;
@@ -19,7 +19,7 @@ const PREFETCHED_FILES_MAX: usize = 64;
 
 impl Replica {
     /// Starts to fetch the files that a request reads after its first, so that the disk can order its seeks.
-    pub(super) fn prefetch(&self, ops: &[data::Op]) {
+    pub(super) fn prefetch(&self, ops: &[Op]) {
         let reads = ops.iter().filter_map(|it| {
             if let Some(OpKind::Read(read)) = &it.op {
                 Some(read)
@@ -143,11 +143,17 @@ impl Replica {
         {
             return Ok(result);
         }
+        // An entry that is a pointer has no attributes, but may have been collapsed by the second read.
+        if let Some(result::Ok::Readdir(page)) = &result.ok {
+            let bare = page.entries.iter().filter(|it| it.object.is_none());
+            files.extend(bare.filter_map(|it| it.gfid));
+        }
         self.recall_writes(&files, operation.requester());
         output.truncate(before);
         self.read_once(operation, others, output)
     }
 
+    /// Waits for no client, because it may hold conflict keys.
     fn read_once(
         self: &Arc<Self>,
         operation: &Operation<'_>,
@@ -165,7 +171,24 @@ impl Replica {
         }
         let keys = Keys::none();
         let context = self.plan_context(operation, &keys, others);
-        let result = match (plan::read(op, &context, output), &op.op) {
+        let collapses = others.map_or(0, |it| it.migrations.collapses());
+        let mut result = self.read_brick(op, &context, output)?;
+        if let Some(keys) = plan::keys_to_repeat_under(op, &context, &result, collapses) {
+            let _guard = self.lock_keys(keys);
+            result = self.read_brick(op, &context, output)?;
+        }
+        self.usage.add_read((output.len() - before) as u64);
+        Ok(result)
+    }
+
+    fn read_brick(
+        self: &Arc<Self>,
+        op: &Op,
+        context: &Context<'_>,
+        output: &mut Vec<u8>,
+    ) -> Result<data::Result, NotServed> {
+        let before = output.len();
+        Ok(match (plan::read(op, context, output), &op.op) {
             (Ok(found), Some(OpKind::GetQuota(_))) => data::Result {
                 ok: found
                     .objects
@@ -174,16 +197,13 @@ impl Replica {
                     .map(result::Ok::Quota),
                 ..found
             },
-
             (Ok(result), _) => result,
             (Err(PlanError::Brick(BrickError::Unreadable(gfid))), Some(OpKind::Read(read))) => {
                 output.truncate(before);
                 self.read_bad_range(gfid, read, output)?
             }
-            (Err(error), _) => return error_result(error),
-        };
-        self.usage.add_read((output.len() - before) as u64);
-        Ok(result)
+            (Err(error), _) => error_result(error)?,
+        })
     }
 
     /// Serves a read that hit a bad block on the local disk: fetches the data from another in-sync

@@ -73,7 +73,7 @@ impl Reader<'_> {
         }
         while !records.is_empty() {
             let page: ReadDirPage = self
-                .next_record(version.gfid, &mut records)?
+                .next_record((version.gfid, &[]), &mut records)?
                 .ok_or_else(|| version.corrupt())?;
             page.entries
                 .into_iter()

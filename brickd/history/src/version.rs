@@ -28,6 +28,8 @@ use crate::{History, HistoryError, Reader, Result, Round};
 pub(crate) const PAGE_BYTES: u64 = 4096;
 const MARK_BYTES: u64 = 16;
 const FRAME_BYTES: u64 = 12;
+/// One read of this size gets the commit mark and most headers. It stays within the mark's disk block.
+const HEAD_BYTES: u64 = 512;
 const COMPLETE: u64 = 1 << 63;
 
 /// An opened version.
@@ -85,7 +87,8 @@ impl Reader<'_> {
         let (gfid, corrupt) = (file.gfid.unwrap_or_default(), || {
             HistoryError::Corrupt(name)
         });
-        let mark = self.bytes(gfid, 0..MARK_BYTES)?.ok_or_else(corrupt)?;
+        let head = self.bytes(gfid, 0..HEAD_BYTES)?.ok_or_else(corrupt)?;
+        let mark = head.get(..MARK_BYTES as usize).unwrap_or(&head);
         if mark.iter().all(|it| *it == 0) {
             return Ok(None);
         }
@@ -95,7 +98,9 @@ impl Reader<'_> {
             .filter(|it| mark_of(*it) == mark)
             .ok_or_else(corrupt)?;
         let mut records = MARK_BYTES..word & !COMPLETE;
-        let header = self.next_record(gfid, &mut records)?.ok_or_else(corrupt)?;
+        let header = self
+            .next_record((gfid, &head), &mut records)?
+            .ok_or_else(corrupt)?;
         Ok(Some(Version {
             name,
             gfid,
@@ -117,14 +122,21 @@ impl Reader<'_> {
             .filter_map(move |it| self.version(owner, it).transpose())
     }
 
-    /// Takes the first record off `records`. Returns `None` if it is corrupt.
+    /// Takes the first record off `records`. Returns `None` if it is corrupt. `head` is the start of `file`,
+    /// as far as it has been read.
     pub(crate) fn next_record<M: Message + Default>(
         &self,
-        file: Gfid,
+        (file, head): (Gfid, &[u8]),
         records: &mut Range<u64>,
     ) -> Result<Option<M>> {
+        let read = |range: Range<u64>| match range.end <= head.len() as u64 {
+            true => Ok(Some(
+                head[range.start as usize..range.end as usize].to_vec(),
+            )),
+            false => self.bytes(file, range),
+        };
         let start = records.start + FRAME_BYTES;
-        let frame = self.bytes(file, records.start..start)?.unwrap_or_default();
+        let frame = read(records.start..start)?.unwrap_or_default();
         let Some((len, sum)) = frame.split_first_chunk() else {
             return Ok(None);
         };
@@ -132,9 +144,7 @@ impl Reader<'_> {
         if records.start > records.end {
             return Ok(None);
         }
-        let bytes = self
-            .bytes(file, start..records.start)?
-            .filter(|it| xxh3_64(it).to_le_bytes() == sum);
+        let bytes = read(start..records.start)?.filter(|it| xxh3_64(it).to_le_bytes() == sum);
         Ok(bytes.and_then(|it| M::decode(Bytes::from(it)).ok()))
     }
 

@@ -26,10 +26,12 @@ fn users_get_their_files_back_with_the_old_permissions() {
          echo secret >private; chmod 600 private; cp /bin/true .",
     )
     .ok();
+    // With this xattr, the saved header needs more than the first read of its version.
+    let xattr = b"old".repeat(300);
     rustix::fs::setxattr(
         mount.join("d/link"),
         "user.a",
-        b"old",
+        &xattr,
         rustix::fs::XattrFlags::empty(),
     )
     .unwrap();
@@ -58,9 +60,9 @@ fn users_get_their_files_back_with_the_old_permissions() {
         "s\nend\n"
     );
     assert_eq!([describe(".snaps/s/d"), describe("d")], [&*before; 2]);
-    let mut value = [0; 3];
+    let mut value = vec![0; xattr.len()];
     rustix::fs::getxattr(mount.join("d/link"), "user.a", &mut value[..]).unwrap();
-    assert_eq!(&value, b"old");
+    assert_eq!(value, xattr);
     shell("rm -r d/sub; chown 7 d/private").ok();
     mortar("snapshot restore s --directory /d").ok();
     assert_eq!(describe("d"), before);

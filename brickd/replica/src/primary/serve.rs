@@ -400,6 +400,7 @@ impl Replica {
                 let executed = self
                     .end_silent_rivals(&operation)
                     .and_then(|()| execute(&operation))
+                    .or_else(|it| operation.detach_from_flush(it))
                     .map_err(|it| progress.ended_by(it))?;
                 progress.record(executed.lease);
                 has_unconfirmed_release |= matches!(op.op, Some(OpKind::Release(_)));

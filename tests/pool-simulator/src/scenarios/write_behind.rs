@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use super::{BUFFERING, scenarios};
+use super::{BUFFERING, SPREAD, scenarios};
 use crate::faults::{ServerFault, isolate};
 use crate::os::network::Cut;
 use crate::os::scheduler::{now, sleep};
+use crate::plan::{Part, WRITE_BEHIND};
 use crate::random::Random;
 use crate::world::World;
 
@@ -14,6 +15,11 @@ scenarios! {
     a_short_partition_of_the_primary_passes_over_no_writer { parts: BUFFERING }
     a_primary_that_may_be_cut_off_passes_over_no_writer { parts: BUFFERING }
     a_retransmitted_flush_does_not_wait_for_its_own_lease { parts: BUFFERING }
+    an_fsync_that_waits_for_another_set_blocks_no_other_file {
+        sets: 2,
+        replicas: 1,
+        parts: &[SPREAD, Part::VolumeOption(WRITE_BEHIND)],
+    }
 }
 
 /// Exceeds the silence for which a writer is otherwise passed over.
@@ -118,4 +124,36 @@ fn a_retransmitted_flush_does_not_wait_for_its_own_lease(world: &World, _: &mut 
         sleep(Duration::from_secs(1));
         pool.wait_healed();
     }
+}
+
+/// The fsync of a new file also syncs its directory entry, whose replica set is down. A mount acknowledges
+/// recalls in order, so a flush that waited for that set would hold up the recalls of all its files.
+fn an_fsync_that_waits_for_another_set_blocks_no_other_file(world: &World, _: &mut Random) {
+    let ([writer, reader, _], pool) = (world.apps(), &world.pool);
+    let up = world.set_of("");
+    let directory = world.create_in(1 - up, "/down", |it| writer.mkdir(it).unwrap());
+    let new = world.store_in(up, &format!("{directory}/new"), b"");
+    writer.link(&new, "/link").unwrap();
+    let other = world.store_in(up, "/other", b"");
+    // Lets the leases of the set-up end.
+    sleep(Duration::from_secs(2));
+    let files = [&new, &other].map(|it| writer.open(it, libc::O_WRONLY).unwrap());
+    let down = pool.primary_of(1 - up);
+    pool.kill(down);
+    for file in files.iter().cycle().take(6) {
+        file.write(0, b"data").unwrap();
+    }
+    std::thread::scope(|scope| {
+        let sync = scope.spawn(|| files[0].fsync().unwrap());
+        sleep(Duration::from_millis(5));
+        for path in ["/link", &other] {
+            let began = now();
+            assert_eq!(reader.stat(path).unwrap().size, 4);
+            let pause = now() - began;
+            assert!(pause < PAUSE_MAX, "a stat of {path} took {pause:?}");
+        }
+        sleep(PAUSE_MAX);
+        assert!(!sync.is_finished(), "the directory entry is not synced");
+        pool.start(down);
+    });
 }

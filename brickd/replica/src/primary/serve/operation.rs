@@ -4,8 +4,9 @@ use brickd_namespace::Origin;
 use brickd_namespace::keys::{Keys, keys_of_logged, keys_of_op};
 use brickd_namespace::plan::{self, PlanError};
 use bytes::Bytes;
-use mortar_common::{Gfid, SessionId};
-use mortar_proto::data::{self, Caller, Op, Request};
+use mortar_common::{FsError, Gfid, SessionId};
+use mortar_proto::data::op::Op as OpKind;
+use mortar_proto::data::{self, Caller, Op, ReplyStatus, Request};
 
 use super::{NotServed, brick_failed};
 
@@ -62,6 +63,18 @@ impl<'a> Operation<'a> {
         match self.logged() {
             Some(logged) => keys_of_logged(self.op, logged, self.requester()),
             None => keys_of_op(self.op, self.requester(), self.previous),
+        }
+    }
+
+    /// Turns the `failure` of an fsync that follows a flush into EAGAIN, after which the client sends it alone.
+    /// A retry of both would hold up the client's recalls for as long as the fsync waits for another set.
+    pub(super) fn detach_from_flush(&self, failure: NotServed) -> Result<Executed, NotServed> {
+        let first = self.request.ops.first().and_then(|it| it.op.as_ref());
+        match (first, &self.op.op, failure.status) {
+            (Some(OpKind::Update(_)), Some(OpKind::Fsync(_)), ReplyStatus::ReplyNotReady) => {
+                Ok(Executed::unconfirmed(plan::error_reply(FsError::Again)))
+            }
+            _ => Err(failure),
         }
     }
 

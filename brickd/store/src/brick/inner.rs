@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
+use mortar_common::name::PRIVATE_DIR;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::Time;
 use mortar_sys::{Mutex, MutexGuard, RwLock};
@@ -118,7 +119,7 @@ pub enum Failure {
     /// The first disk error.
     #[error("{0}")]
     Disk(String),
-    /// The brick directory was deleted, moved or replaced.
+    /// The brick directory or its `.mortar` was deleted, moved or replaced.
     #[error("the brick directory is missing or was replaced")]
     RootReplaced,
 }
@@ -231,34 +232,33 @@ impl Inner {
         out
     }
 
-    /// Verifies that the brick's path still refers to the open brick directory, and permanently
-    /// fails the brick otherwise. Data written to a detached directory would be lost, and deleted
-    /// data must not be served.
+    /// Verifies that the paths of the brick directory and of its `.mortar` still refer to the open
+    /// directories, and permanently fails the brick otherwise. Data written to a detached directory
+    /// would be lost, and deleted data must not be served.
     pub fn check_root_path(&self) -> Result<(), BrickError> {
-        let here = rustix::fs::fstat(&self.root);
-        let there = rustix::fs::stat(&self.path);
-        let same = match (here, there) {
-            (Ok(here), Ok(there)) => (here.st_dev, here.st_ino) == (there.st_dev, there.st_ino),
-            (_, Err(Errno::NOENT | Errno::NOTDIR)) => false,
+        let is_at = |open, path| match (rustix::fs::fstat(open), rustix::fs::stat(path)) {
+            (Ok(here), Ok(there)) => Ok((here.st_dev, here.st_ino) == (there.st_dev, there.st_ino)),
+            (_, Err(Errno::NOENT | Errno::NOTDIR)) => Ok(false),
             (Err(error), _) | (_, Err(error)) => {
-                return Err(self.error(error, || "checking the brick directory".to_owned()));
+                Err(self.error(error, || "checking the brick directory".to_owned()))
             }
         };
-        if same {
+        let private = self.path.join(PRIVATE_DIR);
+        if is_at(&self.root, &self.path)? && is_at(&self.private, &private)? {
             return Ok(());
         }
         if self.failed.set(Failure::RootReplaced).is_ok() {
             let brick = self.path.display();
-            tracing::error!(%brick, "the brick directory is missing or was replaced: the brick is out of service \
-                 until it is put back and brickd is restarted");
+            tracing::error!(%brick, "the brick directory is missing or was replaced, or has lost its .mortar: the brick \
+                 is out of service until it is put back and brickd is restarted, or until it is reset");
         }
         Err(self.root_replaced_error())
     }
 
     fn root_replaced_error(&self) -> BrickError {
         BrickError::NotThisBrick(format!(
-            "brick {} was deleted, moved or unmounted while it was in use: put it back and restart \
-             brickd",
+            "brick {} or its .mortar was deleted, moved or unmounted while it was in use: put it \
+             back and restart brickd, or refill the brick with 'mortar volume reset-brick'",
             self.path.display()
         ))
     }

@@ -21,6 +21,7 @@ scenarios! {
     both_bricks_of_two_hosts_are_replaced { peers: 2 }
     the_number_of_replicas_rises_and_falls {}
     nothing_is_healed_while_healing_is_disabled {}
+    an_emptied_idle_backup_does_not_take_over {}
 }
 
 const FILES: u64 = 24;
@@ -150,4 +151,26 @@ fn nothing_is_healed_while_healing_is_disabled(world: &World, _: &mut Random) {
     assert!(pool.run("heal v info").contains("/top/missed"));
     assert!(!backup.path.join("top/missed").exists());
     pool.run("heal v enable");
+}
+
+/// No change reaches the backup, so only its periodic check can notice. A takeover would put the intact
+/// replica out of sync, and the forced start that follows would damage the snapshot.
+fn an_emptied_idle_backup_does_not_take_over(world: &World, _: &mut Random) {
+    let ([app, ..], pool) = (world.apps(), &world.pool);
+    app.commit("saved");
+    pool.run_on(PEERS[0], "snapshot create s v no-timestamp");
+    app.remove("/top/saved").unwrap();
+    // Outlasts the periodic sync, which would fail.
+    sleep(Duration::from_secs(35));
+    let (primary, backup) = (pool.primary_of(0), &pool.replicas_of(0)[1]);
+    for entry in std::fs::read_dir(&backup.path).unwrap() {
+        std::fs::remove_dir_all(entry.unwrap().path()).unwrap();
+    }
+    sleep(Duration::from_secs(3));
+    let status = pool.run("status v");
+    assert!(status.contains("reset-brick"), "{status}");
+    pool.kill_and_restart(primary);
+    assert_eq!(app.load("/top/.snaps/s/saved").unwrap(), b"saved");
+    pool.run(&format!("reset-brick v {backup} start"));
+    pool.run(&format!("reset-brick v {backup} {backup} commit force"));
 }

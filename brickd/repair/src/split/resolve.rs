@@ -321,7 +321,11 @@ fn apply_resolution(
             survivor.unlink(&Dentry::in_versions_dir(saved.version.name()), gfid)?;
         }
     }
-    survivor.sync(Gfid::SPLIT)?;
+    match survivor.sync(Gfid::SPLIT) {
+        // The end of the merge, or another resolution, has removed the empty directory.
+        Err(FsError::Stale) => survivor.sync(Gfid::ROOT)?,
+        synced => synced?,
+    }
     Ok(survivor.remove_versions_dir_if_empty()?)
 }
 

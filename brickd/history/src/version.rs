@@ -2,13 +2,16 @@
 //!
 //! | part | content |
 //! |---|---|
-//! | commit mark, 16 bytes | the end of the records, and its xxh3. The top bit says that they include a whole listing. Zeros: the version does not exist yet. |
+//! | commit mark, 16 bytes | the end of the records, and its xxh3. The top bit says that they include a whole listing. Zeros: the save was interrupted. |
 //! | first record | a `HealObjectStep`: attributes, xattrs and symlink target |
 //! | of a directory: more records | `ReadDirPage`s. An entry without a gfid was absent. The first entry of a name counts. |
 //! | of a file: the table, aligned to 8 bytes | 8 bytes per block: see [`crate::blocks`] |
 //! | of a file: the blocks, aligned to 4 KiB | sparse, each at its own offset |
 //!
 //! A record has its length (4 bytes), its xxh3 (8 bytes) and a message.
+//!
+//! Once the mark is durable, the file is *sealed*: its mode changes from 0600 to 0700. The mode is not in the
+//! data blocks, so it tells a file that has lost its content from an interrupted save.
 
 use std::ops::{Range, RangeBounds};
 
@@ -31,6 +34,8 @@ const FRAME_BYTES: u64 = 12;
 /// One read of this size gets the commit mark and most headers. It stays within the mark's disk block.
 const HEAD_BYTES: u64 = 512;
 const COMPLETE: u64 = 1 << 63;
+const UNSEALED_MODE: u32 = 0o600;
+const SEAL_BIT: u32 = 0o100;
 
 /// An opened version.
 pub(crate) struct Version {
@@ -43,6 +48,7 @@ pub(crate) struct Version {
     pub records: Range<u64>,
     /// Whether the names that they lack were absent.
     pub is_complete: bool,
+    is_sealed: bool,
 }
 
 /// Plans additions to a version.
@@ -89,7 +95,8 @@ impl Reader<'_> {
         });
         let head = self.bytes(gfid, 0..HEAD_BYTES)?.ok_or_else(corrupt)?;
         let mark = head.get(..MARK_BYTES as usize).unwrap_or(&head);
-        if mark.iter().all(|it| *it == 0) {
+        let is_sealed = file.mode & SEAL_BIT != 0;
+        if !is_sealed && mark.iter().all(|it| *it == 0) {
             return Ok(None);
         }
         let word = mark
@@ -108,6 +115,7 @@ impl Reader<'_> {
             header,
             records,
             is_complete: word & COMPLETE != 0,
+            is_sealed,
         }))
     }
 
@@ -205,6 +213,7 @@ impl History<'_> {
             header: header.clone(),
             records: MARK_BYTES..MARK_BYTES,
             is_complete: false,
+            is_sealed: false,
         })?;
         writer.round.push(match torn {
             Some(_) => Step::Setattr(SetAttrStep {
@@ -216,7 +225,7 @@ impl History<'_> {
                 parent: Some(name.folder()),
                 name: name.entry().into(),
                 gfid: Some(gfid),
-                mode: libc::S_IFREG | 0o600,
+                mode: libc::S_IFREG | UNSEALED_MODE,
                 ..CreateStep::default()
             }),
         });
@@ -261,7 +270,8 @@ impl Writer {
     }
 
     /// Returns the steps that durably write the content, and then the marks. The last mark is written and
-    /// synced in one step, because the next change trusts any mark that it sees.
+    /// synced in one step, because the next change trusts any mark that it sees. The seal needs no sync:
+    /// a version is valid without it.
     pub fn commit(mut self) -> Round {
         let Version {
             records,
@@ -279,6 +289,13 @@ impl Writer {
             .into_iter()
             .for_each(|(offset, bytes)| self.write(offset, bytes));
         self.sync();
+        if !self.version.is_sealed {
+            self.round.push(Step::Setattr(SetAttrStep {
+                gfid: Some(self.version.gfid),
+                mode: Some(UNSEALED_MODE | SEAL_BIT),
+                ..SetAttrStep::default()
+            }));
+        }
         self.round
     }
 }

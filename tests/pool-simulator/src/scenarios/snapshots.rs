@@ -33,6 +33,7 @@ scenarios! {
     a_restored_set_serves_no_snapshot {}
     a_replica_that_replaces_a_forced_one_brings_its_snapshots_back { parts: &[Part::VolumeOption("cluster.split-unit volume")] }
     damaged_history_is_eio_and_blocks_no_write { replicas: 1 }
+    a_zeroed_version_is_not_an_interrupted_save { seeds: 2 }
     a_full_disk_drops_no_snapshot {}
     a_scrub_repairs_a_kept_file_and_hides_a_suspect_block {}
     damaged_history_does_not_hold_up_a_drain { sets: 2, replicas: 1, parts: &[SPREAD] }
@@ -380,6 +381,28 @@ fn damaged_history_is_eio_and_blocks_no_write(world: &World, _: &mut Random) {
     corrupt(&version, 40);
     app.store("/top/rotten", b"newer").unwrap();
     app.remove("/top/bad").unwrap();
+}
+
+fn a_zeroed_version_is_not_an_interrupted_save(world: &World, random: &mut Random) {
+    let ([app, other, _], brick) = (world.apps(), &world.pool.replicas_of(0)[0]);
+    app.store("/top/f", b"old").unwrap();
+    create(world, "s", "");
+    app.store("/top/f", b"new").unwrap();
+    app.store("/top/later", b"new").unwrap();
+    // One version is emptied, and the next is zeroed.
+    let versions = std::fs::read_dir(brick.path.join(".mortar-history/1")).unwrap();
+    for (version, turn) in versions.zip(random.next() as usize % 2..) {
+        std::fs::write(version.unwrap().path(), vec![0; turn % 2 * 4096]).unwrap();
+    }
+    ["f", "later"]
+        .iter()
+        .for_each(|it| assert_fails(other.load(&format!("/top/.snaps/s/{it}")), FsError::Io));
+    app.store("/top/f", b"newer").unwrap();
+    world
+        .pool
+        .wait_for_text(PEERS[2], "snapshot info", "s is damaged");
+    assert_eq!(other.load("/top/f").unwrap(), b"newer");
+    world.pool.mortar("snapshot delete s").unwrap();
 }
 
 fn a_scrub_repairs_a_kept_file_and_hides_a_suspect_block(world: &World, _: &mut Random) {

@@ -93,6 +93,10 @@ pub(super) fn add_advice(volume: &Volume, bricks: &mut [BrickState], quorum: Quo
              was interrupted, files can mix old and new data, and those that it was renaming are \
              moved to .mortar/stray in the brick"
         );
+        if !volume.all_snapshots().is_empty() {
+            brick.detail += ". In all snapshots, the files of this set can become unreadable, so first \
+                 copy those that you need with 'mortar salvage --snapshot'";
+        }
         if was_never_in_sync(volume, brick.id) {
             brick.detail += ". Warning: this brick was never fully healed, so forcing it would lose the \
                  files that were not yet copied to it";

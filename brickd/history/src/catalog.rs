@@ -326,6 +326,22 @@ impl Catalog {
             .for_each(|it| it.1.set_state(FolderDamaged));
     }
 
+    /// Returns the newest folder that has one of `files`. Files only move to older folders, so this needs no keys.
+    pub fn newest_with(
+        &self,
+        store: &dyn Store,
+        files: &[Gfid],
+    ) -> Result<Option<u32>, BrickError> {
+        for number in self.numbers(..).rev() {
+            for entry in ReadDir::first(Gfid::folder(number)).entries(|page| store.read_dir(page)) {
+                if entry?.gfid.is_some_and(|it| files.contains(&it)) {
+                    return Ok(Some(number));
+                }
+            }
+        }
+        Ok(None)
+    }
+
     /// Records that the snapshots up to `number` may need a block that no replica could read.
     pub fn record_loss(&mut self, number: u32) {
         self.folders

@@ -242,14 +242,31 @@ impl Replica {
                     })?;
                     Ok((round.next, round.loses_in))
                 })?;
-            if let Some(number) = loses_in {
-                self.edit_catalog(others, |it| {
-                    it.record_loss(number);
-                    Ok(())
-                })?;
-            }
+            self.record_loss(others, loses_in)?;
         }
         Ok(())
+    }
+
+    /// Lists the snapshots that may need one of the unreadable `files` of the history as damaged.
+    pub fn report_lost_history(self: &Arc<Self>, files: &[Gfid]) -> Outcome<()> {
+        if files.is_empty() {
+            return Ok(());
+        }
+        let newest = self.catalog()?.newest_with(&*self.store, files);
+        self.record_loss(None, newest.map_err(PlanError::from)?)
+    }
+
+    fn record_loss(
+        self: &Arc<Self>,
+        others: Option<OtherSets<'_>>,
+        folder: Option<u32>,
+    ) -> Outcome<()> {
+        folder.map_or(Ok(()), |number| {
+            self.edit_catalog(others, |it| {
+                it.record_loss(number);
+                Ok(())
+            })
+        })
     }
 
     /// Supplies what `plan` asks for until it succeeds, and then runs `execute` under the same keys.

@@ -36,6 +36,7 @@ scenarios! {
     a_zeroed_version_is_not_an_interrupted_save { seeds: 2 }
     a_full_disk_drops_no_snapshot {}
     a_scrub_repairs_a_kept_file_and_hides_a_suspect_block {}
+    a_scrub_lists_the_snapshots_whose_history_differs {}
     damaged_history_does_not_hold_up_a_drain { sets: 2, replicas: 1, parts: &[SPREAD] }
     a_schedule_keeps_the_newest_across_a_failover {}
     a_reader_of_a_snapshot_outlives_its_client {}
@@ -339,6 +340,7 @@ fn a_replica_that_replaces_a_forced_one_brings_its_snapshots_back(world: &World,
     app.commit("missed");
     pool.while_stopped(&PEERS[..1], || {
         drop(cut);
+        pool.wait_for_text(PEERS[2], "volume status v", "salvage --snapshot");
         eventually("the force", || {
             pool.mortar_on(PEERS[1], &format!("volume start v force {}", bricks[1]))
         });
@@ -421,6 +423,31 @@ fn a_scrub_repairs_a_kept_file_and_hides_a_suspect_block(world: &World, _: &mut 
     assert_eq!(other.load("/top/.snaps/s/scrubbed").unwrap(), b"scrubbed");
     assert_fails(other.load("/top/.snaps/s/suspect"), FsError::Io);
     app.empty("/.split-brain").unwrap();
+}
+
+fn a_scrub_lists_the_snapshots_whose_history_differs(world: &World, _: &mut Random) {
+    let ([app, other, _], backup) = (world.apps(), &world.pool.replicas_of(0)[1]);
+    app.commit("f");
+    create(world, "older", "");
+    create(world, "hit", "");
+    app.store("/top/f", b"new").unwrap();
+    let newer = [take(world, "newer")];
+    for version in std::fs::read_dir(backup.path.join(".mortar-history/2")).unwrap() {
+        corrupt(&version.unwrap().path(), 0);
+    }
+    world.pool.scrub();
+    assert_fails(other.load("/top/.snaps/hit/f"), FsError::Io);
+    for text in ["older is damaged", "hit is damaged"] {
+        world.pool.wait_for_text(PEERS[2], "snapshot info", text);
+    }
+    assert!(!run(world, "info").contains("newer is damaged"));
+    world
+        .pool
+        .wait_for_text(PEERS[2], "volume heal v info", "mortar snapshot info");
+    verify(world, &newer);
+    run(world, "delete hit");
+    run(world, "delete older");
+    verify(world, &newer);
 }
 
 fn damaged_history_does_not_hold_up_a_drain(world: &World, _: &mut Random) {

@@ -36,8 +36,13 @@ pub(super) enum Damage {
 }
 
 impl Damage {
-    fn remedy(self) -> &'static str {
+    fn remedy(self, file: Gfid) -> &'static str {
         match self {
+            Damage::Unreadable if is_history(file) => {
+                "the file holds data of snapshots, and has an unreadable block or a range in which \
+                 the replicas differ: copy what you need from the snapshots that 'mortar snapshot \
+                 info' lists as damaged, and delete them"
+            }
             Damage::Unreadable => {
                 "the file has an unreadable block, or a range in which the replicas differ: \
                  restore it from a backup, or copy the correct version from a brick to a \
@@ -61,6 +66,11 @@ pub struct DamagedFiles {
     /// The list as last stored on the replicas, with the ID of the epoch in which it was stored.
     stored: Mutex<(u64, Vec<FileSums>)>,
     is_storing: AtomicBool,
+}
+
+/// Returns whether the regular file `gfid` is in `.mortar-history`. No other one has such a gfid.
+fn is_history(gfid: Gfid) -> bool {
+    gfid.is_pointer()
 }
 
 fn record_of(object: &Object, damage: Damage) -> FileSums {
@@ -92,7 +102,7 @@ impl Replica {
             HealEntry {
                 path: paths.remove(&gfid).unwrap_or_default(),
                 gfid: gfid.to_string(),
-                why: damage.remedy().to_owned(),
+                why: damage.remedy(gfid).to_owned(),
                 damaged: true,
                 ..HealEntry::default()
             }
@@ -139,7 +149,7 @@ impl Replica {
     /// Persists the list of damaged files on all in-sync replicas, in the background, if the list
     /// or the epoch has changed. Called every second, but acts only on the primary and only when
     /// the previous write has finished. Writes only to the local brick if a peer runs a release
-    /// that does not support the list.
+    /// that does not support the list. Also lists the snapshots that need such a file as damaged.
     pub(crate) fn store_damaged_files(self: &Arc<Self>) {
         let Some(damaged) = self.tenure().map(|it| Arc::clone(&it.damaged)) else {
             return;
@@ -159,6 +169,14 @@ impl Replica {
                 replace: true,
             };
             replica.store.store_checksums(&sums);
+            let unreadable = list
+                .1
+                .iter()
+                .filter(|it| it.unreadable)
+                .flat_map(|it| it.gfid);
+            let is_reported = replica
+                .report_lost_history(&Vec::from_iter(unreadable.filter(|it| is_history(*it))))
+                .is_ok();
             let can_store = replica.ports.min_peer_level() >= LEVEL_INTEGRITY;
             let mut others = replica.others_in_sync().1.into_iter().filter(|_| can_store);
             let op = Some(OpKind::StoreSums(sums));
@@ -166,7 +184,8 @@ impl Replica {
                 ReplicaClient::new(replica, other)
                     .query(vec![Op { op: op.clone() }])
                     .is_ok()
-            }) {
+            }) && is_reported
+            {
                 *damaged.stored.lock() = list;
             }
             damaged.is_storing.store(false, Ordering::Release);

@@ -176,12 +176,16 @@ impl<'a> Nemesis<'a> {
                 self.wait_for_heal_start();
             }
             let roles = Roles::find(self.cluster);
+            // A replica that is not yet healed cannot take over, so I/O may block for the whole fault.
+            let is_in_sync = number == 0 && self.is_in_sync();
             if number == 0 {
                 label = label_of(group, &roles);
+                if !is_in_sync {
+                    label += ", while a replica is out of sync";
+                }
             }
             hit.extend(phase.iter().filter_map(|one| one.fault.client()));
-            // A replica that is not yet healed cannot take over.
-            let single = group.single().filter(|_| self.is_in_sync());
+            let single = group.single().filter(|_| is_in_sync);
             self.run_phase(phase, &roles, single);
         }
         self.end_group(label, from, hit, group.then);

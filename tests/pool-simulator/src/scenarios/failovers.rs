@@ -9,7 +9,7 @@ use crate::faults::{ServerFault, both_ways};
 use crate::os::Host;
 use crate::os::network::{Cut, address_of};
 use crate::os::scheduler::{now, sleep};
-use crate::plan::{CLIENTS, PEERS, Part};
+use crate::plan::{CLIENTS, PEERS, Part, WRITE_BEHIND};
 use crate::pool::eventually;
 use crate::random::Random;
 use crate::world::World;
@@ -25,6 +25,7 @@ scenarios! {
     a_short_partition_evicts_no_replica {}
     a_primary_cut_from_the_leader_learns_a_new_layout {}
     the_witness_relays_between_two_primaries { sets: 2, parts: &[Part::Witness, QUICK_FAILBACK] }
+    a_primary_that_is_isolated_and_killed_is_a_bounded_pause { sets: 2, parts: &[Part::Witness, SPREAD, Part::VolumeOption(WRITE_BEHIND)] }
 }
 
 pub(super) const QUICK_FAILBACK: Part = Part::VolumeOption("cluster.failback-delay 1");
@@ -249,4 +250,53 @@ fn the_witness_relays_between_two_primaries(world: &World, _: &mut Random) {
         app.rename(names[0], &here).unwrap();
     }
     assert_eq!(observer.load(&here).unwrap(), b"data");
+}
+
+/// The clients still reach the host, so they see its death, but its peers do not. A drain and a
+/// snapshot are in progress.
+fn a_primary_that_is_isolated_and_killed_is_a_bounded_pause(world: &World, random: &mut Random) {
+    let (apps, pool) = (world.apps(), &world.pool);
+    let dirs = [0, 1].map(|set| world.mkdir_in(set, &format!("/top/in{set}-")));
+    let files = [0, 1].map(|set| world.store_in(set, &format!("/top/file{set}-"), b"data"));
+    pool.run("quota v enable");
+    pool.run("quota v limit-usage /top 10GB");
+    super::snapshots::create(world, "before", "");
+    let victim = pool.primary_of(0);
+    let (drained, lead) = (random.below(2) as u32, random.millis(0..1_500));
+    let (until_kill, downtime) = (
+        random.millis(200..2_800),
+        random.pick(&[Duration::ZERO, OUTAGE]),
+    );
+    let whole_outage = || sleep(OUTAGE * 3);
+    let assert_bounded = |what: &str, call: &mut dyn FnMut()| {
+        let pause = longest_call(whole_outage, call);
+        assert!(pause.as_secs() < 10, "{what} paused for {pause:?}");
+    };
+    std::thread::scope(|scope| {
+        for path in &files {
+            scope.spawn(|| {
+                let file = apps[0].open(path, libc::O_WRONLY).unwrap();
+                assert_bounded("a write", &mut || _ = file.write(0, b"data").unwrap());
+            });
+            scope.spawn(|| assert_bounded("a stat", &mut || _ = apps[1].stat(path).unwrap()));
+        }
+        scope.spawn(|| {
+            let mut names = dirs.map(|it| format!("{it}/moved"));
+            apps[2].store(&names[0], b"data").unwrap();
+            assert_bounded("a rename", &mut || {
+                apps[2].rename(&names[0], &names[1]).unwrap();
+                names.reverse();
+            });
+        });
+        world.drain(drained);
+        sleep(lead);
+        // The partition may fail it.
+        scope.spawn(|| pool.mortar_on(PEERS[2], "snapshot create during v"));
+        sleep(random.millis(0..30));
+        let _cut = both_ways(victim, pool.hosts);
+        sleep(until_kill);
+        pool.while_killed(&[victim], || sleep(downtime));
+        sleep(OUTAGE - downtime);
+    });
+    pool.wait_healed();
 }

@@ -62,7 +62,8 @@ groups:
           summary: "Volume {{ $labels.volume }} has files in split-brain"
           description: "'mortar volume heal {{ $labels.volume }} info split-brain' lists them."
       - alert: MortarDiskNearlyFull
-        expr: mortar_brick_disk_free_bytes / (mortar_brick_disk_size_bytes > 0) < 0.1
+        # Hosts of 0.3.0 and older do not export the reserve.
+        expr: (mortar_brick_disk_free_bytes - mortar_brick_disk_reserved_bytes or mortar_brick_disk_free_bytes) / (mortar_brick_disk_size_bytes > 0) < 0.1
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -100,7 +101,7 @@ groups:
           description: "'mortar snapshot schedule list {{ $labels.volume }}' gives the cause and the cure."
 
       - alert: MortarSnapshotsFillDisk
-        expr: min by (volume) (mortar_brick_disk_free_bytes / (mortar_brick_disk_size_bytes > 0)) < 0.15 and sum by (volume) (mortar_snapshot_bytes) > 0.01 * min by (volume) (mortar_brick_disk_size_bytes > 0)
+        expr: min by (volume) ((mortar_brick_disk_free_bytes - mortar_brick_disk_reserved_bytes or mortar_brick_disk_free_bytes) / (mortar_brick_disk_size_bytes > 0)) < 0.15 and sum by (volume) (mortar_snapshot_bytes) > 0.01 * min by (volume) (mortar_brick_disk_size_bytes > 0)
         for: 10m
         labels: { severity: warning }
         annotations:

@@ -81,7 +81,7 @@ fn serves(brick: &BrickMetrics) -> bool {
 }
 
 /// The per-brick gauges.
-const GAUGES: [MetricSpec; 18] = [
+const GAUGES: [MetricSpec; 19] = [
     MetricSpec {
         name: "brick_started",
         help: "Whether the brick's volume is started, 0 or 1",
@@ -124,6 +124,12 @@ const GAUGES: [MetricSpec; 18] = [
         help: "Free space on the brick's disk",
         unit: Some(Unit::Bytes),
         of: |copy| Some(copy.state.bytes_free),
+    },
+    MetricSpec {
+        name: "brick_disk_reserved",
+        help: "Space on the brick's disk that clients cannot use",
+        unit: Some(Unit::Bytes),
+        of: |copy| Some(copy.state.bytes_reserved),
     },
     MetricSpec {
         name: "brick_disk_inodes",
@@ -332,6 +338,7 @@ mod tests {
             path: "/a \"b\"\n{c}".to_owned(),
             online: true,
             bytes_free: 5,
+            bytes_reserved: 2,
             bytes_written: 7,
             operations: vec![OperationTimes {
                 operation: "read".to_owned(),
@@ -373,6 +380,7 @@ mod tests {
             format!("mortar_brick_in_sync{labels} 1"),
             format!("mortar_brick_primary{labels} 0"),
             format!("mortar_brick_disk_free_bytes{labels} 5"),
+            format!("mortar_brick_disk_reserved_bytes{labels} 2"),
             format!("mortar_brick_written_bytes_total{labels} 7"),
             format!("mortar_brick_operation_seconds_count{read} 4"),
             format!("mortar_brick_operation_seconds_sum{read} 0.0007"),

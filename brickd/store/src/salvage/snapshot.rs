@@ -53,12 +53,6 @@ pub fn salvage_snapshot<H: OfflineHistory>(
     let (sources, mut bricks) = (open_sources(bricks)?, Vec::new());
     for (set, source) in &sources.by_set {
         let refuse = |why: String| SalvageError::Brick(source.path.clone(), why);
-        // Its files and its history may be from different moments.
-        source
-            .brick
-            .was_in_sync
-            .then_some(())
-            .ok_or_else(|| refuse("it was out of sync: name another replica".to_owned()))?;
         let indexed = IndexedBrick::new(&source.brick).map_err(|it| refuse(it.to_string()))?;
         bricks.push((
             *set,
@@ -98,6 +92,14 @@ pub fn salvage_snapshot<H: OfflineHistory>(
         directories: BTreeSet::new(),
         summary: Summary::default(),
     };
+    for source in sources.by_set.values().filter(|it| !it.brick.was_in_sync) {
+        walk.summary.problems += 1;
+        (walk.report)(&format!(
+            "{} was out of sync: prefer another replica. If a heal of it had begun, the copy can \
+             have data from after the snapshot",
+            source.path.display()
+        ));
+    }
     let copied = walk.run();
     walk.tolerate(copied)?;
     rustix::fs::syncfs(&top).map_err(io::Error::from)?;

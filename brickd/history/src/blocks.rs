@@ -12,7 +12,7 @@ pub(crate) use mortar_proto::snapshots::BLOCK_BYTES;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::version::{PAGE_BYTES, Version, Writer};
-use crate::{History, Reader, Result};
+use crate::{History, HistoryError, Reader, Result};
 
 /// Maximum number of table entries that are read or written at a time.
 pub(crate) const WINDOW_BLOCKS: u64 = 1 << 16;
@@ -91,6 +91,15 @@ impl Version {
             .next_multiple_of(PAGE_BYTES)
             + block * BLOCK_BYTES
     }
+
+    /// Returns the block whose table entry or data is at `offset` of this version.
+    pub fn block_at(&self, offset: u64) -> Option<u64> {
+        let block = match offset.checked_sub(self.data_offset(0)) {
+            Some(in_data) => in_data / BLOCK_BYTES,
+            None => offset.checked_sub(self.entry_offset(0))? / ENTRY_BYTES,
+        };
+        (self.object().is_file() && block < self.block_count()).then_some(block)
+    }
 }
 
 impl Reader<'_> {
@@ -122,10 +131,19 @@ impl Reader<'_> {
                     bytes_of(block, version.object().size),
                     version.data_offset(block),
                 );
-                let bytes = self
-                    .bytes(version.gfid, at..at + range.end - range.start)?
-                    .filter(|it| Entry::of(it) == entry);
-                bytes.map_or(Content::Lost, |it| Content::Data(it, version.gfid, at))
+                let data = at..at + range.end - range.start;
+                match self.bytes(version.gfid, data.clone())? {
+                    None => Content::Lost,
+                    Some(it) if Entry::of(&it) == entry => Content::Data(it, version.gfid, at),
+                    Some(_) => {
+                        let entry = version.entry_offset(block)..version.entry_offset(block + 1);
+                        return Err(HistoryError::Mismatch(
+                            version.name,
+                            version.gfid,
+                            vec![entry, data],
+                        ));
+                    }
+                }
             }
         }))
     }

@@ -6,7 +6,7 @@ use std::ops::RangeBounds;
 use brickd_namespace::plan::{Context, INTERNAL_DIR_MODE, PlanError, Prerequisite};
 use brickd_store::brick::{BrickError, Store};
 use bytes::Bytes;
-use mortar_common::history::DIRECTORY;
+use mortar_common::history::{DIRECTORY, FileKind, HistoryName};
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::FolderState::{
     FolderCut, FolderDamaged, FolderDead, FolderPending, FolderReady,
@@ -326,16 +326,22 @@ impl Catalog {
             .for_each(|it| it.1.set_state(FolderDamaged));
     }
 
-    /// Returns the newest folder that has one of `files`. Files only move to older folders, so this needs no keys.
-    pub fn newest_with(
+    /// Returns the newest file that `is_wanted`. Files only move to older folders, so this needs no keys.
+    pub fn find(
         &self,
         store: &dyn Store,
-        files: &[Gfid],
-    ) -> Result<Option<u32>, BrickError> {
+        is_wanted: impl Fn(FileKind, Gfid) -> bool,
+    ) -> Result<Option<HistoryName>, BrickError> {
         for number in self.numbers(..).rev() {
             for entry in ReadDir::first(Gfid::folder(number)).entries(|page| store.read_dir(page)) {
-                if entry?.gfid.is_some_and(|it| files.contains(&it)) {
-                    return Ok(Some(number));
+                // An empty folder may be removed meanwhile.
+                let Some(entry) = if_exists(entry)? else {
+                    break;
+                };
+                if let Some(name) = HistoryName::from_entry(number, &entry.name)
+                    && entry.gfid.is_some_and(|it| is_wanted(name.kind, it))
+                {
+                    return Ok(Some(name));
                 }
             }
         }

@@ -17,6 +17,7 @@
 mod blocks;
 mod cache;
 mod catalog;
+mod copies;
 mod listing;
 mod offline;
 mod read;
@@ -38,6 +39,7 @@ use mortar_proto::data::{DiskSpace, Object};
 
 pub use cache::Cache;
 pub use catalog::Catalog;
+pub use copies::{Copies, ReadCopy};
 pub use offline::Offline;
 pub use save::{Need, Part};
 
@@ -53,6 +55,10 @@ pub enum HistoryError {
     /// The caller must repair this range or add it to [`Reader::lost`], and call again.
     #[error("cannot read the bytes {1:?} of {0}")]
     Unreadable(Gfid, Range<u64>),
+    /// These ranges of a version fail their checksum. The caller must repair them or add the last to
+    /// [`Reader::lost`], and call again.
+    #[error("the bytes {2:?} of the saved state of {owner} in snapshot folder {number} fail their checksum", owner = .0.owner, number = .0.number)]
+    Mismatch(HistoryName, Gfid, Vec<Range<u64>>),
     /// Nobody can tell what this version has saved.
     #[error("the saved state of {} in snapshot folder {} is corrupt", .0.owner, .0.number)]
     Corrupt(HistoryName),
@@ -91,10 +97,8 @@ impl<'a> History<'a> {
         History {
             context,
             reader: Reader {
-                store: &context.store,
-                catalog,
-                cache,
                 lost,
+                ..Reader::new(&context.store, catalog, cache)
             },
         }
     }
@@ -111,6 +115,8 @@ impl<'a> std::ops::Deref for History<'a> {
 /// What a read needs. A stopped brick has that too.
 pub struct Reader<'a> {
     store: &'a dyn Objects,
+    /// Supplies the content of a version in place of `store`.
+    copy: Option<ReadCopy<'a>>,
     /// The folders. It must have been fetched under the conflict keys.
     pub catalog: &'a Catalog,
     /// What has been read before.
@@ -147,7 +153,18 @@ impl Round {
     }
 }
 
-impl Reader<'_> {
+impl<'a> Reader<'a> {
+    /// Returns a reader that knows of no lost range.
+    pub fn new(store: &'a dyn Objects, catalog: &'a Catalog, cache: &'a Cache) -> Self {
+        Reader {
+            store,
+            copy: None,
+            catalog,
+            cache,
+            lost: &[],
+        }
+    }
+
     fn live(&self, gfid: Gfid) -> Result<Option<Object>> {
         Ok(if_exists(self.store.object(gfid))?)
     }
@@ -162,6 +179,9 @@ impl Reader<'_> {
     fn bytes(&self, gfid: Gfid, range: Range<u64>) -> Result<Option<Vec<u8>>> {
         if self.lost.contains(&(gfid, range.clone())) {
             return Ok(None);
+        }
+        if let Some(read) = self.copy {
+            return Ok(read(range));
         }
         let mut bytes = Vec::new();
         match self.store.read(

@@ -72,9 +72,8 @@ impl Reader<'_> {
             return Ok(known);
         }
         while !records.is_empty() {
-            let page: ReadDirPage = self
-                .next_record((version.gfid, &[]), &mut records)?
-                .ok_or_else(|| version.corrupt())?;
+            let page: ReadDirPage =
+                self.next_record((version.name, version.gfid, &[]), &mut records)?;
             page.entries
                 .into_iter()
                 .for_each(|it| _ = names.entry(position_of(&it)).or_insert(it));

@@ -39,18 +39,13 @@ impl OfflineHistory for Offline {
         request: &SnapshotRead,
         output: &mut Vec<u8>,
     ) -> Result<Answer, FsError> {
-        let reader = Reader {
-            store,
-            catalog: &self.catalog,
-            cache: &self.cache,
-            lost: &[],
-        };
-        reader
+        Reader::new(store, &self.catalog, &self.cache)
             .answer(request, output, |_| true)
             .map_err(|it| match it {
                 HistoryError::Plan(error) => error.fs_error(),
                 HistoryError::MoreKeys(_)
                 | HistoryError::Unreadable(..)
+                | HistoryError::Mismatch(..)
                 | HistoryError::Corrupt(_) => FsError::Io,
             })
     }

@@ -10,7 +10,7 @@ use mortar_common::name::check_entry_name;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::result::Ok as Answer;
 use mortar_proto::data::snapshot_read::What;
-use mortar_proto::data::{Extent, Object, ReadDirPage, Seek, SnapshotRead, Time, Whence};
+use mortar_proto::data::{Object, ReadDirPage, Seek, SnapshotRead, Time, Whence};
 use mortar_proto::snapshots::SEARCH_BYTES;
 use prost::Message;
 
@@ -33,8 +33,8 @@ struct Chain<'a> {
 }
 
 impl History<'_> {
-    /// Returns the live or kept file from which `request` takes the blocks of `extent` that no version has, if there are any.
-    pub fn base_of(&self, request: &SnapshotRead, extent: Extent) -> Result<Option<Gfid>> {
+    /// Returns the live or kept file from which `request` takes the data or the header that no version has, if any.
+    pub fn base_of(&self, request: &SnapshotRead) -> Result<Option<Gfid>> {
         let owner = request.gfid.ok_or(FsError::Invalid)?;
         self.lock(owner, Mode::Use)?;
         let mut chain = Chain {
@@ -47,6 +47,9 @@ impl History<'_> {
             return Ok(None);
         };
         let first = chain.versions_from(request.number).next().transpose()?;
+        let Some(What::Data(extent)) = request.what else {
+            return Ok(base.gfid.filter(|_| first.is_none()));
+        };
         let size = first.as_ref().map_or(base.size, |it| it.object().size);
         chain.first = first;
         let range = extent.offset

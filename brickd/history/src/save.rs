@@ -112,7 +112,12 @@ impl History<'_> {
             match self.is_saved(*gfid, part) {
                 Ok(true) => {}
                 // The save deals with the fault.
-                Ok(false) | Err(HistoryError::Unreadable(..) | HistoryError::Corrupt(_)) => {
+                Ok(false)
+                | Err(
+                    HistoryError::Unreadable(..)
+                    | HistoryError::Mismatch(..)
+                    | HistoryError::Corrupt(_),
+                ) => {
                     return Ok(Some(Need::Save(*gfid, part.clone())));
                 }
                 Err(error) => return Err(error),

@@ -87,12 +87,20 @@ impl Reader<'_> {
             number,
             kind: FileKind::Version,
         };
-        let Some(file) = self.file(name)? else {
-            return Ok(None);
-        };
-        let (gfid, corrupt) = (file.gfid.unwrap_or_default(), || {
-            HistoryError::Corrupt(name)
-        });
+        self.file(name)?.map_or(Ok(None), |it| self.open(name, it))
+    }
+
+    /// Returns the error for a `range` of a version's mark or records that is not valid.
+    fn invalid(&self, name: HistoryName, file: Gfid, range: Range<u64>) -> HistoryError {
+        match self.lost.contains(&(file, range.clone())) {
+            true => HistoryError::Corrupt(name),
+            false => HistoryError::Mismatch(name, file, vec![range]),
+        }
+    }
+
+    pub(crate) fn open(&self, name: HistoryName, file: Object) -> Result<Option<Version>> {
+        let gfid = file.gfid.unwrap_or_default();
+        let corrupt = || self.invalid(name, gfid, 0..HEAD_BYTES);
         let head = self.bytes(gfid, 0..HEAD_BYTES)?.ok_or_else(corrupt)?;
         let mark = head.get(..MARK_BYTES as usize).unwrap_or(&head);
         let is_sealed = file.mode & SEAL_BIT != 0;
@@ -105,9 +113,7 @@ impl Reader<'_> {
             .filter(|it| mark_of(*it) == mark)
             .ok_or_else(corrupt)?;
         let mut records = MARK_BYTES..word & !COMPLETE;
-        let header = self
-            .next_record((gfid, &head), &mut records)?
-            .ok_or_else(corrupt)?;
+        let header = self.next_record((name, gfid, &head), &mut records)?;
         Ok(Some(Version {
             name,
             gfid,
@@ -130,30 +136,32 @@ impl Reader<'_> {
             .filter_map(move |it| self.version(owner, it).transpose())
     }
 
-    /// Takes the first record off `records`. Returns `None` if it is corrupt. `head` is the start of `file`,
-    /// as far as it has been read.
+    /// Takes the first record off `records`. `head` is the start of `file`, as far as it has been read.
     pub(crate) fn next_record<M: Message + Default>(
         &self,
-        (file, head): (Gfid, &[u8]),
+        (name, file, head): (HistoryName, Gfid, &[u8]),
         records: &mut Range<u64>,
-    ) -> Result<Option<M>> {
+    ) -> Result<M> {
         let read = |range: Range<u64>| match range.end <= head.len() as u64 {
             true => Ok(Some(
                 head[range.start as usize..range.end as usize].to_vec(),
             )),
             false => self.bytes(file, range),
         };
+        // The record's own length cannot be trusted.
+        let rest = records.clone();
+        let corrupt = || self.invalid(name, file, rest.clone());
         let start = records.start + FRAME_BYTES;
         let frame = read(records.start..start)?.unwrap_or_default();
-        let Some((len, sum)) = frame.split_first_chunk() else {
-            return Ok(None);
-        };
+        let (len, sum) = frame.split_first_chunk().ok_or_else(corrupt)?;
         records.start = start + u64::from(u32::from_le_bytes(*len));
         if records.start > records.end {
-            return Ok(None);
+            return Err(corrupt());
         }
         let bytes = read(start..records.start)?.filter(|it| xxh3_64(it).to_le_bytes() == sum);
-        Ok(bytes.and_then(|it| M::decode(Bytes::from(it)).ok()))
+        bytes
+            .and_then(|it| M::decode(Bytes::from(it)).ok())
+            .ok_or_else(corrupt)
     }
 
     /// Reads the header that a version of `object` would have now.

@@ -26,6 +26,7 @@ mod repairs;
 mod restored_bricks;
 mod restored_sets;
 mod restores;
+mod rotten_history;
 mod round_trips;
 mod sessions;
 mod silent_sessions;
@@ -136,6 +137,7 @@ pub fn all() -> impl Iterator<Item = &'static Scenario> {
         restored_bricks::ALL,
         restored_sets::ALL,
         restores::ALL,
+        rotten_history::ALL,
         round_trips::ALL,
         sessions::ALL,
         silent_sessions::ALL,

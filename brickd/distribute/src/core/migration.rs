@@ -118,6 +118,12 @@ pub enum SkipReason {
     /// The file is damaged or in conflict.
     #[error("a file is damaged or in conflict: see 'mortar volume heal VOLUME info'")]
     Damaged,
+    /// The migration would free the replica that may be right.
+    #[error(
+        "the replicas of a file differ in size: run 'mortar volume heal VOLUME full', and see \
+         'mortar volume heal VOLUME info'"
+    )]
+    SizesDiffer,
     /// The directory contains the versions directory, which is not empty.
     #[error(
         "/.split-brain is not empty: resolve the conflicts that 'mortar volume heal VOLUME info \

@@ -15,6 +15,15 @@ const WORK_MAX: Duration = Duration::from_secs(1);
 
 type Throttle<'a> = &'a dyn Fn(Duration) -> Result<(), SkipReason>;
 
+impl From<ScrubError> for SkipReason {
+    fn from(error: ScrubError) -> Self {
+        match error {
+            ScrubError::Brick(failure) => failure.into(),
+            _ => FsError::Again.into(),
+        }
+    }
+}
+
 impl Distributor {
     /// Migrates `units` to replica set `to`, pausing in proportion to the time taken.
     pub(super) fn migrate_batch(
@@ -56,28 +65,25 @@ impl Distributor {
         throttle: Throttle<'_>,
     ) -> Result<(), SkipReason> {
         let (replica, store) = (&self.replica, self.replica.store());
-        // A file of the history migrates with its lost ranges.
-        let check_sound = || match replica.is_in_conflict(file)?
-            || replica.is_damaged(file) && !file.is_pointer()
-        {
-            true => Err(SkipReason::Damaged),
-            false => Ok(()),
+        let check_sound = || match (replica.is_in_conflict(file)?, replica.is_damaged(file)) {
+            (false, false) => Ok(()),
+            // A file of the history migrates with its lost ranges. The folders tell the target set of the damage.
+            (false, true) if file.is_pointer() => Ok(replica.report_damaged_history()?),
+            (true, _) | (false, true) => Err(SkipReason::Damaged),
         };
         check_sound()?;
+        if !verifier.has_one_size(replica, file)? {
+            return Err(SkipReason::SizesDiffer);
+        }
         // Data appended from now on is not verified, because the file may grow indefinitely.
         let (mut at, size) = (0, store.object(file)?.size);
-        while at < size
-            && let Some((start, len, is_hole)) = store.next_extent(file, at)?
+        while let Some(start) = verifier.next_data(replica, file, at..size)?
+            && let Some((_, len, _)) = store.next_extent(file, start)?
         {
-            at = start.saturating_add(if is_hole { len } else { len.min(PIECE_BYTES) });
-            if !is_hole {
-                let began = mortar_sys::now();
-                match verifier.verify(replica, file, start..at, None) {
-                    Ok(()) => throttle(began.elapsed())?,
-                    Err(ScrubError::Brick(failure)) => return Err(failure.into()),
-                    Err(_) => return Err(FsError::Again.into()),
-                }
-            }
+            at = start.saturating_add(len.min(PIECE_BYTES));
+            let began = mortar_sys::now();
+            verifier.verify(replica, file, start..at, None)?;
+            throttle(began.elapsed())?;
         }
         check_sound()
     }

@@ -31,40 +31,39 @@ impl Verifiers {
 }
 
 impl Distributor {
-    /// Repairs the data that `read` returns, or fails with EIO. A scrub saves no version, so a copy would
-    /// keep a rotten block for good. Saved blocks have checksums of their own.
+    /// Verifies the size or repairs the data that `read` returns, or fails with EIO. A scrub saves no version, so
+    /// a copy would keep a rotten block for good. Saved blocks have checksums of their own.
     pub(super) fn verify_for_copy(&self, read: &SnapshotRead) -> Result<(), HistoryFailure> {
-        let Some(What::Data(extent)) = read.what else {
+        if !matches!(read.what, Some(What::Data(_) | What::Header(_))) {
             return Ok(());
-        };
+        }
         let replica = &self.replica;
         let Some(file) = self.with_other_sets(|others| {
-            replica.read_history(others, ProjectId::NONE, |it| it.base_of(read, extent))
+            replica.read_history(others, ProjectId::NONE, |it| it.base_of(read))
         })?
         else {
             return Ok(());
         };
         let mut verifier = self.verifiers.0.lock().pop().unwrap_or_default();
         verifier.forget_verified();
-        match verifier.verify(
-            replica,
-            file,
-            extent.offset..extent.offset.saturating_add(extent.len),
-            None,
-        ) {
-            Ok(()) => {}
-            Err(ScrubError::NoVersions) => return Err(FsError::Io.into()),
+        let verified = if let Some(What::Data(extent)) = read.what {
+            let range = extent.offset..extent.offset.saturating_add(extent.len);
+            let verified = verifier.verify(replica, file, range, None);
+            verified.map(|()| !replica.is_damaged(file))
+        } else {
+            verifier.has_one_size(replica, file)
+        };
+        let is_sound = match verified {
+            Ok(is_sound) => is_sound,
+            Err(ScrubError::NoVersions) => false,
             Err(_) => return Err(FsError::Again.into()),
-        }
+        };
         let mut idle = self.verifiers.0.lock();
         if idle.len() < IDLE_VERIFIERS_MAX {
             idle.push(verifier);
         }
         drop(idle);
-        match replica.is_damaged(file) {
-            true => Err(FsError::Io.into()),
-            false => Ok(()),
-        }
+        is_sound.then_some(()).ok_or(FsError::Io.into())
     }
 
     /// A round renames a file by a link and an unlink. Its snapshot would count a link whose removal is deferred.

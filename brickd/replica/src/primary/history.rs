@@ -13,12 +13,14 @@ use brickd_namespace::keys::{Key, Keys, Mode, keys_of_all};
 use brickd_namespace::lease_table::{Author, broken_by};
 use brickd_namespace::plan::{OtherSets, PlanError};
 use brickd_store::brick::BrickError;
+use mortar_common::history::FileKind;
 use mortar_common::{FsError, Gfid, ProjectId};
 use mortar_proto::data::FsyncStep;
 use mortar_proto::data::change::Step;
 use tracing::warn;
 
 use super::order::ChangeError;
+use super::scrub::ScrubError;
 use super::serve::{NotServed, error_result};
 use crate::{Replica, Tenure};
 
@@ -247,13 +249,13 @@ impl Replica {
         Ok(())
     }
 
-    /// Lists the snapshots that may need one of the unreadable `files` of the history as damaged.
-    pub fn report_lost_history(self: &Arc<Self>, files: &[Gfid]) -> Outcome<()> {
-        if files.is_empty() {
-            return Ok(());
-        }
-        let newest = self.catalog()?.newest_with(&*self.store, files);
-        self.record_loss(None, newest.map_err(PlanError::from)?)
+    /// Lists the snapshots that may need a file of the history that `is_lost` as damaged.
+    pub(super) fn report_lost_history(
+        self: &Arc<Self>,
+        is_lost: impl Fn(FileKind, Gfid) -> bool,
+    ) -> Outcome<()> {
+        let newest = self.catalog()?.find(&*self.store, is_lost)?;
+        self.record_loss(None, newest.map(|it| it.number))
     }
 
     fn record_loss(
@@ -302,21 +304,31 @@ impl Replica {
                 Err(error) => error,
             };
             drop(guard);
+            let mut repair_or_lose = |bad, repair: &dyn Fn() -> Result<bool, ScrubError>| {
+                let is_repaired = repaired.iter().filter(|it| **it == bad).count() < REPAIRS_MAX
+                    && repair().map_err(|it| NotServed::not_ready(it.to_string()))?;
+                if is_repaired {
+                    repaired.push(bad)
+                } else {
+                    lost.push(bad)
+                }
+                Outcome::Ok(is_repaired)
+            };
             match error {
                 HistoryError::Plan(error) => return Err(error.into()),
                 HistoryError::MoreKeys(more) => keys = keys.union(&more),
                 HistoryError::Unreadable(gfid, range) => {
-                    let bad = (gfid, range.clone());
-                    let is_repaired = repaired.iter().filter(|it| **it == bad).count()
-                        < REPAIRS_MAX
-                        && self
-                            .read_and_repair(gfid, range)
-                            .map_err(|it| NotServed::not_ready(it.to_string()))?
-                            .is_some();
-                    if is_repaired {
-                        repaired.push(bad)
-                    } else {
-                        lost.push(bad)
+                    let repair = || Ok(self.read_and_repair(gfid, range.clone())?.is_some());
+                    repair_or_lose((gfid, range.clone()), &repair)?;
+                }
+                HistoryError::Mismatch(name, gfid, ref ranges) => {
+                    // Another request may have repaired it already, so the next read decides.
+                    let repair = || self.repair_version((name, gfid), ranges).map(|()| true);
+                    if !repair_or_lose((gfid, ranges.last().cloned().unwrap_or_default()), &repair)?
+                    {
+                        warn!(
+                            "{error} on this brick, and cannot be repaired from another: run 'mortar volume check'"
+                        );
                     }
                 }
                 HistoryError::Corrupt(name) => {

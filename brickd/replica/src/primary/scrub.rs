@@ -10,6 +10,7 @@ mod content;
 mod damaged;
 mod directory;
 mod error;
+mod history;
 mod read_lease;
 mod repair;
 #[cfg(test)]
@@ -312,6 +313,7 @@ impl<'a> Scrubber<'a> {
             }
             drop(guard);
         }
+        let ranges = self.repair_if_version(gfid, ranges, findings)?;
         if ranges.is_empty() {
             return Ok(());
         }
@@ -454,8 +456,22 @@ impl<'a> Scrubber<'a> {
         self.collect_from_replicas(local, disk_sum_query(gfid, range.start, len), sum_of)
     }
 
-    fn data_of_any(&self, gfid: Gfid, range: Range<u64>) -> Result<Option<u64>, ScrubError> {
-        next_data_on_any_replica(&**self.replica.store(), gfid, range, SUM_BYTES, |ask| {
+    /// Returns the size of `gfid` on each replica that has it, the primary first.
+    fn sizes(&self, gfid: Gfid) -> Result<Vec<Option<u64>>, ScrubError> {
+        let local = if_exists(self.replica.store().object(gfid))?.map(|it| it.size);
+        self.collect_from_replicas(local, scrub_stat_query(gfid), |answer| {
+            answer.objects.first().map(|it| it.size)
+        })
+    }
+
+    /// Returns the first offset in `range` at which any replica has data, rounded down to `step`.
+    fn data_of_any(
+        &self,
+        gfid: Gfid,
+        range: Range<u64>,
+        step: u64,
+    ) -> Result<Option<u64>, ScrubError> {
+        next_data_on_any_replica(&**self.replica.store(), gfid, range, step, |ask| {
             self.collect_from_replicas(Some(NO_DATA), ask, parse_seek_reply)
         })
     }

@@ -33,7 +33,7 @@ scenarios! {
     a_restored_set_serves_no_snapshot {}
     a_replica_that_replaces_a_forced_one_brings_its_snapshots_back { parts: &[Part::VolumeOption("cluster.split-unit volume")] }
     damaged_history_is_eio_and_blocks_no_write { replicas: 1 }
-    a_zeroed_version_is_not_an_interrupted_save { seeds: 2 }
+    a_zeroed_version_is_not_an_interrupted_save { replicas: 1, seeds: 2 }
     a_full_disk_drops_no_snapshot {}
     a_scrub_repairs_a_kept_file_and_hides_a_suspect_block {}
     a_scrub_lists_the_snapshots_whose_history_differs {}
@@ -341,6 +341,18 @@ fn a_replica_that_replaces_a_forced_one_brings_its_snapshots_back(world: &World,
     pool.while_stopped(&PEERS[..1], || {
         drop(cut);
         pool.wait_for_text(PEERS[2], "volume status v", "salvage --snapshot");
+        let brick = &pool.brick_paths()[1];
+        let copy = brick.with_extension("salvaged");
+        let salvage = format!(
+            "salvage --snapshot s {} {}",
+            brick.display(),
+            copy.display()
+        );
+        // It fails because it cannot vouch for the copy.
+        pool.while_stopped(&PEERS[1..2], || {
+            pool.mortar_on(PEERS[2], &salvage).unwrap_err()
+        });
+        assert_eq!(std::fs::read(copy.join("top/f")).unwrap(), b"f");
         eventually("the force", || {
             pool.mortar_on(PEERS[1], &format!("volume start v force {}", bricks[1]))
         });
@@ -426,14 +438,17 @@ fn a_scrub_repairs_a_kept_file_and_hides_a_suspect_block(world: &World, _: &mut 
 }
 
 fn a_scrub_lists_the_snapshots_whose_history_differs(world: &World, _: &mut Random) {
-    let ([app, other, _], backup) = (world.apps(), &world.pool.replicas_of(0)[1]);
+    let [app, other, _] = world.apps();
     app.commit("f");
     create(world, "older", "");
     create(world, "hit", "");
     app.store("/top/f", b"new").unwrap();
     let newer = [take(world, "newer")];
-    for version in std::fs::read_dir(backup.path.join(".mortar-history/2")).unwrap() {
-        corrupt(&version.unwrap().path(), 0);
+    // Neither replica is intact.
+    for (brick, offset) in world.pool.brick_paths().iter().zip([0, 16]) {
+        for version in std::fs::read_dir(brick.join(".mortar-history/2")).unwrap() {
+            corrupt(&version.unwrap().path(), offset);
+        }
     }
     world.pool.scrub();
     assert_fails(other.load("/top/.snaps/hit/f"), FsError::Io);

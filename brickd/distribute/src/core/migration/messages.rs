@@ -66,9 +66,12 @@ pub fn receive(set: &Distributor, message: &Migrate, payload: Bytes) -> data::Re
         Err(SkipReason::Transient(error)) => error_reply(error),
         Err(SkipReason::NoQuorum) => error_reply(FsError::Again),
         Err(SkipReason::Unreferenced) => error_reply(FsError::NotFound),
-        Err(SkipReason::Damaged | SkipReason::Versions | SkipReason::Brick(_)) => {
-            error_reply(FsError::Io)
-        }
+        Err(
+            SkipReason::Damaged
+            | SkipReason::SizesDiffer
+            | SkipReason::Versions
+            | SkipReason::Brick(_),
+        ) => error_reply(FsError::Io),
     }
 }
 

@@ -32,9 +32,9 @@ impl From<HistoryError> for Delay {
         match error {
             HistoryError::MoreKeys(keys) => Delay::Keys(keys),
             HistoryError::Plan(error) => Delay::Failed(error),
-            HistoryError::Unreadable(..) | HistoryError::Corrupt(_) => {
-                Delay::Failed(FsError::Io.into())
-            }
+            HistoryError::Unreadable(..)
+            | HistoryError::Mismatch(..)
+            | HistoryError::Corrupt(_) => Delay::Failed(FsError::Io.into()),
         }
     }
 }

@@ -31,7 +31,7 @@ impl Scrubber<'_> {
     ) -> Result<(), ScrubError> {
         let mut suspected = Vec::new();
         let mut at = 0;
-        while let Some(start) = self.data_of_any(gfid, at..size)? {
+        while let Some(start) = self.data_of_any(gfid, at..size, SUM_BYTES)? {
             self.throttle()?;
             let piece = start..(start + SUM_BYTES).min(size);
             at = piece.end;

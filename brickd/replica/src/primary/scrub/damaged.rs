@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use brickd_repair::heal::query::if_exists;
 use brickd_store::brick::BrickError;
 use mortar_common::Gfid;
+use mortar_common::history::FileKind;
 use mortar_proto::control::HealEntry;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{FileSums, Object, Op, StoreSums};
@@ -18,6 +19,7 @@ use mortar_sys::Mutex;
 use tracing::warn;
 
 use crate::Replica;
+use crate::primary::history::HistoryFailure;
 use crate::primary::replica_client::ReplicaClient;
 
 /// The checksum bucket that stores the list. No handle directory has this number.
@@ -48,6 +50,11 @@ impl Damage {
                  restore it from a backup, or copy the correct version from a brick to a \
                  temporary location and from there over the file. Do not copy from a brick that \
                  was rebuilt after the damage was found: it has only zeros in that range"
+            }
+            Damage::Mismatch if is_history(file) => {
+                "the file holds data of snapshots, and does not match its checksum on any in-sync \
+                 replica: copy what you need from the snapshots that return EIO or that 'mortar \
+                 snapshot info' lists as damaged, check the copies, and delete those snapshots"
             }
             Damage::Mismatch => {
                 "the file's content does not match its checksum on any in-sync replica: restore \
@@ -169,14 +176,7 @@ impl Replica {
                 replace: true,
             };
             replica.store.store_checksums(&sums);
-            let unreadable = list
-                .1
-                .iter()
-                .filter(|it| it.unreadable)
-                .flat_map(|it| it.gfid);
-            let is_reported = replica
-                .report_lost_history(&Vec::from_iter(unreadable.filter(|it| is_history(*it))))
-                .is_ok();
+            let is_reported = replica.report_damaged_history().is_ok();
             let can_store = replica.ports.min_peer_level() >= LEVEL_INTEGRITY;
             let mut others = replica.others_in_sync().1.into_iter().filter(|_| can_store);
             let op = Some(OpKind::StoreSums(sums));
@@ -190,6 +190,22 @@ impl Replica {
             }
             damaged.is_storing.store(false, Ordering::Release);
         });
+    }
+
+    /// Durably lists the snapshots that may need a damaged file as damaged. The caller must hold no
+    /// conflict key.
+    pub fn report_damaged_history(self: &Arc<Self>) -> Result<(), HistoryFailure> {
+        let mut files = self.still_damaged();
+        files.retain(|it| it.gfid.is_some_and(is_history));
+        if files.is_empty() {
+            return Ok(());
+        }
+        // A power loss can outdate the scrub's checksum of a version. Reads verify its own checksums.
+        self.report_lost_history(|kind, gfid| {
+            files
+                .iter()
+                .any(|it| it.gfid == Some(gfid) && (it.unreadable || kind == FileKind::Kept))
+        })
     }
 
     /// Returns the records of the files that could not be repaired and are still damaged. Only

@@ -11,9 +11,10 @@ use std::sync::Arc;
 
 use brickd_repair::heal::checksums::{self, Checksums, Version};
 use brickd_repair::heal::query::{if_exists, sum_query};
-use brickd_repair::heal::scrub::{VoteOutcome, majority_vote};
+use brickd_repair::heal::scrub::{Mismatch, VoteOutcome, majority_vote};
 use brickd_store::brick::store::handle_bucket;
 use mortar_common::Gfid;
+use tracing::warn;
 
 use super::damaged::Damage;
 use super::{DataMismatch, KeepVersions, ObjectFindings, SUM_BYTES, ScrubError, Scrubber, sum_of};
@@ -91,6 +92,45 @@ impl Verifier {
             }
         }
         Ok(())
+    }
+
+    /// Returns whether a file has the same size on all in-sync replicas. [`Verifier::verify`] cannot see
+    /// what a truncated primary lacks. The caller must not hold any conflict key.
+    ///
+    /// # Errors
+    /// Fails if the replica set has changed or this brick has failed.
+    pub fn has_one_size(&mut self, replica: &Arc<Replica>, gfid: Gfid) -> Result<bool, ScrubError> {
+        let scrubber = self.scrubber(replica);
+        let compare = || {
+            scrubber
+                .sizes(gfid)
+                .map(|it| majority_vote(&it) == VoteOutcome::Equal)
+        };
+        if compare()? {
+            return Ok(true);
+        }
+        // A change may have been in flight.
+        let guard = scrubber.lock_and_drain(gfid, &Mismatch::Attributes)?;
+        let _guard = guard.ok_or(ScrubError::Changed)?;
+        scrubber.check_running()?;
+        let are_equal = compare()?;
+        if !are_equal {
+            warn!(%gfid, "a file is not copied because its replicas differ in size: run 'mortar volume heal VOLUME full', and see 'heal VOLUME info'");
+        }
+        Ok(are_equal)
+    }
+
+    /// Returns the first offset in `range` at which any in-sync replica of a file has data.
+    ///
+    /// # Errors
+    /// Fails if the replica set has changed or this brick has failed.
+    pub fn next_data(
+        &mut self,
+        replica: &Arc<Replica>,
+        gfid: Gfid,
+        range: Range<u64>,
+    ) -> Result<Option<u64>, ScrubError> {
+        self.scrubber(replica).data_of_any(gfid, range, 1)
     }
 
     /// Makes the next call read its data again.

@@ -1,0 +1,223 @@
+//! Files rot on a brick. No read, scrub, restore or drain may give up the intact replica, or hide the damage.
+
+use std::fs;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use mortar_common::FsError;
+
+use super::snapshots::{create, run};
+use super::{SPREAD, assert_fails, scenarios};
+use crate::os::disk::corrupt;
+use crate::os::scheduler::sleep;
+use crate::plan::PEERS;
+use crate::pool::eventually;
+use crate::random::Random;
+use crate::workload::content;
+use crate::world::World;
+
+scenarios! {
+    a_scrub_repairs_a_version_by_its_own_checksums {}
+    a_read_or_a_save_repairs_a_version {}
+    a_zeroed_table_is_no_source_of_a_repair {}
+    a_repaired_header_exposes_no_zeroed_table {}
+    a_drain_keeps_the_replica_of_a_truncated_file { sets: 2, parts: &[SPREAD] }
+    a_drain_does_not_copy_a_hole_that_only_the_primary_has { sets: 2, replicas: 3, parts: &[SPREAD] }
+    a_drain_lists_the_damage_that_it_finds { sets: 2, parts: &[SPREAD] }
+    a_kept_file_that_fails_its_checksum_is_listed {}
+    a_restore_copies_no_truncated_file {}
+}
+
+const BYTES: usize = 200_000;
+
+/// Stores a file in set 0 and takes the snapshot `s`. Returns the file's path.
+fn file_in_a_snapshot(world: &World) -> String {
+    let path = world.store_in(0, "/top/f", &content(1, BYTES));
+    create(world, "s", "");
+    path
+}
+
+#[track_caller]
+fn assert_intact(world: &World, path: &str) {
+    world.mounts[1].drop_caches();
+    assert!(world.apps()[1].load(&format!("/.snaps/s{path}")).unwrap() == content(1, BYTES));
+}
+
+/// Returns the file of the history that holds the old data, on each replica of set 0. The primary is first.
+fn saved_copies(world: &World) -> Vec<PathBuf> {
+    Vec::from_iter(world.pool.replicas_of(0).iter().map(|brick| {
+        eventually("the data is saved", || {
+            let files = fs::read_dir(brick.path.join(".mortar-history/1")).unwrap();
+            files
+                .map(|it| it.unwrap().path())
+                .find(|it| it.metadata().unwrap().len() >= BYTES as u64)
+                .ok_or(())
+        })
+    }))
+}
+
+/// Returns the offset of a version's table of saved blocks.
+fn table_of(version: &Path) -> u64 {
+    u64::from_le_bytes(*fs::read(version).unwrap().first_chunk().unwrap()).next_multiple_of(8)
+}
+
+/// Gives a file each of `sizes` in turn, and keeps its mtime.
+fn resize(path: &Path, sizes: &[u64]) {
+    let file = fs::File::options().write(true).open(path).unwrap();
+    let mtime = file.metadata().unwrap().modified().unwrap();
+    sizes.iter().for_each(|it| file.set_len(*it).unwrap());
+    file.set_modified(mtime).unwrap();
+}
+
+/// Zeroes a file from `offset` on.
+fn punch_from(path: &Path, offset: u64) {
+    resize(path, &[offset, path.metadata().unwrap().len()]);
+}
+
+fn refill_primary(world: &World) {
+    let brick = &world.pool.replicas_of(0)[0];
+    for words in ["start".to_owned(), format!("{brick} commit force")] {
+        world.pool.run(&format!("reset-brick v {brick} {words}"));
+    }
+    world.pool.wait_healed();
+}
+
+fn a_scrub_repairs_a_version_by_its_own_checksums(world: &World, _: &mut Random) {
+    let path = file_in_a_snapshot(world);
+    world.apps()[0].store(&path, b"new").unwrap();
+    let copies = saved_copies(world);
+    let intact = fs::read(&copies[0]).unwrap();
+    let table = table_of(&copies[0]);
+    let faults: [&dyn Fn(&Path); 4] = [
+        &|it| corrupt(it, 0),
+        &|it| corrupt(it, 100_000),
+        &|it| (table..table + 16).for_each(|at| corrupt(it, at)),
+        &|it| punch_from(it, table),
+    ];
+    for copy in &copies {
+        for fault in faults {
+            fault(copy);
+            assert!(fs::read(copy).unwrap() != intact);
+            world.pool.scrub();
+            assert!(copies.iter().all(|it| fs::read(it).unwrap() == intact));
+            assert_intact(world, &path);
+        }
+    }
+}
+
+fn a_read_or_a_save_repairs_a_version(world: &World, _: &mut Random) {
+    let ([app, ..], path) = (world.apps(), file_in_a_snapshot(world));
+    app.store(&path, b"new").unwrap();
+    let primary = &saved_copies(world)[0];
+    // The commit mark, the length and the content of the header, and a block.
+    for offset in [0, 16, 28, 100_000] {
+        corrupt(primary, offset);
+        assert_intact(world, &path);
+        corrupt(primary, offset);
+        app.store(&path, b"newer").unwrap();
+        assert_intact(world, &path);
+    }
+    resize(primary, &[0]);
+    app.store(&path, b"newest").unwrap();
+    assert_intact(world, &path);
+}
+
+fn a_zeroed_table_is_no_source_of_a_repair(world: &World, _: &mut Random) {
+    let ([app, other, _], path) = (world.apps(), file_in_a_snapshot(world));
+    app.store(&path, &content(2, BYTES)).unwrap();
+    let copies = saved_copies(world);
+    let table = table_of(&copies[1]);
+    corrupt(&copies[0], 0);
+    (table..table + 8).for_each(|it| corrupt(&copies[1], it));
+    assert_fails(other.load(&format!("/.snaps/s{path}")), FsError::Io);
+    run(world, "delete s");
+}
+
+/// The table of a large file spans several of the ranges that are repaired at a time.
+fn a_repaired_header_exposes_no_zeroed_table(world: &World, _: &mut Random) {
+    const FAR: u64 = 1 << 30;
+    let [app, other, _] = world.apps();
+    let file = app.open("/top/f", libc::O_CREAT | libc::O_RDWR).unwrap();
+    file.write(FAR, b"old").unwrap();
+    create(world, "s", "");
+    file.write(FAR, b"new").unwrap();
+    let copies = saved_copies(world);
+    punch_from(&copies[0], 0);
+    assert_eq!(other.stat("/top/.snaps/s/f").unwrap().size, FAR + 3);
+    let [repaired, intact] = [&copies[0], &copies[1]].map(|it| {
+        let mut start = vec![0; 1 << 18];
+        fs::File::open(it).unwrap().read_exact(&mut start).unwrap();
+        start
+    });
+    assert!(repaired == intact);
+    // Nobody has read the saved block.
+    world.pool.scrub();
+}
+
+fn a_drain_keeps_the_replica_of_a_truncated_file(world: &World, _: &mut Random) {
+    let ([app, other, _], pool) = (world.apps(), &world.pool);
+    let live = world.store_in(0, "/top/live", &content(2, 5_000));
+    let removed = file_in_a_snapshot(world);
+    app.remove(&removed).unwrap();
+    resize(&saved_copies(world)[0], &[100_000]);
+    let primary = &pool.replicas_of(0)[0].path;
+    let is_live = |it: &PathBuf| it.starts_with(primary) && it.metadata().unwrap().len() == 5_000;
+    resize(
+        &pool.stored_files().into_iter().find(is_live).unwrap(),
+        &[0],
+    );
+    world.drain(0);
+    let drain = format!("remove-brick v {}", pool.bricks_of(0));
+    sleep(Duration::from_secs(20));
+    pool.volume(&format!("{drain} commit")).unwrap_err();
+    pool.wait_for_text(PEERS[2], &format!("volume {drain} status"), "in size");
+    refill_primary(world);
+    pool.run(&format!("{drain} commit"));
+    assert!(other.load(&live).unwrap() == content(2, 5_000));
+    assert_intact(world, &removed);
+}
+
+fn a_drain_does_not_copy_a_hole_that_only_the_primary_has(world: &World, _: &mut Random) {
+    let path = file_in_a_snapshot(world);
+    world.apps()[0].remove(&path).unwrap();
+    punch_from(&saved_copies(world)[0], 1 << 16);
+    world.remove_set(0);
+    assert_intact(world, &path);
+}
+
+fn a_drain_lists_the_damage_that_it_finds(world: &World, _: &mut Random) {
+    let ([app, ..], path) = (world.apps(), file_in_a_snapshot(world));
+    app.remove(&path).unwrap();
+    corrupt(&saved_copies(world)[1], 100_000);
+    world.remove_set(0);
+    // A report of the removed set does not count.
+    sleep(Duration::from_secs(30));
+    assert!(run(world, "info").contains("s is damaged"));
+    assert_fails(app.load(&format!("/.snaps/s{path}")), FsError::Io);
+    run(world, "delete s");
+}
+
+fn a_kept_file_that_fails_its_checksum_is_listed(world: &World, _: &mut Random) {
+    let (pool, path) = (&world.pool, file_in_a_snapshot(world));
+    world.apps()[0].remove(&path).unwrap();
+    let copies = saved_copies(world);
+    sleep(Duration::from_secs(6));
+    pool.scrub();
+    copies.iter().for_each(|it| corrupt(it, 100_000));
+    pool.scrub();
+    pool.wait_for_text(PEERS[2], "snapshot info", "s is damaged");
+    pool.wait_for_text(PEERS[2], "volume heal v info", "data of snapshots");
+    run(world, "delete s");
+}
+
+fn a_restore_copies_no_truncated_file(world: &World, _: &mut Random) {
+    let ([app, ..], path) = (world.apps(), file_in_a_snapshot(world));
+    app.remove(&path).unwrap();
+    resize(&saved_copies(world)[0], &[0]);
+    run(world, "restore s --directory /top --no-wait");
+    sleep(Duration::from_secs(10));
+    assert_fails(app.stat(&path), FsError::NotFound);
+    refill_primary(world);
+    assert!(eventually("the file is back", || app.load(&path)) == content(1, BYTES));
+}

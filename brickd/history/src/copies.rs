@@ -65,12 +65,13 @@ impl<'a> Copies<'a> {
         let sound =
             (0..contents.len()).filter_map(|it| Some((it, self.claim(it, &offsets).ok()??)));
         let sound = Vec::from_iter(sound);
-        // Several are sound if they differ in unused bytes, or in entries that have no checksum.
+        // Several are sound if they differ in unused bytes, or if one has missed a whole save.
         let (index, claim) = sound.first()?;
         sound.iter().all(|it| it.1 == *claim).then_some(*index)
     }
 
-    /// Returns what the replica `index` holds at `offsets`, unless a checksum contradicts it.
+    /// Returns what the replica `index` holds at `offsets`, unless a checksum or another replica puts it in doubt.
+    /// A zeroed entry fails no checksum, and would make the snapshot show newer data.
     fn claim(&self, index: usize, offsets: &[u64]) -> Result<Option<Claim>> {
         let reader = &self.readers[index];
         let Some(version) = reader.open(self.name, self.file)? else {
@@ -85,16 +86,27 @@ impl<'a> Copies<'a> {
         if !reader.verify(&version, entries.iter()).all(|it| it) {
             return Ok(None);
         }
-        // A zeroed entry fails no checksum. But a block that matches another replica's entry was saved.
         for other in &self.readers {
             let theirs = other.entries_of(&version, &blocks)?;
-            let differing = || theirs.iter().filter(|it| entries[it.0] != *it.1);
-            if self
-                .readers
-                .iter()
-                .any(|it| it.verify(&version, differing()).any(|it| it))
-            {
-                return Ok(None);
+            let differing = theirs.iter().filter(|it| entries[it.0] != *it.1);
+            // A wrong checksum would only make a read fail.
+            let unproven = differing.filter(|it| !matches!(entries[it.0], Entry::Data(_)));
+            for (block, their) in unproven.take(VERIFIED_BLOCKS_MAX) {
+                let is_credible = match their {
+                    // The other entry is garbage only if the block was never written.
+                    Entry::Data(_) => {
+                        self.is_blank(&version, *block)?
+                            && other
+                                .verify(&version, [(block, their)].into_iter())
+                                .all(|it| !it)
+                    }
+                    // One flipped bit could have made a hole of it. Several such entries are no accident.
+                    Entry::Unsaved => offsets.len() > 1,
+                    Entry::Hole | Entry::Lost => false,
+                };
+                if !is_credible {
+                    return Ok(None);
+                }
             }
         }
         Ok(Some(Claim {
@@ -102,6 +114,15 @@ impl<'a> Copies<'a> {
             records: version.records,
             entries,
         }))
+    }
+
+    /// Returns whether all replicas have only zeros in the place of `block`.
+    fn is_blank(&self, version: &Version, block: u64) -> Result<bool> {
+        let place = version.data_offset(block)..version.data_offset(block + 1);
+        self.readers.iter().try_fold(true, |is_blank, reader| {
+            let bytes = reader.bytes(version.gfid, place.clone())?;
+            Ok(is_blank && bytes.is_some_and(|it| it.iter().all(|byte| *byte == 0)))
+        })
     }
 }
 

@@ -10,7 +10,7 @@ use mortar_common::name::check_entry_name;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::result::Ok as Answer;
 use mortar_proto::data::snapshot_read::What;
-use mortar_proto::data::{Object, ReadDirPage, Seek, SnapshotRead, Time, Whence};
+use mortar_proto::data::{Extent, Object, ReadDirPage, Seek, SnapshotRead, Time, Whence};
 use mortar_proto::snapshots::SEARCH_BYTES;
 use prost::Message;
 
@@ -33,8 +33,8 @@ struct Chain<'a> {
 }
 
 impl History<'_> {
-    /// Returns the live or kept file from which `request` takes the data or the header that no version has, if any.
-    pub fn base_of(&self, request: &SnapshotRead) -> Result<Option<Gfid>> {
+    /// Returns the live or kept file on which `request` relies, if any, and the range that it reads or skips as a hole.
+    pub fn base_of(&self, request: &SnapshotRead) -> Result<Option<(Gfid, Range<u64>)>> {
         let owner = request.gfid.ok_or(FsError::Invalid)?;
         self.lock(owner, Mode::Use)?;
         let mut chain = Chain {
@@ -47,17 +47,21 @@ impl History<'_> {
             return Ok(None);
         };
         let first = chain.versions_from(request.number).next().transpose()?;
-        let Some(What::Data(extent)) = request.what else {
-            return Ok(base.gfid.filter(|_| first.is_none()));
-        };
         let size = first.as_ref().map_or(base.size, |it| it.object().size);
         chain.first = first;
-        let range = extent.offset
-            ..extent
-                .offset
-                .saturating_add(extent.len.min(READ_BYTES_MAX.into()));
+        let range = match request.what {
+            Some(What::Data(Extent { offset, len })) => {
+                offset..offset.saturating_add(len.min(READ_BYTES_MAX.into()))
+            }
+            Some(What::Seek(seek)) => match chain.seek(&seek, size) {
+                Ok(Answer::Offset(end)) => seek.offset..end,
+                // The read itself reports an error.
+                Ok(_) | Err(_) => seek.offset..seek.offset.saturating_add(SEARCH_BYTES),
+            },
+            Some(_) | None => return Ok(base.gfid.map(|it| (it, 0..0))),
+        };
         let unsaved = chain.each_saved(blocks_of(&range, size), |_, _, _| Ok(()))?;
-        Ok(base.gfid.filter(|_| !unsaved.is_empty()))
+        Ok(base.gfid.filter(|_| !unsaved.is_empty()).zip(Some(range)))
     }
 
     /// Returns the live object `gfid`, if this replica set is its home.

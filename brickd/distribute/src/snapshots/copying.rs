@@ -31,14 +31,17 @@ impl Verifiers {
 }
 
 impl Distributor {
-    /// Verifies the size or repairs the data that `read` returns, or fails with EIO. A scrub saves no version, so
-    /// a copy would keep a rotten block for good. Saved blocks have checksums of their own.
+    /// Verifies the data, the hole or the size that `read` returns, or fails with EIO. A scrub saves no version,
+    /// so a copy would keep a rotten block for good. Saved blocks have checksums of their own.
     pub(super) fn verify_for_copy(&self, read: &SnapshotRead) -> Result<(), HistoryFailure> {
-        if !matches!(read.what, Some(What::Data(_) | What::Header(_))) {
+        if !matches!(
+            read.what,
+            Some(What::Data(_) | What::Seek(_) | What::Header(_))
+        ) {
             return Ok(());
         }
         let replica = &self.replica;
-        let Some(file) = self.with_other_sets(|others| {
+        let Some((file, range)) = self.with_other_sets(|others| {
             replica.read_history(others, ProjectId::NONE, |it| it.base_of(read))
         })?
         else {
@@ -46,12 +49,11 @@ impl Distributor {
         };
         let mut verifier = self.verifiers.0.lock().pop().unwrap_or_default();
         verifier.forget_verified();
-        let verified = if let Some(What::Data(extent)) = read.what {
-            let range = extent.offset..extent.offset.saturating_add(extent.len);
-            let verified = verifier.verify(replica, file, range, None);
-            verified.map(|()| !replica.is_damaged(file))
-        } else {
-            verifier.has_one_size(replica, file)
+        let is_repaired = |()| !replica.is_damaged(file);
+        let verified = match read.what {
+            Some(What::Data(_)) => verifier.verify(replica, file, range, None).map(is_repaired),
+            Some(What::Seek(_)) => verifier.verify_holes(replica, file, range).map(is_repaired),
+            Some(_) | None => verifier.has_one_size(replica, file),
         };
         let is_sound = match verified {
             Ok(is_sound) => is_sound,

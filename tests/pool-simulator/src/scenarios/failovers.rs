@@ -276,7 +276,7 @@ fn a_primary_that_is_isolated_and_killed_is_a_bounded_pause(world: &World, rando
         for path in &files {
             scope.spawn(|| {
                 let file = apps[0].open(path, libc::O_WRONLY).unwrap();
-                assert_bounded("a write", &mut || _ = file.write(0, b"data").unwrap());
+                assert_bounded("a write", &mut || file.write(0, b"data").unwrap());
             });
             scope.spawn(|| assert_bounded("a stat", &mut || _ = apps[1].stat(path).unwrap()));
         }

@@ -21,12 +21,14 @@ scenarios! {
     a_scrub_repairs_a_version_by_its_own_checksums {}
     a_read_or_a_save_repairs_a_version {}
     a_zeroed_table_is_no_source_of_a_repair {}
+    a_scrub_repairs_a_zeroed_table_of_holes {}
     a_repaired_header_exposes_no_zeroed_table {}
     a_drain_keeps_the_replica_of_a_truncated_file { sets: 2, parts: &[SPREAD] }
     a_drain_does_not_copy_a_hole_that_only_the_primary_has { sets: 2, replicas: 3, parts: &[SPREAD] }
     a_drain_lists_the_damage_that_it_finds { sets: 2, parts: &[SPREAD] }
     a_kept_file_that_fails_its_checksum_is_listed {}
     a_restore_copies_no_truncated_file {}
+    a_restore_copies_no_hole_that_only_the_primary_has { replicas: 3 }
 }
 
 const BYTES: usize = 200_000;
@@ -128,10 +130,25 @@ fn a_zeroed_table_is_no_source_of_a_repair(world: &World, _: &mut Random) {
     app.store(&path, &content(2, BYTES)).unwrap();
     let copies = saved_copies(world);
     let table = table_of(&copies[1]);
-    corrupt(&copies[0], 0);
+    // The primary's entry of the first block is right, but no replica can prove it.
+    copies.iter().for_each(|it| corrupt(it, 5_000));
     (table..table + 8).for_each(|it| corrupt(&copies[1], it));
     assert_fails(other.load(&format!("/.snaps/s{path}")), FsError::Io);
     run(world, "delete s");
+}
+
+fn a_scrub_repairs_a_zeroed_table_of_holes(world: &World, _: &mut Random) {
+    let [app, other, _] = world.apps();
+    let file = app.open("/top/f", libc::O_CREAT | libc::O_RDWR).unwrap();
+    file.write(BYTES as u64 - 1, &[0]).unwrap();
+    create(world, "s", "");
+    app.store("/top/f", &content(1, BYTES)).unwrap();
+    for copy in saved_copies(world) {
+        let table = table_of(&copy);
+        (table..table + 16).for_each(|it| corrupt(&copy, it));
+        world.pool.scrub();
+    }
+    assert!(other.load("/top/.snaps/s/f").unwrap() == vec![0; BYTES]);
 }
 
 /// The table of a large file spans several of the ranges that are repaired at a time.
@@ -211,13 +228,32 @@ fn a_kept_file_that_fails_its_checksum_is_listed(world: &World, _: &mut Random) 
     run(world, "delete s");
 }
 
+/// Removes `/top/f` after the snapshot `s`, and returns its content. Its data follows a hole, which a restore skips.
+fn remove_sparse_file(world: &World) -> Vec<u8> {
+    const HOLE_BYTES: usize = 6 << 20;
+    let [app, ..] = world.apps();
+    let file = app.open("/top/f", libc::O_CREAT | libc::O_RDWR).unwrap();
+    file.write(HOLE_BYTES as u64, b"old").unwrap();
+    create(world, "s", "");
+    // The append saves the old size, so that a truncation looks like a hole too.
+    file.write(HOLE_BYTES as u64 + 3, b"new").unwrap();
+    app.remove("/top/f").unwrap();
+    [&vec![0; HOLE_BYTES][..], b"old"].concat()
+}
+
 fn a_restore_copies_no_truncated_file(world: &World, _: &mut Random) {
-    let ([app, ..], path) = (world.apps(), file_in_a_snapshot(world));
-    app.remove(&path).unwrap();
-    resize(&saved_copies(world)[0], &[0]);
+    let ([app, ..], data) = (world.apps(), remove_sparse_file(world));
+    resize(&saved_copies(world)[0], &[2 << 20]);
     run(world, "restore s --directory /top --no-wait");
     sleep(Duration::from_secs(10));
-    assert_fails(app.stat(&path), FsError::NotFound);
+    assert_fails(app.stat("/top/f"), FsError::NotFound);
     refill_primary(world);
-    assert!(eventually("the file is back", || app.load(&path)) == content(1, BYTES));
+    assert!(eventually("the file is back", || app.load("/top/f")) == data);
+}
+
+fn a_restore_copies_no_hole_that_only_the_primary_has(world: &World, _: &mut Random) {
+    let ([app, ..], data) = (world.apps(), remove_sparse_file(world));
+    punch_from(&saved_copies(world)[0], 0);
+    run(world, "restore s --directory /top");
+    assert!(eventually("the file is back", || app.load("/top/f")) == data);
 }

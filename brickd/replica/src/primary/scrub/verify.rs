@@ -133,6 +133,28 @@ impl Verifier {
         self.scrubber(replica).data_of_any(gfid, range, 1)
     }
 
+    /// Like [`Verifier::verify`], for the primary's holes in `range` where another replica has data.
+    ///
+    /// # Errors
+    /// Fails if the replica set has changed or this brick has failed.
+    pub fn verify_holes(
+        &mut self,
+        replica: &Arc<Replica>,
+        gfid: Gfid,
+        mut range: Range<u64>,
+    ) -> Result<(), ScrubError> {
+        while let Some(start) = self.next_data(replica, gfid, range.clone())?
+            && let Some(Some((_, len, is_hole))) =
+                if_exists(replica.store().next_extent(gfid, start))?
+        {
+            range.start = start + len.min(SUM_BYTES);
+            if is_hole {
+                self.verify(replica, gfid, start..range.start, None)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Makes the next call read its data again.
     pub fn forget_verified(&mut self) {
         self.verified = None;

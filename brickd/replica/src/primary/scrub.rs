@@ -314,6 +314,7 @@ impl<'a> Scrubber<'a> {
             drop(guard);
         }
         let ranges = self.repair_if_version(gfid, ranges, findings)?;
+        let ranges = self.without_truncated(gfid, ranges)?;
         if ranges.is_empty() {
             return Ok(());
         }
@@ -418,7 +419,8 @@ impl<'a> Scrubber<'a> {
                  there over the file in the mount, and run 'mortar volume heal {volume} full'"
             ),
             Remedy::Refill => format!(
-                "save the listed files from the faulty brick, then rebuild it with 'mortar \
+                "compare the listed files on the bricks, and save any that are right only on the \
+                 faulty brick. Then rebuild that brick with 'mortar \
                  volume reset-brick {volume} BRICK start' and 'mortar volume reset-brick {volume} \
                  BRICK BRICK commit force'"
             ),

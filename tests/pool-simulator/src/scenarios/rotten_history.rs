@@ -23,6 +23,7 @@ scenarios! {
     a_zeroed_table_is_no_source_of_a_repair {}
     a_scrub_repairs_a_zeroed_table_of_holes {}
     a_repaired_header_exposes_no_zeroed_table {}
+    a_scrub_loses_nothing_to_a_truncated_backup {}
     a_drain_keeps_the_replica_of_a_truncated_file { sets: 2, parts: &[SPREAD] }
     a_drain_does_not_copy_a_hole_that_only_the_primary_has { sets: 2, replicas: 3, parts: &[SPREAD] }
     a_drain_lists_the_damage_that_it_finds { sets: 2, parts: &[SPREAD] }
@@ -77,8 +78,9 @@ fn punch_from(path: &Path, offset: u64) {
     resize(path, &[offset, path.metadata().unwrap().len()]);
 }
 
-fn refill_primary(world: &World) {
-    let brick = &world.pool.replicas_of(0)[0];
+/// Empties and heals a replica of set 0. The primary is number 0.
+fn refill(world: &World, replica: usize) {
+    let brick = &world.pool.replicas_of(0)[replica];
     for words in ["start".to_owned(), format!("{brick} commit force")] {
         world.pool.run(&format!("reset-brick v {brick} {words}"));
     }
@@ -172,6 +174,20 @@ fn a_repaired_header_exposes_no_zeroed_table(world: &World, _: &mut Random) {
     world.pool.scrub();
 }
 
+fn a_scrub_loses_nothing_to_a_truncated_backup(world: &World, _: &mut Random) {
+    let ([app, other, _], pool) = (world.apps(), &world.pool);
+    app.store("/top/live", &content(2, 5_000)).unwrap();
+    let removed = file_in_a_snapshot(world);
+    app.remove(&removed).unwrap();
+    resize(&saved_copies(world)[1], &[100_000]);
+    resize(&pool.replicas_of(0)[1].path.join("top/live"), &[0]);
+    pool.scrub();
+    pool.wait_for_text(PEERS[2], "volume heal v info", "reset-brick");
+    assert_intact(world, &removed);
+    assert!(other.load("/top/live").unwrap() == content(2, 5_000));
+    refill(world, 1);
+}
+
 fn a_drain_keeps_the_replica_of_a_truncated_file(world: &World, _: &mut Random) {
     let ([app, other, _], pool) = (world.apps(), &world.pool);
     let live = world.store_in(0, "/top/live", &content(2, 5_000));
@@ -189,7 +205,7 @@ fn a_drain_keeps_the_replica_of_a_truncated_file(world: &World, _: &mut Random) 
     sleep(Duration::from_secs(20));
     pool.volume(&format!("{drain} commit")).unwrap_err();
     pool.wait_for_text(PEERS[2], &format!("volume {drain} status"), "in size");
-    refill_primary(world);
+    refill(world, 0);
     pool.run(&format!("{drain} commit"));
     assert!(other.load(&live).unwrap() == content(2, 5_000));
     assert_intact(world, &removed);
@@ -247,7 +263,7 @@ fn a_restore_copies_no_truncated_file(world: &World, _: &mut Random) {
     run(world, "restore s --directory /top --no-wait");
     sleep(Duration::from_secs(10));
     assert_fails(app.stat("/top/f"), FsError::NotFound);
-    refill_primary(world);
+    refill(world, 0);
     assert!(eventually("the file is back", || app.load("/top/f")) == data);
 }
 

@@ -53,6 +53,28 @@ impl Scrubber<'_> {
         self.recheck(gfid, suspected, findings, versions)
     }
 
+    /// Removes from the differing `ranges` what a truncated replica merely lacks. That casts no doubt on the
+    /// data of the others, and is reported as a difference in the attributes.
+    pub(super) fn without_truncated(
+        &self,
+        gfid: Gfid,
+        mut ranges: Vec<Range<u64>>,
+    ) -> Result<Vec<Range<u64>>, ScrubError> {
+        if ranges.is_empty() {
+            return Ok(ranges);
+        }
+        let shortest = self.sizes(gfid)?.into_iter().min().flatten().unwrap_or(0);
+        ranges.retain(|it| it.start < shortest);
+        if let Some(last) = ranges.last_mut().filter(|it| it.end > shortest) {
+            let tail = last.start.max(shortest / FINE_SUM_BYTES * FINE_SUM_BYTES)..shortest;
+            let is_equal = tail.is_empty()
+                || majority_vote(&self.data_sums(gfid, &tail)?) == VoteOutcome::Equal;
+            last.end = if is_equal { tail.start } else { tail.end };
+        }
+        ranges.retain(|it| !it.is_empty());
+        Ok(ranges)
+    }
+
     /// Tries to repair the file range `piece`, which is unreadable or differs between replicas.
     /// First restores unreadable blocks from other replicas. Failing that, copies the range from a
     /// replica that matches the stored checksum, which may be the out-of-sync replica `donor`.

@@ -26,7 +26,7 @@ pub const NEWEST: u32 = 1;
 pub const OLDEST: u32 = 1;
 /// The highest pool level that this release supports. Level 0 is release 0.1.0, and level 1 adds
 /// reporting the level. The later ones follow.
-pub const LEVEL: u32 = LEVEL_DELEGATIONS;
+pub const LEVEL: u32 = LEVEL_CLAIM_FENCES;
 /// New directories inherit their parent's placement policy: `CreateStep.placement`.
 pub const LEVEL_PLACEMENT: u32 = 2;
 /// A volume's replica count can change: the registry command `ChangeCopies`.
@@ -87,6 +87,14 @@ pub const LEVEL_SNAPSHOTS: u32 = 25;
 pub const LEVEL_GEO: u32 = 26;
 /// Directory delegations and change logs: `DelegateStep` and `Change.logged`.
 pub const LEVEL_DELEGATIONS: u32 = 27;
+/// Snapshot folders are divided into subdirectories, and kept files hold only what a snapshot shows.
+pub const LEVEL_DIVIDED_FOLDERS: u32 = 28;
+/// A change that the disks of all in-sync replicas refuse fails with an errno.
+pub const LEVEL_REFUSALS: u32 = 29;
+/// Files leave a nearly full replica set by themselves, and unnamed files are placed like named ones.
+pub const LEVEL_SPILL: u32 = 30;
+/// The takeover of a service lock fences the writes of its former holder.
+pub const LEVEL_CLAIM_FENCES: u32 = 31;
 /// The release that sends no [`Program`].
 const FIRST_RELEASE: &str = "0.1.0";
 

@@ -6,7 +6,7 @@
 set -eu
 cd "$(dirname "$0")/.."
 
-RELEASES="0.1.0=27fc851 0.2.0=67a7b80 0.3.0=e6fcbff0"
+RELEASES="0.1.0=27fc851 0.2.0=67a7b80 0.3.0=e6fcbff0 0.4.0=884d93af"
 
 action=${1:-} wanted=${2:-}
 case "$action $wanted" in

@@ -4,25 +4,28 @@ use std::fs::{self, File, FileTimes};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::{Duration, Instant, SystemTime};
 
 use rustix::fs::{CWD, FileType, Mode, XattrFlags, makedev, mknodat, setxattr};
-use rustix::mount::{UnmountFlags, unmount};
 
+use super::disk::Disk;
 use super::stored::{PEERS, RestoredCluster};
 use crate::acl::{ACL_UNDEFINED_ID, acl};
-use crate::cluster::{CLI_TIMEOUT, Cluster, Mount, VOLUME, run, wait_until};
+use crate::cluster::{Cluster, Mount, VOLUME, wait_until};
 
 /// The mount source of the volume.
 pub const SOURCE: &str = "gfs01,gfs02:/v01";
+/// The only peer of the second pool, which has the volume's secondary.
+pub const SECONDARY: &str = "oslo";
+/// The name of the volume's snapshot.
+pub const SNAPSHOT: &str = "stored";
 /// The size of each replica set's disks. The last set attracts a rebalance.
 const DISK_MIB: [u32; 3] = [400, 400, 900];
 const DIRECTORIES: usize = 8;
 const TIMEOUT: Duration = Duration::from_secs(40);
 
-/// What a release can do to a volume.
-#[derive(Clone, Copy, PartialEq, Eq)]
+/// What a release can do to a volume. Each variant includes the earlier ones.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Features {
     /// One replica set.
     OneSet,
@@ -30,6 +33,8 @@ pub(super) enum Features {
     Rebalance,
     /// Also a quota, a removed first set and a secured pool.
     Drain,
+    /// Also a nested quota, a schedule, a snapshot and a secondary.
+    Snapshots,
 }
 
 impl Features {
@@ -37,36 +42,22 @@ impl Features {
         match version {
             "0.1.0" => Features::OneSet,
             "0.2.0" => Features::Rebalance,
-            _ => Features::Drain,
+            "0.3.0" => Features::Drain,
+            _ => Features::Snapshots,
         }
     }
 }
 
-/// A loop-backed file system for one brick. A rebalance moves nothing between bricks on one disk.
-pub(super) struct Disk(PathBuf);
-
-impl Disk {
-    fn new(peer: &str, set: usize) -> Self {
-        let point = RestoredCluster::directory(peer).join(format!("disk-{set}"));
-        let script = format!(
-            "mkdir $0; truncate -s {}M $0.img; mkfs.ext4 -q $0.img; mount -o loop $0.img $0",
-            DISK_MIB[set]
-        );
-        let mut command = Command::new("sh");
-        command.args(["-ec", &script]).arg(&point);
-        run(command, CLI_TIMEOUT).ok();
-        Disk(point)
-    }
+fn mount_point(peer: &str, set: usize) -> PathBuf {
+    RestoredCluster::directory(peer).join(format!("disk-{set}"))
 }
 
-impl Drop for Disk {
-    fn drop(&mut self) {
-        let _ = unmount(&self.0, UnmountFlags::DETACH);
-    }
+fn new_disk(peer: &str, set: usize) -> Disk {
+    Disk::new(mount_point(peer, set), DISK_MIB[set])
 }
 
 fn brick(peer: &str, set: usize) -> PathBuf {
-    RestoredCluster::directory(peer).join(format!("disk-{set}/brick"))
+    mount_point(peer, set).join("brick")
 }
 
 fn bricks_of(set: usize) -> [String; 2] {
@@ -75,8 +66,8 @@ fn bricks_of(set: usize) -> [String; 2] {
 
 /// Starts the pool, and returns a mount of its filled volume.
 pub(super) fn create(cluster: &Cluster, features: Features, programs: &Path) -> (Mount, Vec<Disk>) {
-    let disks = (0..DISK_MIB.len()).flat_map(|set| PEERS.map(|peer| Disk::new(peer, set)));
-    let disks = Vec::from_iter(disks);
+    let disks = (0..DISK_MIB.len()).flat_map(|set| PEERS.map(|peer| new_disk(peer, set)));
+    let mut disks = Vec::from_iter(disks);
     for host in cluster.hosts() {
         host.use_programs(Some(programs));
     }
@@ -99,7 +90,7 @@ pub(super) fn create(cluster: &Cluster, features: Features, programs: &Path) -> 
         add_set(2);
         cluster.wait_in_sync(VOLUME);
     }
-    if features == Features::Drain {
+    if features >= Features::Drain {
         fs::create_dir(mount.join("limited")).unwrap();
         volume("quota v01 enable").ok();
         volume("quota v01 limit-usage /limited 8MB").ok();
@@ -120,7 +111,60 @@ pub(super) fn create(cluster: &Cluster, features: Features, programs: &Path) -> 
         cluster.add_client("client", "all=read-write");
         mount = cluster.mount("client", SOURCE, "");
     }
+    if features >= Features::Snapshots {
+        fs::create_dir(mount.join("limited/inner")).unwrap();
+        volume("quota v01 limit-usage /limited/inner 2MB").ok();
+        take_snapshot(cluster);
+        disks.push(new_disk(SECONDARY, 0));
+        add_secondary(cluster);
+    }
     (mount, disks)
+}
+
+/// Takes [`SNAPSHOT`], and adds a schedule that is rarely due.
+fn take_snapshot(cluster: &Cluster) {
+    let peer = cluster.any_peer();
+    peer.mortar(&format!("snapshot create {SNAPSHOT} v01 no-timestamp"))
+        .ok();
+    let schedule = [
+        "snapshot",
+        "schedule",
+        "add",
+        "leap",
+        "0 0 29 2 *",
+        VOLUME,
+        "--keep",
+        "2",
+    ];
+    peer.mortar_args(&schedule).ok();
+}
+
+/// Starts the second pool, and waits until its volume has a first copy.
+fn add_secondary(cluster: &Cluster) {
+    let (primary, secondary) = (cluster.any_peer(), cluster.host(SECONDARY));
+    secondary.start_brickd();
+    let path = brick(SECONDARY, 0);
+    let create = format!("volume create v01 {SECONDARY}:{}", path.display());
+    for command in [&create, "volume start v01", "pool secure"] {
+        secondary.mortar(command).ok();
+    }
+    let token = secondary.mortar("volume geo-replication v01 accept gfs01::v01");
+    let create = format!("create --token {}", token.ok().trim());
+    for step in [&create, "start"] {
+        primary
+            .mortar(&format!(
+                "volume geo-replication v01 {SECONDARY}::v01 {step}"
+            ))
+            .ok();
+    }
+    wait_for_round(cluster);
+}
+
+/// Waits until the secondary has every change that the volume has now.
+#[track_caller]
+pub fn wait_for_round(cluster: &Cluster) {
+    let checkpoint = "volume geo-replication v01 config checkpoint now --wait";
+    cluster.any_peer().mortar(checkpoint).ok();
 }
 
 /// Starts a rebalance, and kills both hosts while a forwarding record of release 0.2.0 exists.

@@ -1,8 +1,10 @@
 //! Small volumes that past releases wrote, archived in `tests/stored`. Every later release must open
 //! them intact.
 //!
-//! `VERSION.tar.gz` holds the bricks and data directories of two hosts, and the keys of a client.
-//! `VERSION.manifest` lists what a mount showed at the end.
+//! `VERSION.tar.gz` holds the bricks and data directories of the peers, and the keys of a client.
+//! `VERSION.manifest` lists what a mount showed at the end, and `VERSION.snapshot` what the volume's
+//! snapshot showed. A volume with a snapshot is archived as disk images, because a copy of its
+//! files counts as a restored backup.
 
 use std::fmt::Write;
 use std::fs::{self, File};
@@ -12,7 +14,8 @@ use std::process::Command;
 
 use rustix::fs::FlockOperation;
 
-use super::sample::{self, Features};
+use super::disk::Disk;
+use super::sample::{self, Features, SECONDARY, SNAPSHOT};
 use crate::cluster::{CLI_TIMEOUT, Cluster, run};
 use crate::model::snapshot::{Object, Snapshot};
 use crate::trees::repository;
@@ -21,9 +24,9 @@ use crate::trees::repository;
 const RESTORE_DIR: &str = "/var/tmp/mortar-tests-stored";
 /// The peers of an archived volume.
 pub const PEERS: [&str; 2] = ["gfs01", "gfs02"];
-const HOSTS: [&str; 3] = [PEERS[0], PEERS[1], "client"];
+const HOSTS: [&str; 4] = [PEERS[0], PEERS[1], "client", SECONDARY];
 /// Limit on the total size of the files in `tests/stored`.
-pub const STORED_BYTES_MAX: u64 = 800 << 10;
+pub const STORED_BYTES_MAX: u64 = 1 << 20;
 
 /// A volume archived in the repository.
 pub struct StoredVolume {
@@ -31,6 +34,8 @@ pub struct StoredVolume {
     pub release: String,
     /// The listing of the mounted volume when it was archived.
     pub manifest: String,
+    /// The listing of the volume's snapshot. A volume that has one also has a secondary.
+    pub snapshot_manifest: Option<String>,
     archive: PathBuf,
 }
 
@@ -50,7 +55,12 @@ pub fn all() -> Vec<StoredVolume> {
 fn stored_at(archive: PathBuf) -> Option<StoredVolume> {
     let release = archive.file_name()?.to_str()?.strip_suffix(".tar.gz")?;
     let manifest = fs::read_to_string(archive_dir().join(format!("{release}.manifest")));
+    let snapshot_manifest = (Features::of(release) >= Features::Snapshots).then(|| {
+        fs::read_to_string(archive_dir().join(format!("{release}.snapshot")))
+            .expect("read the snapshot's manifest")
+    });
     Some(StoredVolume {
+        snapshot_manifest,
         release: release.to_owned(),
         manifest: manifest.expect("read the manifest"),
         archive,
@@ -63,8 +73,9 @@ fn archive_dir() -> PathBuf {
 
 /// A cluster whose bricks and data directories are at the fixed path that archived volumes require.
 pub struct RestoredCluster {
-    /// The hosts gfs01, gfs02 and `client`.
+    /// The hosts gfs01, gfs02, `client` and the peer of the second pool.
     pub cluster: Cluster,
+    disks: Vec<Disk>,
     _restore_dir: RestoreDirLock,
 }
 
@@ -81,6 +92,7 @@ impl RestoredCluster {
         }
         RestoredCluster {
             cluster,
+            disks: Vec::new(),
             _restore_dir: restore_dir,
         }
     }
@@ -88,8 +100,11 @@ impl RestoredCluster {
     /// Creates the hosts and extracts `stored` into their directories. Does not start brickd.
     #[track_caller]
     pub fn from_archive(stored: &StoredVolume) -> Self {
-        let opened = RestoredCluster::empty();
+        let mut opened = RestoredCluster::empty();
         tar(&["--extract", "--gzip", "--file"], &stored.archive, &[]);
+        for host in HOSTS {
+            opened.disks.extend(Disk::mount_all(&Self::directory(host)));
+        }
         opened
     }
 
@@ -139,7 +154,7 @@ fn tar(flags: &[&str], archive: &Path, members: &[&str]) {
         "--acls",
         "--xattrs",
     ]);
-    command.args(["--xattrs-include=*", "--sparse", "--exclude=*.img"]);
+    command.args(["--xattrs-include=*", "--sparse"]);
     command.args(flags).arg(archive).args(members);
     run(command, CLI_TIMEOUT).ok();
 }
@@ -152,6 +167,12 @@ pub fn store(version: &str, programs: &Path) {
     let (opened, features) = (RestoredCluster::empty(), Features::of(version));
     let (mount, disks) = sample::create(&opened.cluster, features, programs);
     let [first, second] = PEERS.map(|it| opened.cluster.host(it));
+    if features >= Features::Snapshots {
+        let manifest = manifest_of(&mount.join(".snaps").join(SNAPSHOT));
+        fs::write(archive_dir().join(format!("{version}.snapshot")), manifest)
+            .expect("write the snapshot's manifest");
+        opened.cluster.host(SECONDARY).stop_brickd();
+    }
     // The second host needs a heal, unless a rebalance needs both.
     if features != Features::Rebalance {
         second.stop_brickd();
@@ -161,13 +182,18 @@ pub fn store(version: &str, programs: &Path) {
     mount.unmount();
     match features {
         Features::Rebalance => sample::kill_during_migration(&opened.cluster),
-        Features::OneSet | Features::Drain => drop(first.stop_brickd()),
+        Features::OneSet | Features::Drain | Features::Snapshots => drop(first.stop_brickd()),
     }
     let archive = archive_dir().join(format!("{version}.tar.gz"));
-    tar(&["--create", "--gzip", "--file"], &archive, &HOSTS);
+    if features >= Features::Snapshots {
+        disks.into_iter().for_each(Disk::compact);
+        tar(&["--create", "--gzip", "--file"], &archive, &HOSTS);
+    } else {
+        let flags = ["--exclude=*.img", "--create", "--gzip", "--file"];
+        tar(&flags, &archive, &HOSTS);
+    }
     fs::write(archive_dir().join(format!("{version}.manifest")), manifest)
         .expect("write the manifest");
-    drop(disks);
 }
 
 /// Returns a manifest of the tree under `root`, with one line per object.

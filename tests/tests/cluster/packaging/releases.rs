@@ -9,8 +9,8 @@ use std::time::Duration;
 use mortar_proto::data::{Hello, Role};
 use tests::cluster::{Cluster, Host, VOLUME, assert_bricks_equal, wait_until};
 use tests::raw_client::{backup_of, client_hello, hello, primary_of};
-use tests::releases::SOURCE;
 use tests::releases::stored::{self, PEERS, RestoredCluster, STORED_BYTES_MAX, manifest_of};
+use tests::releases::{SECONDARY, SNAPSHOT, SOURCE, wait_for_round};
 use tests::trees::repository;
 
 const SOON: Duration = Duration::from_secs(20);
@@ -32,6 +32,9 @@ fn volumes_stored_by_every_release_open_intact() {
         for peer in PEERS {
             cluster.host(peer).start_brickd();
         }
+        if stored.snapshot_manifest.is_some() {
+            cluster.host(SECONDARY).start_brickd();
+        }
         let mount = cluster.mount("client", SOURCE, "");
         let assert_intact = || {
             let seen = manifest_of(mount.path());
@@ -43,7 +46,13 @@ fn volumes_stored_by_every_release_open_intact() {
                 stored.release
             );
         };
+        let assert_snapshot_intact = || {
+            if let Some(manifest) = &stored.snapshot_manifest {
+                assert_eq!(manifest_of(&mount.join(".snaps").join(SNAPSHOT)), *manifest);
+            }
+        };
         assert_intact();
+        assert_snapshot_intact();
         cluster.wait_healed(VOLUME);
         let volume = cluster.volume(VOLUME);
         let records = volume.bricks.iter();
@@ -63,6 +72,13 @@ fn volumes_stored_by_every_release_open_intact() {
             fs::read_to_string(mount.join("late/below/two")).unwrap(),
             "one\n"
         );
+        assert_snapshot_intact();
+        if stored.snapshot_manifest.is_some() {
+            wait_for_round(cluster);
+            let secondary = cluster.mount(SECONDARY, &format!("{SECONDARY}:/v01"), "");
+            assert_eq!(manifest_of(secondary.path()), manifest_of(mount.path()));
+            secondary.unmount();
+        }
         cluster.wait_healed(VOLUME);
         for set in &volume.sets {
             let bricks = volume

@@ -291,6 +291,7 @@ fn brick_json(brick: &BrickState, set: u32) -> Value {
             "planned_restarts": client.restarts.unwrap_or_default().planned,
             "crashes": client.restarts.unwrap_or_default().crashes,
             "silent_secs": client.silent_secs,
+            "stalled_secs": client.stalled_secs,
             "change_log": match client.log_status() {
                 LogStatus::LogNone => None,
                 LogStatus::LogIntact => Some("intact"),

@@ -10,6 +10,11 @@ use super::Distributor;
 use super::core::{operation, other_sets};
 
 impl Distributor {
+    /// Delays the delegation of `directory`, which has just migrated here, until its cached names have expired.
+    pub(crate) fn expect_cached_names(&self, directory: mortar_common::Gfid) {
+        self.replica.expect_cached_names(directory);
+    }
+
     /// Executes one entry. Unless it is the last or fails, it may stay in flight in `pipeline`.
     pub(super) fn execute_logged(
         &self,

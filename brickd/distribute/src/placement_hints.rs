@@ -110,6 +110,9 @@ impl Distributor {
                 links_max: self.replica.links_max(),
                 placement: placement.into(),
                 is_inherited: own.is_some(),
+                // The counts for clients are corrected later.
+                links: directory.nlink,
+                target_bytes_max: 0,
             }));
         }
     }

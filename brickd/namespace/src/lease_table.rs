@@ -9,10 +9,12 @@
 //! | A new primary assumes that every session holds every key. | It changes what is cached under its predecessor's lease. |
 
 mod broken_keys;
+mod cached_names;
 mod changes;
 mod grants;
 mod holders;
 mod silent;
+mod stalls;
 mod writers;
 
 use std::collections::VecDeque;
@@ -28,7 +30,8 @@ use holders::HolderSet;
 pub use broken_keys::{BrokenKey, broken_by, broken_by_migration};
 pub use changes::{Author, Stamp};
 pub use grants::Served;
-pub use writers::{FLUSH_WAIT_MAX_MS, WRITER_GRACE_MS};
+pub use stalls::BatchId;
+pub use writers::{FLUSH_WAIT_MAX_MS, STALLED_AFTER_MS, WRITER_GRACE_MS};
 
 /// How long a primary assumes that a lease runs. The margin covers clock drift and kernel timeouts.
 pub const LEASE_WAIT_MS: u64 = TERM_MS + TERM_MS / 10;
@@ -54,6 +57,8 @@ pub struct Takeover {
     pub unknown_until_ms: u64,
     /// The time by which healthy writers have found this primary.
     pub writers_until_ms: u64,
+    /// The time by which the dentries of mounts without leases have expired.
+    pub names_until_ms: u64,
 }
 
 /// How far a holder must have processed a recall. See `LeaseRequest` in `data.proto`.
@@ -85,6 +90,7 @@ struct Holder {
     last_recall: u64,
     acked: LeaseRequest,
     recalls: VecDeque<Outstanding>,
+    owed: stalls::Owed,
 }
 
 impl Holder {
@@ -119,6 +125,7 @@ pub struct LeaseTable {
     writers: HashMap<Gfid, writers::Writer>,
     /// No writer is passed over before this time.
     writers_until_ms: u64,
+    cached_names: cached_names::CachedNames,
     last_id: u64,
     unknown_until_ms: u64,
     to_notify: Vec<SessionId>,
@@ -140,6 +147,7 @@ impl LeaseTable {
         self.last_id = takeover.seed;
         self.unknown_until_ms = takeover.unknown_until_ms;
         self.writers_until_ms = takeover.writers_until_ms;
+        self.cached_names.assume_all(takeover.names_until_ms);
         // Requests that began earlier may have missed the changes of another primary.
         self.changes.touch(LeaseKey::ALL);
         for session in &takeover.sessions {
@@ -165,6 +173,7 @@ impl LeaseTable {
                 acked.seen = acked.seen.max(request.seen.min(holder.last_recall));
                 acked.dropped = acked.dropped.max(request.dropped.min(acked.seen));
                 acked.settled = acked.settled.max(request.settled.min(acked.dropped));
+                holder.owed.flush.take_if(|it| it.number <= acked.dropped);
                 holder
                     .recalls
                     .retain(|it| match it.recall.cause() == RecallCause::RecallOwn {
@@ -184,7 +193,11 @@ impl LeaseTable {
     /// client thus need not fetch its recalls until it next uses its cache.
     pub fn record_settled(&mut self, session: SessionId, since_ms: u64) {
         if let Some(index) = self.indexes.get(&session) {
-            self.holders[*index].settled_ms = since_ms;
+            let holder = &mut self.holders[*index];
+            holder.settled_ms = since_ms;
+            if holder.is_idle() {
+                holder.owed.flush = None;
+            }
         }
     }
 
@@ -318,6 +331,7 @@ impl LeaseTable {
     /// Frees the records of old changes. Must be called periodically.
     pub fn forget_old_changes(&mut self, now_ms: u64) {
         self.changes.forget_old(now_ms);
+        self.cached_names.forget_old(now_ms);
     }
 
     fn index_of(&mut self, session: SessionId) -> usize {

@@ -7,9 +7,11 @@
 //! |---|---|
 //! | A change is logged only if the cache proves that it succeeds. | An evicted client answers `O_EXCL` from old names. |
 //! | Any other change waits for the earlier entries of its set. | A link overtakes the create of its file. |
+//! | A change waits for the buffered writes of its set. | A marker file arrives, and the data before it does not. |
+//! | A write is buffered only if nothing else of its set is unsent. | A progress file lists files that never come. |
 //! | A read waits for the entries on its objects. | A listing lacks a file that has been created. |
 //! | fsync, unlock, rename, link and removal wait for all sets. | A manifest is published, and its files never come. |
-//! | After a loss, every change fails until the next mount. | Some files are missing, and tar exits with 0. |
+//! | After the loss of an entry or a buffer, every change fails until the next mount. | Some files are missing, and tar exits with 0. |
 
 mod delegations;
 mod entries;
@@ -46,7 +48,7 @@ const ATTEMPTS_MAX: usize = 6;
 #[derive(Debug, Default)]
 pub(super) struct ChangeLogs {
     by_set: Mutex<BTreeMap<SetIndex, Arc<ChangeLog>>>,
-    /// Set when an entry is lost. Its record passes that on to the successors of this process.
+    /// Set when an entry or a buffered write is lost. Its record passes that on to the successors of this process.
     loss: OnceLock<Record>,
     /// Nothing is logged before this time.
     suspended_until_ms: AtomicU64,
@@ -81,7 +83,7 @@ enum Obstacle {
 }
 
 impl ChangeLogs {
-    /// Fails with EIO if logged changes have been lost.
+    /// Fails with EIO if logged or buffered changes have been lost.
     pub fn check(&self) -> FsResult<()> {
         self.loss.get().map_or(Ok(()), |_| Err(FsError::Io))
     }
@@ -187,10 +189,12 @@ impl Fs {
             call.idempotency,
             Idempotency::Overwrites | Idempotency::NonIdempotent
         );
-        if is_change
-            && let [data::Op { op: Some(op) }] = &call.ops[..]
-            && !matches!(op, Op::Update(_))
-        {
+        // A batch of buffered writes has had its place in the order since they were accepted.
+        if !is_change || ordering::is_flush(&call) {
+            return log.send_in_order(call, send);
+        }
+        self.flush_buffers_of(call.caller, session)?;
+        if let [data::Op { op: Some(op) }] = &call.ops[..] {
             for _ in 0..ATTEMPTS_MAX {
                 call.precondition.map_or(Ok(()), |it| it.check())?;
                 match self.try_log(&log, op, &call) {
@@ -209,7 +213,8 @@ impl Fs {
                 }
             }
         }
-        log.send_in_order(call, send)
+        // What it has waited for may have been lost.
+        log.send_in_order(call, |it| self.change_logs.check().and_then(|()| send(it)))
     }
 
     fn try_log(&self, log: &ChangeLog, op: &Op, call: &Call<'_>) -> Result<data::Result, Obstacle> {

@@ -63,8 +63,9 @@ impl Fs {
         fs.names
             .lock()
             .inherit(|node| fs.inodes.gfid(node).ok(), mortar_sys::now());
-        fs.inherit_handles(unanswered);
+        // The log names a path, which says more than the inode of a lost buffer.
         fs.inherit_change_logs();
+        fs.inherit_handles(unanswered);
         for queued in fs.store().inherit::<mount::Invalidation>() {
             let node = NodeId(queued.node);
             match &queued.name {

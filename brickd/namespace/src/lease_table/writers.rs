@@ -8,10 +8,13 @@ use mortar_common::{Gfid, SessionId};
 use mortar_proto::data::{Recall, RecallCause};
 use mortar_proto::lease::LeaseKey;
 
+use super::stalls::WriteRecall;
 use super::{Author, LEASE_WAIT_MS, LeaseTable, RecallStage, Stamp};
 
-/// Maximum wait for a holder that keeps sending requests, but does not complete its flush.
+/// Maximum wait for a holder that keeps sending requests, but does not flush its buffers or its log.
 pub const FLUSH_WAIT_MAX_MS: u64 = 30_000;
+/// A session that has been awaited for this long is reported, and gets no further write lease.
+pub const STALLED_AFTER_MS: u64 = 3_000;
 /// How long a healthy client may need to reach the primary after an outage: it waits for a heartbeat,
 /// a probe or a TCP retransmission. With the default ping timeout, a failover stays below 10 s even if
 /// the writer has failed too.
@@ -20,8 +23,7 @@ pub const WRITER_GRACE_MS: u64 = 2_500;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Writer {
     pub index: usize,
-    /// The number and the time of the recall.
-    recall: Option<(u64, u64)>,
+    recall: Option<WriteRecall>,
 }
 
 fn recall_of(file: Gfid, cause: RecallCause) -> Recall {
@@ -43,6 +45,7 @@ impl LeaseTable {
             .is_none_or(|it| it <= now_ms)
             && !self.is_held_by_other(file, Some(session))
             && self.writers.get(&file).is_none_or(|it| it.recall.is_none())
+            && self.flush_stall_ms(session, now_ms) < STALLED_AFTER_MS
             && !self.changes.is_contended(LeaseKey::write(file), now_ms);
         if is_free {
             self.add_writer(file, session);
@@ -89,6 +92,11 @@ impl LeaseTable {
             .is_some_and(|it| self.holders[it.index].session != session)
     }
 
+    /// Returns the session that has the write lease on `file`.
+    pub fn writer_of(&self, file: Gfid) -> Option<SessionId> {
+        self.holders[self.writers.get(&file)?.index].session
+    }
+
     /// Asks `session` to return the delegation of `directory`. The root stands for all.
     pub fn recall_delegation(&mut self, session: SessionId, directory: Gfid) {
         let index = self.index_of(session);
@@ -104,6 +112,7 @@ impl LeaseTable {
             .flat_map(|it| it.iter())
             .map(|it| &self.holders[it]);
         holders.any(|it| it.session != Some(session) && now_ms < it.lease_ms)
+            || self.cached_names.contains(directory, now_ms)
             || self
                 .changes
                 .last_change_ms(LeaseKey::write(directory), now_ms)
@@ -156,30 +165,40 @@ impl LeaseTable {
             .writers
             .get(&file)
             .filter(|_| self.has_other_writer(file, session))?;
-        let (number, recalled_ms) = recall.unwrap_or_else(|| {
+        let recall = recall.unwrap_or_else(|| {
             self.push(index, recall_of(file, RecallCause::RecallRevoked));
-            (self.holders[index].last_recall, now_ms)
+            WriteRecall {
+                number: self.holders[index].last_recall,
+                since_ms: now_ms,
+            }
         });
         self.writers.insert(
             file,
             Writer {
                 index,
-                recall: Some((number, recalled_ms)),
+                recall: Some(recall),
             },
         );
-        let holder = &self.holders[index];
+        let holder = &mut self.holders[index];
+        let is_owed = holder.acked.dropped < recall.number && !holder.is_idle();
+        // A holder that is stuck delays the others once, and not for each of its files.
+        let oldest = match is_owed {
+            true => *holder.owed.flush.get_or_insert(recall),
+            false => recall,
+        };
         // A slow disk or replica must not make the holder look silent.
         let active_ms = self
             .changes
             .last_change_ms(LeaseKey::object(file), now_ms)
             .max(holder.heard_ms)
-            .max(recalled_ms);
+            .max(recall.since_ms);
         let until_ms = holder
             .lease_ms
             .max(active_ms + LEASE_WAIT_MS)
+            .min(oldest.since_ms + FLUSH_WAIT_MAX_MS)
             .max(self.writers_until_ms)
-            .min(recalled_ms + FLUSH_WAIT_MAX_MS);
-        if holder.acked.dropped < number && !holder.is_idle() && now_ms < until_ms {
+            .min(recall.since_ms + FLUSH_WAIT_MAX_MS);
+        if is_owed && now_ms < until_ms {
             return Some(until_ms);
         }
         self.remove_writer(file);

@@ -14,6 +14,7 @@ use mortar_sys::HashSet;
 use super::context::{DIRECTORY_OBJECTS, PERMISSIONS, S_IFDIR, S_IFMT, S_IFREG, object_of};
 use super::update::write_steps;
 use super::{Context, Plan, PlanError, Planned, check_keys, is_internal, plan};
+use crate::session_state::SessionTable;
 
 /// The most disk space that one entry needs.
 const ENTRY_BYTES_MAX: u64 = 2 * UPDATE_BYTES_MAX as u64;
@@ -88,7 +89,15 @@ pub fn plan_logged(op: &Op, logged: &Logged, context: &Context<'_>) -> Result<Pl
         Some(OpKind::Create(create))
             if create.exclusive && create.gfid.is_some_and(|it| context.has_home_here(it, 0)) =>
         {
-            match plan(op, &context)? {
+            // The size of a log bounds its excess over the limit of open files.
+            let is_at_limit = create.open && !context.session_is(SessionTable::can_add_open);
+            let unopened = is_at_limit.then(|| {
+                Op::from(OpKind::Create(Create {
+                    open: false,
+                    ..create.clone()
+                }))
+            });
+            match plan(unopened.as_ref().unwrap_or(op), &context)? {
                 Plan::Ready(planned) => Ok(check_keys(
                     amend(&planned, create, logged, &context)?,
                     &context,
@@ -132,7 +141,8 @@ fn amend(
             logged.gid,
         );
         // Only the last step has the session as its origin.
-        if std::mem::take(&mut step.open) {
+        step.open = false;
+        if op.open {
             step.opened_by = context.session()?.0;
         }
     }

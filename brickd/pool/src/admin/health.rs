@@ -179,7 +179,7 @@ pub fn snapshot_problems(status: &VolumeStatusReply) -> Vec<String> {
     found
 }
 
-/// Returns a problem message, with its fix, for the mounts that have lost logged changes.
+/// Returns a problem message, with its fix, for the mounts that have lost logged changes, or fail to send them.
 pub fn mount_problems(status: &VolumeStatusReply) -> Vec<String> {
     let primaries = status
         .bricks
@@ -187,18 +187,24 @@ pub fn mount_problems(status: &VolumeStatusReply) -> Vec<String> {
         .filter(|it| it.role() == CopyRole::CopyPrimary);
     let all: BTreeSet<String> = primaries
         .flat_map(|it| &it.clients)
-        .filter(|it| it.log_status() == LogStatus::LogLost)
-        .map(|it| {
-            format!(
-                "the mount on {}:{} has lost logged changes, and refuses further ones: unmount it, \
-                 mount it again, and repeat the work since the last fsync",
-                it.host, it.mount_point
-            )
+        .filter_map(|it| {
+            let problem = match it.log_status() {
+                LogStatus::LogLost => {
+                    "has lost logged changes, and refuses further ones: unmount it, mount it again, \
+                     and repeat the work since the last fsync"
+                }
+                LogStatus::LogNone | LogStatus::LogIntact => it.stalled_secs.map(|_| {
+                    "has not sent the changes that it has buffered, although it responds, and so \
+                     delays other mounts: check that host's network, especially its MTU"
+                })?,
+            };
+            Some(format!("the mount on {}:{} {problem}", it.host, it.mount_point))
         })
         .collect();
     let unlisted = all.len().saturating_sub(LISTED_MOUNTS_MAX);
-    let rest =
-        (unlisted > 0).then(|| format!("further mounts that have lost logged changes: {unlisted}"));
+    let rest = (unlisted > 0).then(|| {
+        format!("further mounts that have lost logged changes, or fail to send them: {unlisted}")
+    });
     all.into_iter()
         .take(LISTED_MOUNTS_MAX)
         .chain(rest)

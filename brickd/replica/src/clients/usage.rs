@@ -195,19 +195,24 @@ impl Replica {
         let sessions = session_state.sessions();
         let states = sessions.iter().filter_map(|session| {
             let state = session_state.session_state(*session)?;
-            Some(ClientState {
+            let client = ClientState {
                 host: state.host,
                 pid: state.pid,
                 mount_point: state.mount_point,
                 session: session.0,
                 silent_secs: state.silence.and_then(|it| Some(it.silent_ms? / 1000)),
                 ..ClientState::default()
-            })
+            };
+            Some((client, state.mount))
         });
-        let mut states = Vec::from_iter(
-            states.filter(|it| it.mount_point != mortar_proto::INTER_SET_MOUNT_POINT),
+        let mounts = Vec::from_iter(
+            states.filter(|it| it.0.mount_point != mortar_proto::INTER_SET_MOUNT_POINT),
         );
         drop(session_state);
+        let mut states = Vec::from_iter(mounts.into_iter().map(|(client, mount)| ClientState {
+            stalled_secs: self.stalled_secs(SessionId(client.session), mount),
+            ..client
+        }));
         self.usage.retain_sessions(&sessions);
         let clients = self.usage.clients();
         for state in &mut states {

@@ -3,24 +3,28 @@
 //!
 //! A change waits under its conflict keys, so a recalled name is really about to change.
 
+mod cached_names;
 mod delegations;
+mod stalled_sessions;
 mod writes;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use brickd_namespace::lease_table::{
-    Author, BrokenKey, LEASE_WAIT_MS, RecallStage, Served, Stamp, Takeover, WRITER_GRACE_MS,
-    broken_by_migration,
+    Author, BatchId, BrokenKey, LEASE_WAIT_MS, RecallStage, Served, Stamp, Takeover,
+    WRITER_GRACE_MS, broken_by_migration,
 };
 use brickd_namespace::session_state::{SessionStatus, SessionTable};
 use mortar_common::ids::random_id;
 use mortar_common::{Gfid, SessionId};
+use mortar_proto::data::op::Op;
 use mortar_proto::data::{self, LeaseReply, LeaseStatus, Request};
 use mortar_proto::lease::facts::{Fact, facts_of};
 use mortar_proto::wire::LEVEL_LEASES;
 use mortar_sys::{MutexGuard, Signal, now_ms};
 
+use crate::clients::invalidated_dentries::DENTRY_TTL_MS;
 use crate::core::Predecessor;
 use crate::{Replica, RequestHandler};
 
@@ -67,6 +71,26 @@ impl Drop for Recalled<'_> {
     }
 }
 
+/// A request that is being executed.
+pub(super) struct Arrival<'a> {
+    replica: &'a Replica,
+    session: SessionId,
+    began: Stamp,
+    /// Set if it is a batch of a change log that has not been answered before.
+    batch: Option<BatchId>,
+    has_results: bool,
+}
+
+impl Drop for Arrival<'_> {
+    fn drop(&mut self) {
+        if self.batch.is_some() {
+            let answered = self.batch.filter(|_| self.has_results);
+            let mut state = self.replica.lock_session_state();
+            state.leases.end_batch(self.session, answered, now_ms());
+        }
+    }
+}
+
 /// Returns the identity of `request` in the lease table.
 pub fn author_of(request: &Request) -> Author {
     match SessionId::from_wire(request.session).filter(|_| !request.for_set) {
@@ -100,6 +124,7 @@ impl Replica {
             known_until_ms: known_ms + LEASE_WAIT_MS,
             unknown_until_ms: unknown_ms + LEASE_WAIT_MS,
             writers_until_ms,
+            names_until_ms: known_ms.max(unknown_ms) + DENTRY_TTL_MS,
         });
     }
 
@@ -121,24 +146,51 @@ impl Replica {
     }
 
     /// Records the acknowledgements in `request`, which is about to be executed.
-    pub(super) fn receive_lease(&self, request: &Request) -> Stamp {
+    pub(super) fn receive_lease(&self, request: &Request) -> Arrival<'_> {
         let (session, mut state) = (SessionId(request.session), self.lock_session_state());
         state.leases.record_contact(session, now_ms());
         let began = state.leases.receive(session, request.lease.as_ref());
+        cached_names::record(&mut state, request);
+        if matches!(
+            request.ops.first().and_then(|it| it.op.as_ref()),
+            Some(Op::Delegate(_))
+        ) {
+            state.forget_returned(session);
+        }
+        let is_batch = !request.logged.is_empty();
+        let batch = Some((request.slot, request.seq))
+            .filter(|it| is_batch && state.leases.begin_batch(session, *it));
         drop(state);
         self.leases.acknowledged.notify_all();
-        began
+        if is_batch && batch.is_none() {
+            self.with_recalls(|it| it.evicted.forget(session));
+        }
+        Arrival {
+            replica: self,
+            session,
+            began,
+            batch,
+            has_results: false,
+        }
     }
 
     /// Returns the lease part of the reply to `request`.
     pub(super) fn lease_reply(
         &self,
         request: &Request,
-        began: Stamp,
+        mut arrival: Arrival<'_>,
         results: &[data::Result],
         handler: &dyn RequestHandler,
     ) -> Option<LeaseReply> {
-        let renews = request.lease?.renew;
+        arrival.has_results = true;
+        let began = arrival.began;
+        drop(arrival);
+        let Some(renews) = request.lease.map(|it| it.renew) else {
+            if cached_names::directories_of(request).next().is_some() {
+                cached_names::record(&mut self.lock_session_state(), request);
+            }
+            return None;
+        };
         let mut facts = facts_of(request, results);
         self.review_delegations(request, results);
         facts.retain(|fact| match *fact {

@@ -409,6 +409,10 @@ impl Session {
             "" => "not the primary",
             reason => reason,
         };
+        // The primary's reason explains more than the redirects of its backups.
+        if reply.primary == brick.brick.0 {
+            search.rejected(format!("{brick}: {reason}"));
+        }
         search.failed(brick.brick, format!("{brick}: {reason}"));
     }
 }

@@ -8,7 +8,7 @@ use mortar_common::placement::policy::{
 };
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::op::Op;
-use mortar_proto::data::{Begins, Delegate, DelegationTerms, Presence};
+use mortar_proto::data::{Begins, Delegate, DelegationTerms, Object, Presence};
 use mortar_proto::delegation::DELEGATIONS_MAX;
 use mortar_proto::lease::LeaseKey;
 use mortar_sys::HashMap;
@@ -26,10 +26,13 @@ const SWEEP_INTERVAL_MS: u64 = 100;
 const RETRY_AFTER_MS: u64 = 500;
 /// Maximum number of refusals that are remembered. With more, no delegation is requested.
 const REFUSALS_MAX: usize = 32;
+/// The longest target of a symlink, if the primary does not state it. XFS stores no more.
+const ASSUMED_TARGET_BYTES_MAX: u32 = 1023;
 
 #[derive(Debug, Default)]
 struct Delegation {
-    /// `None` while the request is in flight.
+    /// `None` while the request is in flight. Its link count includes the subdirectories that this mount may
+    /// have added since.
     terms: Option<DelegationTerms>,
     last_entry: u64,
     used_ms: u64,
@@ -81,6 +84,23 @@ impl Delegation {
             folders: code(NewKind::Directory, hints.folders),
             ..hints
         }
+    }
+}
+
+fn target_bytes_max(terms: &DelegationTerms) -> u32 {
+    match terms.target_bytes_max {
+        0 => ASSUMED_TARGET_BYTES_MAX,
+        stated => stated,
+    }
+}
+
+/// Returns whether the planner is certain to accept another subdirectory. The link count of `parent` includes
+/// it, or is 1 if the volume does not count the subdirectories.
+fn fits_subdirectory(terms: &DelegationTerms, parent: &Object) -> bool {
+    match (terms.links_max, terms.links) {
+        (0, _) => true,
+        (max, 0) => (2..=max).contains(&parent.nlink),
+        (max, links) => links < max,
     }
 }
 
@@ -157,17 +177,36 @@ impl Delegations {
             .insert(is_local.then_some(directory), now_ms + RETRY_AFTER_MS);
     }
 
+    /// Records that `directory` may have got another subdirectory.
+    pub fn record_subdirectory(&mut self, directory: Gfid) {
+        let terms = self
+            .held
+            .get_mut(&directory)
+            .and_then(|it| it.terms.as_mut());
+        if let Some(terms) = terms.filter(|it| it.links > 0) {
+            terms.links = terms.links.saturating_add(1);
+        }
+    }
+
     /// Applies the terms of the directory to a create. A new directory is delegated too. Returns `None` at a limit.
     pub fn admit(&mut self, change: &mut Prediction, overlay: &mut Overlay) -> Option<()> {
         let (Op::Create(_), [object, parent]) = (&change.op, &mut change.objects[..]) else {
             return Some(());
         };
         let (gfid, directory) = object.gfid.zip(parent.gfid)?;
+        let terms = self.held.get(&directory)?.terms.as_ref()?;
+        if object.is_symlink() && object.size > target_bytes_max(terms).into() {
+            return None;
+        }
         if object.is_dir() {
-            let terms = self.held.get(&directory)?.terms.clone().filter(|it| {
-                (it.links_max == 0 || parent.nlink < it.links_max)
-                    && self.held.len() < DELEGATIONS_MAX
-            })?;
+            if !fits_subdirectory(terms, parent) || self.held.len() >= DELEGATIONS_MAX {
+                return None;
+            }
+            let terms = DelegationTerms {
+                links: object.nlink,
+                ..terms.clone()
+            };
+            self.record_subdirectory(directory);
             self.record_request(gfid, overlay)
                 .record_grant(gfid, &terms, 0);
             object.presence = if terms.is_inherited {
@@ -256,6 +295,94 @@ impl Delegations {
         op.returned.iter().for_each(|it| _ = self.held.remove(it));
         if op.returns_all {
             self.answered = Some(overlay.total_recalls);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mortar_proto::data::{Create, Time};
+
+    use super::*;
+
+    const PARENT: Gfid = Gfid { hi: 9, lo: 1 };
+
+    fn granted(terms: DelegationTerms) -> Delegations {
+        let mut delegations = Delegations::default();
+        delegations.record_grant(PARENT, &terms, 0);
+        delegations
+    }
+
+    /// Returns whether `new` may be logged in a directory whose subdirectories the volume does not count.
+    fn admits(delegations: &mut Delegations, new: Object) -> bool {
+        let parent = Object {
+            gfid: Some(PARENT),
+            mode: libc::S_IFDIR,
+            nlink: 1,
+            ..Object::default()
+        };
+        let mut change = Prediction {
+            op: Op::Create(Create::default()),
+            time: Time::default(),
+            directories: [PARENT; 2],
+            objects: vec![new, parent],
+            names: Vec::new(),
+        };
+        delegations
+            .admit(&mut change, &mut Overlay::default())
+            .is_some()
+    }
+
+    fn directory(lo: u64) -> Object {
+        Object {
+            gfid: Some(Gfid { hi: 8, lo }),
+            mode: libc::S_IFDIR,
+            nlink: 2,
+            ..Object::default()
+        }
+    }
+
+    #[test]
+    fn logged_and_sent_subdirectories_count_towards_the_link_limit() {
+        let mut delegations = granted(DelegationTerms {
+            links_max: 65_000,
+            links: 64_997,
+            ..DelegationTerms::default()
+        });
+        delegations.record_subdirectory(PARENT);
+        let admitted = [1, 2, 3].map(|it| admits(&mut delegations, directory(it)));
+        assert_eq!(admitted, [true, true, false]);
+    }
+
+    #[test]
+    fn an_unknown_link_count_admits_no_subdirectory() {
+        let mut delegations = granted(DelegationTerms {
+            links_max: 65_000,
+            ..DelegationTerms::default()
+        });
+        delegations.record_subdirectory(PARENT);
+        assert!(!admits(&mut delegations, directory(1)));
+    }
+
+    #[test]
+    fn a_symlink_is_logged_only_if_the_bricks_can_store_it() {
+        for (stated, longest) in [(0, 1023), (500, 500), (4095, 4095)] {
+            let mut delegations = granted(DelegationTerms {
+                target_bytes_max: stated,
+                ..DelegationTerms::default()
+            });
+            let admitted = [longest, longest + 1].map(|size| {
+                let mode = libc::S_IFLNK;
+                admits(
+                    &mut delegations,
+                    Object {
+                        mode,
+                        size,
+                        ..directory(1)
+                    },
+                )
+            });
+            assert_eq!(admitted, [true, false]);
         }
     }
 }

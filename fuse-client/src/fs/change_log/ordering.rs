@@ -4,7 +4,7 @@ use mortar_client::lease::Overlay;
 use mortar_client::session::{Call, CallReply, Idempotency, Session};
 use mortar_common::Gfid;
 use mortar_proto::data::op::Op;
-use mortar_proto::data::{Caller, LockType};
+use mortar_proto::data::{Caller, LockType, RenameMode};
 use mortar_proto::lease::LeaseKey;
 use mortar_proto::routing_target;
 
@@ -26,6 +26,34 @@ fn objects_of(op: &Op) -> impl Iterator<Item = Gfid> {
         _ => [None; 3],
     };
     others.into_iter().chain([routing_target(op)]).flatten()
+}
+
+/// Returns whether `call` sends a batch of buffered writes.
+pub(super) fn is_flush(call: &Call<'_>) -> bool {
+    call.ops
+        .iter()
+        .any(|it| matches!(it.op, Some(Op::Update(_))))
+}
+
+/// Returns the directories to which `op` may add a subdirectory.
+fn gains_subdirectory(op: &Op) -> [Option<Gfid>; 2] {
+    if let Op::Create(it) = op {
+        [
+            it.parent
+                .filter(|_| it.mode & libc::S_IFMT == libc::S_IFDIR),
+            None,
+        ]
+    } else if let Op::Rename(it) = op
+        && it.from_parent != it.to_parent
+    {
+        [
+            it.to_parent,
+            it.from_parent
+                .filter(|_| it.how() == RenameMode::RenameExchange),
+        ]
+    } else {
+        [None; 2]
+    }
 }
 
 /// Returns the last entry that can affect `op`.
@@ -82,15 +110,14 @@ impl ChangeLog {
         }
         let objects = Vec::from_iter(ops().flat_map(objects_of));
         self.state.lock().busy.extend(&objects);
-        // Two mounts would wait for each other's buffered writes.
-        let awaited = match call.idempotency == Idempotency::Repeatable
-            || ops().any(|it| matches!(it, Op::Update(_)))
-        {
+        // Two mounts would wait for each other's buffered writes. The log was empty when those were accepted.
+        let awaited = match call.idempotency == Idempotency::Repeatable || is_flush(&call) {
             true => own_entries(&self.session.lease_cache().overlay),
             false => ALL,
         };
         let changes_terms = ops().any(|it| matches!(it, Op::Setxattr(_) | Op::Removexattr(_)));
         let is_rename = ops().any(|it| matches!(it, Op::Rename(_)));
+        let gaining = Vec::from_iter(ops().flat_map(gains_subdirectory).flatten());
         let reply = self.flush(call.caller, awaited).and_then(|()| send(call));
         // A rename between sets that has failed may still be unfinished.
         let ends_delegations = changes_terms
@@ -99,6 +126,10 @@ impl ChangeLog {
                     .as_ref()
                     .is_ok_and(|it| it.results.iter().all(|it| it.errno == 0));
         let mut state = self.state.lock();
+        // Even a request that has failed may have been applied.
+        for directory in gaining {
+            state.delegations.record_subdirectory(directory);
+        }
         for object in objects {
             state
                 .busy
@@ -130,7 +161,8 @@ impl Fs {
         if is_unlock || matches!(op, Op::ReleaseOwner(_)) {
             return self.flush_logs(caller);
         }
-        if matches!(op, Op::Fsync(_)) {
+        if let Op::Fsync(sync) = op {
+            self.flush_buffers_except(caller, sync.gfid)?;
             return self
                 .flush_logs(caller)
                 .and_then(|()| self.change_logs.check());
@@ -147,6 +179,12 @@ impl Fs {
                 .try_for_each(|it| it.flush(caller, ALL))?;
         }
         Ok(())
+    }
+
+    /// Returns whether the log of `session` has entries that the primary may lack.
+    pub(in crate::fs) fn has_unsent_entries(&self, session: &Session) -> bool {
+        self.log_of(session)
+            .is_some_and(|it| it.state.lock().entries.oldest().is_some())
     }
 
     /// Blocks until the present entries of all logs are acknowledged or lost.

@@ -1,4 +1,5 @@
-//! Decides from the cache whether a change is certain to succeed, and what its effects are.
+//! Decides from the cache whether a change is certain to succeed, and what its effects are. The limits of the
+//! bricks come with a delegation, and are applied in `delegations.rs`.
 
 use bytes::Bytes;
 use mortar_client::lease::{DirTimes, LeaseCache, Overlay};
@@ -13,8 +14,6 @@ use mortar_proto::lease::facts::Target;
 
 const BLOCK_BYTES: u64 = 4096;
 const SECTOR_BYTES: u64 = 512;
-/// XFS stores no longer target of a symlink.
-const TARGET_BYTES_MAX: usize = 1023;
 /// The version of a new file's content. No stored file has it, because the first change opens a session.
 const NEW_DATA_COUNTER: u64 = 1;
 /// Predicted attributes have counters from here on, so that no reply in flight replaces them.
@@ -138,9 +137,7 @@ impl Predictor<'_> {
         let (nlink, size, data_counter) = match op.mode & libc::S_IFMT {
             libc::S_IFREG => (1, 0, NEW_DATA_COUNTER),
             libc::S_IFDIR => (2, BLOCK_BYTES, 0),
-            libc::S_IFLNK if (1..=TARGET_BYTES_MAX).contains(&op.target.len()) => {
-                (1, op.target.len() as u64, NEW_DATA_COUNTER)
-            }
+            libc::S_IFLNK if !op.target.is_empty() => (1, op.target.len() as u64, NEW_DATA_COUNTER),
             _ => return None,
         };
         let object = Object {

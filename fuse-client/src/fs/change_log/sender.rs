@@ -5,7 +5,7 @@ use std::sync::{Arc, Once, Weak};
 use std::time::{Duration, Instant};
 
 use mortar_client::session::{Call, Idempotency, Session, WaitPolicy};
-use mortar_common::FsError;
+use mortar_common::{FsError, Gfid};
 use mortar_proto::data::op::Op;
 use mortar_proto::data::{Caller, Delegate, LogStatus};
 use mortar_proto::mount::Backlog;
@@ -174,12 +174,26 @@ impl Fs {
         log.progress.notify_all();
     }
 
+    /// With `write-behind=full`, fails the mount because buffered writes to `file` are lost. Its user relies
+    /// on one fsync for all files, and later changes would leave no prefix.
+    pub(in crate::fs) fn fail_after_lost_writes(&self, file: Gfid) {
+        if self.settings.write_behind == WriteBehind::Full && self.change_logs.check().is_ok() {
+            let name = format!("<inode {}>", file.ino()).into_bytes();
+            let first = Backlog {
+                directory: None,
+                name,
+            };
+            self.record_lost_changes(&first, "buffered writes to that file are lost");
+        }
+    }
+
     fn record_lost_changes(&self, first: &Backlog, cause: &str) {
         self.change_logs
             .loss
             .get_or_init(|| self.store().insert(first));
-        let ancestors = self
-            .cached_ancestors(self.inodes.node(first.directory.unwrap_or_default()))
+        let ancestors = first
+            .directory
+            .and_then(|it| self.cached_ancestors(self.inodes.node(it)).ok())
             .unwrap_or_default();
         let names = Vec::from_iter(
             ancestors

@@ -5,6 +5,9 @@
 //! | close and fsync, which also report errors | A container exits, and its output is lost. |
 //! | any other use of the file, including stat | The mtime changes after git has noted it. |
 //! | unlock, rename, link and removal, for all files | A file is published, and its data never comes. |
+//!
+//! With `write-behind=full`, a crash must leave a prefix of each replica set's changes. So a set then has one
+//! buffered file with one batch in flight, and only while its change log is empty.
 
 mod buffer;
 mod flusher;
@@ -23,7 +26,7 @@ use crate::fs::InFlight;
 use crate::fs::locking::lock_fence::{Fence, NeededLocks};
 use crate::fs::{Fs, FsResult};
 use crate::options::WriteBehind;
-use buffer::FileBuffer;
+use buffer::{BatchOrder, FileBuffer};
 
 pub(in crate::fs) use buffer::Change;
 
@@ -80,14 +83,21 @@ impl WriteBuffers {
         file: Option<Gfid>,
         waiting: impl Fn(&Session) -> WaitPolicy,
     ) -> FsResult<()> {
+        self.flush_where(|it| file.is_none_or(|file| file == it.gfid), waiting)
+    }
+
+    fn flush_where(
+        &self,
+        is_selected: impl Fn(&DirtyFile) -> bool,
+        waiting: impl Fn(&Session) -> WaitPolicy,
+    ) -> FsResult<()> {
         let (mut state, mut policy) = (self.lock(), None);
         if state.files.is_empty() {
             return Ok(());
         }
         let last = state.last_number;
         let is_awaited = |it: &DirtyFile| {
-            file.is_none_or(|file| file == it.gfid)
-                && it.buffer.batches().any(|batch| batch.number <= last)
+            is_selected(it) && it.buffer.batches().any(|batch| batch.number <= last)
         };
         for dirty in state.files.values_mut().filter(|it| is_awaited(it)) {
             dirty.buffer.hurry();
@@ -131,8 +141,13 @@ impl Fs {
         }
         .check()?;
         let (session, buffers) = (self.session_of(gfid)?, &self.write_behind);
+        if self.has_unsent_entries(&session) {
+            return Ok(false);
+        }
         let mut state = buffers.lock();
         loop {
+            // A loss is recorded before its log or buffer becomes empty.
+            self.change_logs.check()?;
             let now_ms = now_ms();
             state.last_number += 1;
             let number = state.last_number;
@@ -177,7 +192,13 @@ impl Fs {
             None => state.files.len() < DIRTY_FILES_MAX,
         };
         let is_overdue = state.files.values().any(|it| it.buffer.is_overdue(now_ms));
+        let order = match self.settings.write_behind {
+            WriteBehind::Full => BatchOrder::Strict,
+            WriteBehind::VolumeDefault | WriteBehind::Never => BatchOrder::Overlapping,
+        };
+        let is_rival = |it: &DirtyFile| it.gfid != gfid && Arc::ptr_eq(&it.session, session);
         if !has_room
+            || order == BatchOrder::Strict && state.files.values().any(is_rival)
             || now_ms < state.suspended_until_ms
             || is_overdue
             || !session.leased()?.mark_dirty(gfid, now_ms)
@@ -199,7 +220,7 @@ impl Fs {
                 DirtyFile {
                     gfid,
                     session: session.clone(),
-                    buffer: FileBuffer::default(),
+                    buffer: FileBuffer::new(order),
                     _record: self
                         .store()
                         .insert(&mortar_proto::mount::Buffered { file: Some(gfid) }),
@@ -263,6 +284,28 @@ impl Fs {
             .flush(Some(file), |it| it.wait_policy(&caller))
     }
 
+    /// Blocks until the changes buffered for the replica set of `session` are applied or have failed.
+    pub(in crate::fs) fn flush_buffers_of(
+        &self,
+        caller: Caller,
+        session: &Session,
+    ) -> FsResult<()> {
+        self.write_behind.flush_where(
+            |it| it.session.set() == session.set(),
+            |it| it.wait_policy(&caller),
+        )
+    }
+
+    /// Blocks until the changes buffered for all files but `file` are applied or have failed.
+    pub(in crate::fs) fn flush_buffers_except(
+        &self,
+        caller: Caller,
+        file: Option<Gfid>,
+    ) -> FsResult<()> {
+        self.write_behind
+            .flush_where(|it| Some(it.gfid) != file, |it| it.wait_policy(&caller))
+    }
+
     /// Buffers nothing for the time `pause`, because this process is about to end. Flushes all files.
     ///
     /// # Errors
@@ -290,6 +333,7 @@ impl Fs {
             .get_mut(&file)
             .and_then(|it| it.buffer.add_sync(op));
         self.flush_writes(caller, file)?;
+        self.change_logs.check()?;
         Ok(sync.is_some_and(|it| it.succeeded.get().is_some()))
     }
 

@@ -143,6 +143,9 @@ pub(super) fn release_links(set: &Distributor, record: Record) -> Result<(), Ski
             super::history::release(set, record.id, place, &object)?;
             continue;
         }
+        if object.is_dir() {
+            set.expect_cached_names(gfid);
+        }
         let step = match name == pointer::orphan_link_name(gfid) {
             true => unlink_step(record.id, &name, gfid, true),
             false => unseen_rename(

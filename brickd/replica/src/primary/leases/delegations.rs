@@ -3,10 +3,11 @@
 //!
 //! | rule | the failure that it prevents |
 //! |---|---|
-//! | A directory that another mount uses is not delegated. | A dead client stalls a shared directory. |
+//! | A directory that another mount uses is not delegated. | A dead client stalls a shared directory; a mount without leases opens a replaced name. |
 //! | A delegation is replicated. | A new primary tells B that a name which A has created is absent. |
 //! | Any use by another session waits, and holds no conflict key. | B takes a name that A has given out. |
 //! | A silent holder is evicted, not passed over. | A's late unlink destroys what B has synced. |
+//! | So is one that makes no progress for 30 s. | A's heartbeats pass, its log does not, and B waits for ever. |
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,6 +22,7 @@ use mortar_proto::quota::Resource;
 use mortar_proto::wire::LEVEL_DELEGATIONS;
 use mortar_sys::{HashMap, now_ms};
 
+use super::stalled_sessions::{EvictedMounts, is_unresponsive};
 use super::writes::FREE_BYTES_MIN;
 use crate::primary::conflict_scheduler::assert_holds_no_keys;
 use crate::{NotServed, Operation, Replica};
@@ -34,7 +36,7 @@ const COOLDOWNS_MAX: usize = 65_536;
 /// Nothing is delegated for this long after a recall of all delegations.
 const PAUSE_MS: u64 = 300;
 /// How long a request waits for a holder before it is sent again. Another set waits only 2 s for its reply.
-const WAIT_MS_MAX: u64 = 1_500;
+pub(super) const WAIT_MS_MAX: u64 = 1_500;
 /// A holder may not know of a delegation whose grant it has abandoned. After this long it must return all.
 const ESCALATE_AFTER_MS: u64 = 1_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -47,6 +49,7 @@ pub struct Recalls {
     stopping_until_ms: u64,
     /// The directories whose logged rmdir is running.
     removing: Vec<Gfid>,
+    pub(super) evicted: EvictedMounts,
 }
 
 impl Recalls {
@@ -62,7 +65,7 @@ impl Recalls {
     }
 }
 
-/// What a recall does about a holder whose session is silent.
+/// What a recall does about a holder whose session is silent, or whose log is stalled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SilentHolder {
     /// It ends the session, which loses its log.
@@ -83,7 +86,7 @@ fn held_by_others(
 }
 
 impl Replica {
-    fn with_recalls<T>(&self, access: impl FnOnce(&mut Recalls) -> T) -> Option<T> {
+    pub(super) fn with_recalls<T>(&self, access: impl FnOnce(&mut Recalls) -> T) -> Option<T> {
         self.tenure().map(|it| access(&mut it.delegations.lock()))
     }
 
@@ -217,7 +220,7 @@ impl Replica {
         let held = |state: &SessionTable| {
             held_by_others(state, objects.iter().copied(), operation.requester())
         };
-        self.await_returns(SilentHolder::Evict, &held, || ())
+        self.await_returns(SilentHolder::Evict, Some(operation.request), &held, || ())
             .inspect_err(|_| {
                 // The requests of a holder from the other side of a split-brain wait for this merge.
                 if operation.request.split_work() == SplitWork::SplitMerge {
@@ -244,17 +247,17 @@ impl Replica {
         .is_empty()
     }
 
-    /// Waits until only silent sessions hold any of `objects`.
+    /// Waits until only silent or stalled sessions hold any of `objects`.
     pub(crate) fn recall_from_responsive(
         self: &Arc<Self>,
         objects: &[Gfid],
     ) -> Result<(), NotServed> {
         let held = |state: &SessionTable| {
             let mut all = held_by_others(state, objects.iter().copied(), None);
-            all.retain(|it| !state.is_silent(it.1));
+            all.retain(|it| !is_unresponsive(state, it.1));
             all
         };
-        self.await_returns(SilentHolder::Spare, &held, || ())
+        self.await_returns(SilentHolder::Spare, None, &held, || ())
             .map(drop)
     }
 
@@ -269,13 +272,14 @@ impl Replica {
     ) -> Result<(), NotServed> {
         self.await_returns(
             silent,
+            None,
             &|it| held_by_others(it, objects.iter().copied(), None),
             || (),
         )
         .map(drop)
     }
 
-    /// Waits until all sessions but the silent ones have sent their logs, and returned their delegations.
+    /// Waits until all sessions but the silent and the stalled ones have sent their logs, and returned their delegations.
     ///
     /// # Errors
     /// Fails if one takes too long.
@@ -325,11 +329,11 @@ impl Replica {
             state
                 .delegations
                 .sessions()
-                .filter(|it| is_wanted(*it) && !state.is_silent(*it))
+                .filter(|it| is_wanted(*it) && !is_unresponsive(state, *it))
                 .map(|it| (Gfid::ROOT, it))
                 .collect()
         };
-        self.await_returns(SilentHolder::Spare, &held, pause)
+        self.await_returns(SilentHolder::Spare, None, &held, pause)
             .map(drop)
     }
 
@@ -360,10 +364,11 @@ impl Replica {
         }
     }
 
-    /// Recalls what `held` lists until nothing is left. Calls `on_poll` before each look.
+    /// Recalls what `held` lists for `request` until nothing is left. Calls `on_poll` before each look.
     fn await_returns(
         self: &Arc<Self>,
         silent: SilentHolder,
+        request: Option<&Request>,
         held: &dyn Fn(&SessionTable) -> Vec<(Gfid, SessionId)>,
         on_poll: impl Fn(),
     ) -> Result<u64, NotServed> {
@@ -377,9 +382,12 @@ impl Replica {
                 return Ok(state.delegations.ended());
             }
             let (mute, now_ms) = (
-                left.iter().map(|it| it.1).find(|it| state.is_silent(*it)),
+                left.iter()
+                    .map(|it| it.1)
+                    .find(|it| is_unresponsive(&state, *it)),
                 now_ms(),
             );
+            let is_silent = mute.is_some_and(|it| state.is_silent(it));
             drop(state);
             let waited_ms = now_ms - *began_ms.get_or_insert(now_ms);
             let is_primary = self
@@ -389,12 +397,13 @@ impl Replica {
                 || waited_ms > WAIT_MS_MAX
                 || mute.is_some() && silent == SilentHolder::Spare
             {
-                return Err(NotServed::not_ready(
-                    "another mount has not yet sent the changes that it has logged",
-                ));
+                return Err(self.held_up_by(mute.unwrap_or(left[0].1), request));
             }
             if let Some(session) = mute {
-                self.end_silent_session(session, Need::Delegation)?;
+                match is_silent {
+                    true => self.end_silent_session(session, Need::Delegation)?,
+                    false => self.evict_stalled(session)?,
+                }
                 continue;
             }
             let wanted = left.iter().map(|it| {
@@ -411,7 +420,7 @@ impl Replica {
             let mut state = self.lock_session_state();
             for (directory, session) in &wanted {
                 if state.delegations.count(*session) > 0 {
-                    state.leases.recall_delegation(*session, *directory);
+                    state.await_return(*session, *directory, now_ms);
                 }
             }
             self.notify_holders(state);

@@ -13,8 +13,9 @@ use mortar_proto::data::{self, Presence, Request};
 use mortar_sys::{MutexGuard, now_ms};
 use tracing::warn;
 
-use crate::Replica;
+use super::delegations::WAIT_MS_MAX;
 use crate::primary::conflict_scheduler::assert_holds_no_keys;
+use crate::{NotServed, Operation, Replica};
 
 /// With less free space, writes are not buffered, so that write(2) itself reports ENOSPC.
 pub(super) const FREE_BYTES_MIN: u64 = 256 << 20;
@@ -182,8 +183,28 @@ impl Replica {
     /// Blocks until all sessions but `session` have flushed `files`, or are passed over.
     /// The caller must hold no conflict key.
     pub(crate) fn recall_writes(&self, files: &[Gfid], session: Option<SessionId>) {
+        while self.await_flushes(files, session).is_some() {}
+    }
+
+    /// Like [`Replica::recall_writes`], for the sender of `operation`.
+    ///
+    /// # Errors
+    /// Fails if a writer is stalled. The sender then logs its name, and sends the request again.
+    pub(crate) fn recall_writes_for(
+        &self,
+        operation: &Operation<'_>,
+        files: &[Gfid],
+    ) -> Result<(), NotServed> {
+        self.await_flushes(files, operation.requester())
+            .map_or(Ok(()), |it| {
+                Err(self.held_up_by(it, Some(operation.request)))
+            })
+    }
+
+    /// Waits for the writers of `files`. If one is stalled, returns it after a while.
+    fn await_flushes(&self, files: &[Gfid], session: Option<SessionId>) -> Option<SessionId> {
         assert_holds_no_keys();
-        let (began_ms, mut due_ms) = (now_ms(), None);
+        let (began_ms, mut due_ms, mut stalled) = (now_ms(), None, None);
         while !self.is_stopped() {
             let (mut state, now_ms) = self.lock_leases_checked(due_ms);
             let Some(until_ms) = files
@@ -191,20 +212,33 @@ impl Replica {
                 .filter_map(|it| state.leases.recall_write(*it, session, now_ms))
                 .min()
             else {
+                let overdue = stalled.filter(|it| {
+                    let since_ms = state.leases.flush_awaited_since(*it);
+                    since_ms.is_some_and(|it| now_ms >= it + FLUSH_WAIT_MAX_MS)
+                });
                 drop(state);
-                if now_ms >= began_ms + FLUSH_WAIT_MAX_MS {
+                if let Some(writer) = overdue {
                     warn!(
                         volume = self.setting.volume_name,
+                        mount = self.mount_name(writer),
                         "a request has waited {} s for the buffered writes of a mount, and now \
                          continues without them; see that client's log for lost writes",
                         FLUSH_WAIT_MAX_MS / 1_000
                     );
                 }
-                return;
+                return None;
             };
+            stalled = files
+                .iter()
+                .filter_map(|it| state.leases.writer_of(*it))
+                .filter(|it| Some(*it) != session)
+                .find(|it| state.leases.flush_stall_ms(*it, now_ms) >= WAIT_MS_MAX);
             let wait_ms = WAIT_STEP_MS.min(until_ms - now_ms);
             due_ms = Some(now_ms + wait_ms);
             let holders = state.leases.take_notifications();
+            if holders.is_empty() && stalled.is_some() && now_ms >= began_ms + WAIT_MS_MAX {
+                return stalled;
+            }
             if holders.is_empty() {
                 state = self
                     .leases
@@ -214,5 +248,6 @@ impl Replica {
             drop(state);
             holders.into_iter().for_each(|it| self.callbacks.wake(it));
         }
+        None
     }
 }

@@ -141,7 +141,8 @@ impl Replica {
             {
                 // The writer needs the conflict keys to flush.
                 drop((recalled, guard));
-                self.recall_writes(&planned.touched, operation.requester());
+                self.recall_writes_for(operation, &planned.touched)
+                    .map_err(unexecuted)?;
                 continue;
             }
             let pass = match self.admit_next(&mut next, &context) {

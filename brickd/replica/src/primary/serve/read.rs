@@ -148,7 +148,8 @@ impl Replica {
             let bare = page.entries.iter().filter(|it| it.object.is_none());
             files.extend(bare.filter_map(|it| it.gfid));
         }
-        self.recall_writes(&files, operation.requester());
+        self.recall_writes_for(operation, &files)
+            .map_err(NotServed::without_effect)?;
         output.truncate(before);
         self.read_once(operation, others, output)
     }

@@ -90,14 +90,32 @@ impl Batch {
     }
 }
 
+/// Which batches of a file must arrive in the order of their changes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(super) enum BatchOrder {
+    /// Those that overlap. A crash may leave holes.
+    #[default]
+    Overlapping,
+    /// All, so only one is in flight.
+    Strict,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct FileBuffer {
+    order: BatchOrder,
     open: Option<Batch>,
     /// By number, without their data.
     in_flight: BTreeMap<u64, Batch>,
 }
 
 impl FileBuffer {
+    pub fn new(order: BatchOrder) -> Self {
+        FileBuffer {
+            order,
+            ..FileBuffer::default()
+        }
+    }
+
     /// Returns `false` if the open batch must be sent first. A new batch gets `number`, which must be
     /// higher than all earlier ones.
     pub fn add(&mut self, change: Change<'_>, number: u64, now_ms: u64) -> bool {
@@ -149,7 +167,7 @@ impl FileBuffer {
             .filter(|_| self.in_flight.len() < IN_FLIGHT_MAX)?;
         self.in_flight
             .values()
-            .all(|it| !it.conflicts_with(open))
+            .all(|it| self.order == BatchOrder::Overlapping && !it.conflicts_with(open))
             .then_some(open.due_ms)
     }
 

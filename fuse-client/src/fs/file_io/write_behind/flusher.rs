@@ -115,6 +115,7 @@ impl Fs {
             "buffered writes are lost, and the file's descriptors now fail: the disk is full, or this \
              client has crashed, was unresponsive or lost its session"
         );
+        self.fail_after_lost_writes(file);
         self.unsynced.record_dropped(file, self.home_of(file));
         for handle in self.handles.files_of(file) {
             handle.record.record_lost_writes(error);

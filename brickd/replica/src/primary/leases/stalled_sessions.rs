@@ -1,0 +1,127 @@
+//! Names and evicts the sessions that keep responding, but do not send the changes that others wait for.
+//! `brickd/namespace/src/lease_table/stalls.rs` measures the wait.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use brickd_namespace::lease_table::{FLUSH_WAIT_MAX_MS, LEASE_WAIT_MS, STALLED_AFTER_MS};
+use brickd_namespace::session_state::SessionTable;
+use mortar_common::SessionId;
+use mortar_proto::data::Request;
+use mortar_sys::now_ms;
+use tracing::warn;
+
+use crate::{NotServed, Replica};
+
+/// Maximum number of evicted mounts that are remembered. The oldest is forgotten first.
+const EVICTED_MAX: usize = 64;
+/// An evicted mount is reported for at most this long.
+const EVICTED_REPORT_MS: u64 = 600_000;
+
+/// The mounts that were evicted for a stalled log. One whose network is still faulty cannot learn of its loss.
+#[derive(Default)]
+pub(super) struct EvictedMounts(VecDeque<EvictedMount>);
+
+struct EvictedMount {
+    mount: u64,
+    session: SessionId,
+    stalled_since_ms: u64,
+}
+
+impl EvictedMounts {
+    /// Forgets the mount of the ended `session`, whose log has arrived at last.
+    pub fn forget(&mut self, session: SessionId) {
+        self.0.retain(|it| it.session != session);
+    }
+
+    fn add(&mut self, mount: EvictedMount) {
+        self.0.truncate(EVICTED_MAX - 1);
+        self.0.push_front(mount);
+    }
+
+    fn stall_ms(&self, mount: u64, now_ms: u64) -> u64 {
+        let found = self.0.iter().find(|it| it.mount == mount);
+        found
+            .map(|it| now_ms.saturating_sub(it.stalled_since_ms))
+            .filter(|it| *it < EVICTED_REPORT_MS)
+            .unwrap_or(0)
+    }
+}
+
+/// Returns whether it is no use to wait for the log of `session`.
+pub(super) fn is_unresponsive(state: &SessionTable, session: SessionId) -> bool {
+    state.is_silent(session) || state.log_stall_ms(session, now_ms()) >= FLUSH_WAIT_MAX_MS
+}
+
+impl Replica {
+    /// Returns `HOST:MOUNTPOINT` of `session`.
+    pub(super) fn mount_name(&self, session: SessionId) -> String {
+        let state = self.lock_session_state().session_state(session);
+        state.map_or_else(
+            || "an unknown host".to_owned(),
+            |it| format!("{}:{}", it.host, it.mount_point),
+        )
+    }
+
+    /// Returns the status of a `request` that has waited in vain for the changes of `holder`.
+    pub(super) fn held_up_by(&self, holder: SessionId, request: Option<&Request>) -> NotServed {
+        let mount = match request.is_some_and(|it| it.confined_to != 0) {
+            // A confined client must learn nothing about other hosts.
+            true => "another mount".to_owned(),
+            false => format!("the mount on {}", self.mount_name(holder)),
+        };
+        NotServed::not_ready(format!(
+            "{mount} has not sent the changes that it has buffered"
+        ))
+    }
+
+    /// Returns for how long `mount`, whose session is `session`, has been stalled, if it is.
+    pub(crate) fn stalled_secs(&self, session: SessionId, mount: u64) -> Option<u64> {
+        let now_ms = now_ms();
+        let evicted_ms = self.with_recalls(|it| it.evicted.stall_ms(mount, now_ms))?;
+        let state = self.lock_session_state();
+        let stall_ms = evicted_ms
+            .max(state.log_stall_ms(session, now_ms))
+            .max(state.leases.flush_stall_ms(session, now_ms));
+        (stall_ms >= STALLED_AFTER_MS).then_some(stall_ms / 1_000)
+    }
+
+    /// Ends `session`, whose log is stalled. Unlike a silent one, it may still answer from its cache, so its
+    /// lease must run out first.
+    pub(super) fn evict_stalled(self: &Arc<Self>, session: SessionId) -> Result<(), NotServed> {
+        let (name, mut state, now_ms) = (
+            self.mount_name(session),
+            self.lock_session_state(),
+            now_ms(),
+        );
+        let Some(mount) = state.session_state(session).map(|it| it.mount) else {
+            return Ok(());
+        };
+        let stall_ms = state.log_stall_ms(session, now_ms);
+        let suspended_ms = state.suspended_for_ms(session, now_ms).unwrap_or_else(|| {
+            state.suspend(session, now_ms);
+            0
+        });
+        drop(state);
+        mortar_sys::sleep(Duration::from_millis(
+            LEASE_WAIT_MS.saturating_sub(suspended_ms),
+        ));
+        if self.end_session_if(session, |it| it.delegations.count(session) > 0)? {
+            warn!(
+                volume = self.setting.volume_name, %session, mount = name,
+                "evicting a client session: it responds, but has not sent its logged changes for {} s, \
+                 and others need its directory; check that host's network, especially its MTU",
+                stall_ms / 1_000
+            );
+            self.callbacks.remove(session);
+            let evicted = EvictedMount {
+                mount,
+                session,
+                stalled_since_ms: now_ms.saturating_sub(stall_ms),
+            };
+            self.with_recalls(|it| it.evicted.add(evicted));
+        }
+        Ok(())
+    }
+}

@@ -53,7 +53,9 @@ Mount options (-o), in addition to the generic ones (ro, noatime, nosuid, …):
   oom-score-adj=N               OOM score adjustment of the client, -1000 to 1000 [-999]
   log-level=LEVEL               error, warn, info, debug, trace [info]
   log-file=FILE                 [/var/log/mortar/MOUNTPOINT.log]
-  remount                       change ro, noatime, nosuid, nodev, noexec, sync, dirsync of a mount
+  dirsync                       sync each change of a name before it returns
+  sync                          sync each change before it returns
+  remount                       change ro, noatime, nosuid, nodev, noexec of a mount
 GlusterFS's other mount options are accepted and have no effect; a warning names those that matter.
 
 'mount.mortar --restart DIR|--all' moves live mounts to this release. Their programs see a pause.";

@@ -4,6 +4,7 @@
 //! handed off, together with its responder.
 
 mod admission;
+mod durability;
 mod ranges;
 mod snapshots;
 
@@ -14,6 +15,7 @@ use std::time::{Duration, Instant};
 use mortar_common::{FsError, cpu_latency};
 use mortar_proto::data::Caller;
 
+use self::durability::Durability;
 use super::convert::rename_mode;
 use super::reply::{Reply, Responder};
 use super::reply_filter::ReplyFilter;
@@ -95,6 +97,7 @@ pub fn catch_panic(name: &str, node: NodeId, pid: u32, work: impl FnOnce()) {
 pub struct Handler {
     fs: Arc<Fs>,
     write_policy: WritePolicy,
+    durability: Durability,
     inode_width: InodeWidth,
     ids: Option<&'static IdMap>,
 }
@@ -105,6 +108,7 @@ impl Handler {
         Handler {
             fs,
             write_policy: options.write_policy,
+            durability: Durability::of(options.mount_flags()),
             inode_width: options.inode_width,
             ids: None,
         }
@@ -360,7 +364,7 @@ impl Handler {
         let Request { caller, node, op } = request;
         match op {
             Operation::Open(how) => {
-                self.finish_open(node, self.fs.open(caller, node, how), response)
+                self.finish_open(node, self.open_durably(caller, node, how), response)
             }
             Operation::Read {
                 handle,
@@ -403,6 +407,7 @@ impl Handler {
             } => {
                 let range = (offset, len);
                 let outcome = self.fs.fallocate(caller, node, handle, mode, range);
+                let outcome = self.sync_range_change(caller, node, outcome);
                 self.finish_range_change(node, outcome, |()| Reply::Done, response);
             }
             Operation::CopyRange {
@@ -415,6 +420,7 @@ impl Handler {
             } => {
                 let (from, target) = ((handle, offset), (dest, to_handle, to_offset));
                 let outcome = self.fs.copy_range(caller, from, target, len);
+                let outcome = self.sync_range_change(caller, dest, outcome);
                 match outcome.as_ref().and_then(|it| it.result.as_ref()) {
                     Err(FsError::NotSupported | FsError::CrossDevice) => {
                         self.refuse_copy(caller, node, PageRange { offset, len }, response)
@@ -454,10 +460,11 @@ impl Handler {
                 response.complete(reply);
             }
             ref op => {
-                let reply = self
-                    .namespace_op(caller, node, op)
-                    .or_else(|| self.file_op(caller, node, op))
-                    .unwrap_or_else(|| self.other_op(caller, node, op));
+                let reply = self.execute_durably(caller, node, op, || {
+                    self.namespace_op(caller, node, op)
+                        .or_else(|| self.file_op(caller, node, op))
+                        .unwrap_or_else(|| self.other_op(caller, node, op))
+                });
                 let mut reply = self.settle(caller, node, op, reply);
                 let reported = match (op, &mut reply) {
                     (Operation::GetAttr { .. }, Reply::Attrs(attrs, _)) => Some((node, attrs)),
@@ -518,7 +525,7 @@ fn aged(mut reply: Reply, ready_at: Instant) -> Reply {
     let shorten = |timeout: &mut Duration| *timeout = timeout.saturating_sub(delay);
     match &mut reply {
         Reply::Attrs(_, timeout) => shorten(timeout),
-        Reply::Entry(entry) => {
+        Reply::Entry(entry) | Reply::Created { entry, .. } => {
             shorten(&mut entry.entry_timeout);
             shorten(&mut entry.attr_timeout);
         }

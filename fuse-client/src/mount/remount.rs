@@ -1,5 +1,5 @@
 //! `mount -o remount`: changes the flags of an existing mount. The running client is not notified,
-//! because the kernel enforces all of these flags itself.
+//! so only the flags that the kernel enforces itself can change.
 
 use std::time::Duration;
 
@@ -40,6 +40,11 @@ pub(super) fn remount(options: &MountOptions) -> Result<(), String> {
         ));
     }
     let flags = remount_flags(options);
+    if let Some(flag) = changed_client_flag(&mount.options, flags) {
+        return Err(format!(
+            "a remount cannot change the option '{flag}' of {at}: give it as it is now, or unmount and mount again"
+        ));
+    }
     let start = mortar_sys::now();
     loop {
         match mount_remount(&options.mount_point, flags, c"") {
@@ -59,6 +64,16 @@ pub(super) fn remount(options: &MountOptions) -> Result<(), String> {
             }
         }
     }
+}
+
+/// Returns an option that the client implements, and in which `flags` differ from the mount's `present` options.
+fn changed_client_flag(present: &[String], flags: MountFlags) -> Option<&'static str> {
+    let has = |flag| present.iter().any(|it| it == flag);
+    if flags.contains(MountFlags::SYNCHRONOUS) != has("sync") {
+        return Some("sync");
+    }
+    // No option turns it off, and the kernel keeps it.
+    (flags.contains(MountFlags::DIRSYNC) && !has("dirsync")).then_some("dirsync")
 }
 
 fn remount_flags(options: &MountOptions) -> MountFlags {

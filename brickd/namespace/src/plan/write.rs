@@ -69,11 +69,8 @@ pub(super) fn write(op: &Write, context: &Context<'_>) -> Result<Planned, PlanEr
 
 pub(super) fn fsync(op: &Fsync, context: &Context<'_>) -> Result<Planned, PlanError> {
     let gfid = context.gfid_or_previous(op.gfid)?;
-    let object = context.object(gfid)?;
-    // Other replica sets fsync the pointers to their files.
-    if !object.is_file() && !object.is_dir() && !gfid.is_pointer() {
-        return Err(FsError::Invalid.into());
-    }
+    // Any type will do: other replica sets sync pointers, and a mount with `dirsync` syncs all that it creates.
+    context.object(gfid)?;
     let step = FsyncStep {
         gfid: Some(gfid),
         data_only: op.data_only,

@@ -1,4 +1,4 @@
-//! FSYNC, FSYNCDIR.
+//! FSYNC, FSYNCDIR, and the syncs that the mount options `sync` and `dirsync` imply.
 //!
 //! A successful sync covers only the data that the bricks still have. So each is followed by a check for
 //! losses. As on a local disk, a loss is reported once to every handle that was open when it was noticed,
@@ -7,12 +7,13 @@
 use std::time::Instant;
 
 use mortar_client::session::Idempotency;
-use mortar_common::Gfid;
+use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, Fsync, op};
 
 use super::handle_record::HandleRecord;
+use crate::cache::NodeId;
 use crate::fs::distribution::homes::probe;
-use crate::fs::{Fs, FsResult};
+use crate::fs::{Fs, FsResult, InFlight};
 
 impl Fs {
     /// Flushes an open file to stable storage on every in-sync replica. Fails once with EIO if
@@ -44,6 +45,56 @@ impl Fs {
         self.check_losses(caller, dir.gfid, &dir.record, began)
     }
 
+    /// Syncs `node` without a handle, for a request that began at `since`. Fails once with EIO if its unsynced
+    /// changes may have been lost.
+    pub fn sync_node(&self, caller: Caller, node: NodeId, since: Instant) -> FsResult<()> {
+        self.sync_object(caller, self.inodes.gfid(node)?, since)
+    }
+
+    /// Like [`Fs::sync_node`], for the object that is about to be renamed from `name` in `parent`.
+    pub fn sync_entry(
+        &self,
+        caller: Caller,
+        (parent, name): (NodeId, &[u8]),
+        since: Instant,
+    ) -> FsResult<()> {
+        let parent = self.inodes.gfid(parent)?;
+        let cached = self.names.lock().gfid(parent, name);
+        match cached.map_or_else(|| self.lookup_gfid(caller, parent, name), Ok) {
+            Ok(gfid) => self.sync_object(caller, gfid, since),
+            // The rename reports that.
+            Err(FsError::NotFound | FsError::Stale) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns whether a predecessor of this process has sent the change of this thread's request.
+    pub fn is_change_replayed(&self) -> bool {
+        InFlight::replayed_change().is_some()
+    }
+
+    /// Makes the kernel look up `name` in `parent` again. It has changed, although its request fails.
+    pub fn distrust_dentry(&self, (parent, name): (NodeId, &[u8])) {
+        self.queue_dentry_invalidation((parent, name));
+    }
+
+    fn sync_object(&self, caller: Caller, gfid: Gfid, since: Instant) -> FsResult<()> {
+        // A full sync of a symlink or a special file would flush the whole disk.
+        let attrs = self.inodes.last_attrs(self.inodes.node(gfid));
+        let is_special =
+            attrs.is_some_and(|it| !matches!(it.file_type(), libc::S_IFREG | libc::S_IFDIR));
+        let (fsync, began) = (op::Op::Fsync(fsync_op(gfid, is_special)), mortar_sys::now());
+        let mut is_lost = match self.change_op(caller, fsync, Idempotency::Repeatable) {
+            // An older primary syncs only files and directories.
+            Ok(_) | Err(FsError::Invalid) => false,
+            // Another mount has removed it, unless its replica set has just lost it.
+            Err(FsError::Stale) => self.session_of(gfid)?.loss_count().last >= Some(since),
+            Err(error) => return Err(error),
+        };
+        self.settle_unsynced(caller, gfid, began, || is_lost = true)?;
+        (!is_lost).then_some(()).ok_or(FsError::Io)
+    }
+
     /// Fails with EIO if the handle of `tracker` has a loss to report. A sync of its object `gfid`, which
     /// started at `began`, has just succeeded.
     fn check_losses(
@@ -52,6 +103,22 @@ impl Fs {
         gfid: Gfid,
         tracker: &HandleRecord,
         began: Instant,
+    ) -> FsResult<()> {
+        let home = self.session_of(gfid)?;
+        self.settle_unsynced(caller, gfid, began, || ())?;
+        let former = self.router.session_with(tracker.set())?;
+        tracker.record_migration(former.loss_count(), home.loss_count());
+        tracker.check(home.loss_count())
+    }
+
+    /// Forgets the unsynced changes of `gfid` from before `began`. If some may have been lost, notifies its
+    /// handles and calls `on_loss`.
+    fn settle_unsynced(
+        &self,
+        caller: Caller,
+        gfid: Gfid,
+        began: Instant,
+        mut on_loss: impl FnMut(),
     ) -> FsResult<()> {
         let home = self.session_of(gfid)?;
         for session in self.router.sessions() {
@@ -64,12 +131,12 @@ impl Fs {
                 // lost the changes by then.
                 session.call(probe(caller, gfid))?;
             }
-            self.unsynced
-                .settle(gfid, &session, began, || self.handles.report_loss(gfid));
+            self.unsynced.settle(gfid, &session, began, || {
+                self.handles.report_loss(gfid);
+                on_loss();
+            });
         }
-        let former = self.router.session_with(tracker.set())?;
-        tracker.record_migration(former.loss_count(), home.loss_count());
-        tracker.check(home.loss_count())
+        Ok(())
     }
 }
 

@@ -154,7 +154,20 @@ fn a_mount_with_a_log_refuses_synchronous_options() {
         assert!(mount(&full, options).refused().contains(FULL), "{options}");
     }
     mount(&full, "remount,noatime").ok();
-    mount(&plain, "remount,dirsync").ok();
+    let synced = cluster.mount("client", "gfs01,gfs02:/v01", "sync,dirsync");
+    for (at, options) in [
+        (&plain, "remount,dirsync"),
+        (&plain, "remount,sync"),
+        (&synced, "remount,async"),
+    ] {
+        assert!(
+            mount(at, options)
+                .refused()
+                .contains("a remount cannot change"),
+            "{options}"
+        );
+    }
+    mount(&synced, "remount,sync,dirsync,noatime").ok();
 }
 
 #[test]

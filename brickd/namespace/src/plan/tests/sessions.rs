@@ -193,13 +193,10 @@ fn opens() {
         gfid: Some(file),
         data_only: true,
     }));
-    set.run_err(
-        OpKind::Fsync(Fsync {
-            gfid: Some(fifo),
-            data_only: true,
-        }),
-        FsError::Invalid,
-    );
+    set.run_ok(OpKind::Fsync(Fsync {
+        gfid: Some(fifo),
+        data_only: true,
+    }));
     set.run_ok(OpKind::Keepalive(KeepAlive::default()));
 }
 

@@ -32,6 +32,8 @@ mod sessions;
 mod silent_sessions;
 mod snapshot_restores;
 mod snapshots;
+mod stalled_holders;
+mod synced_mounts;
 mod two_hosts;
 mod write_behind;
 
@@ -143,6 +145,8 @@ pub fn all() -> impl Iterator<Item = &'static Scenario> {
         silent_sessions::ALL,
         snapshot_restores::ALL,
         snapshots::ALL,
+        stalled_holders::ALL,
+        synced_mounts::ALL,
         two_hosts::ALL,
         write_behind::ALL,
     ]

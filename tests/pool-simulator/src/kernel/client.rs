@@ -204,6 +204,11 @@ impl Mount {
         self.client().process().resume();
     }
 
+    /// Lets only the small requests of the client through, such as its heartbeats.
+    pub fn drop_large_packets(&self) -> network::NarrowPath {
+        network::NarrowPath::new(self.client().process())
+    }
+
     /// Must precede the requests during which the client is killed.
     pub fn allow_kills(&self) {
         self.client().state().is_killable = true;

@@ -10,6 +10,7 @@ use tracing::field::Field;
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
+use super::Host;
 use super::scheduler::{self, Process};
 
 /// The most verbose level that is printed.
@@ -27,7 +28,17 @@ static RATE: Mutex<(u64, usize)> = Mutex::new((0, 0));
 
 static LAST_SESSION_END: Mutex<Option<std::time::Duration>> = Mutex::new(None);
 
+/// The lines in which clients have explained why their requests block.
+static REPORTED_WAITS: Mutex<Vec<(Host, String)>> = Mutex::new(Vec::new());
+const WAITS_TARGET: &str = "mortar_client::session::route";
+
 struct Log;
+
+/// Returns how the clients on `host` have explained that their requests block.
+pub fn reported_waits(host: Host) -> Vec<String> {
+    let all = REPORTED_WAITS.lock().unwrap();
+    Vec::from_iter(all.iter().filter(|it| it.0 == host).map(|it| it.1.clone()))
+}
 
 /// Returns whether a primary has ended a session against its client's will.
 pub fn has_session_ended_since(since: std::time::Duration) -> bool {
@@ -73,6 +84,7 @@ impl Subscriber for Log {
             && !is_destruction
             && target != "brickd_replica::heal_tracker"
             && !target.ends_with("sessions")
+            && target != WAITS_TARGET
         {
             return;
         }
@@ -95,6 +107,10 @@ impl Subscriber for Log {
         }
         if line.contains("ing a client session") {
             *LAST_SESSION_END.lock().unwrap() = Some(scheduler::now());
+        }
+        if line.contains("requests to a replica set block") {
+            let host = Process::current().host();
+            REPORTED_WAITS.lock().unwrap().push((host, line.clone()));
         }
         if is_destruction {
             assert!(level != Level::ERROR, "{line}");

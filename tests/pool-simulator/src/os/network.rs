@@ -28,6 +28,8 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(127);
 /// More than two lease terms.
 const CONGESTION_DELAY_MAX_MS: u64 = 1_300;
+/// The most that a [`NarrowPath`] lets through in one packet.
+const NARROW_PACKET_BYTES_MAX: usize = 1_400;
 
 /// One end of a connection. The two ends differ in the lowest bit.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -43,6 +45,12 @@ enum Packet {
     Data(Vec<u8>),
     Fin,
     Reset,
+}
+
+impl Packet {
+    fn is_large(&self) -> bool {
+        matches!(self, Packet::Data(it) if it.len() > NARROW_PACKET_BYTES_MAX)
+    }
 }
 
 struct End {
@@ -82,6 +90,8 @@ struct Network {
     cuts: Vec<(IpAddr, IpAddr)>,
     /// The hosts of which some packets are late.
     congested: Vec<IpAddr>,
+    /// The processes whose large packets are dropped.
+    narrow: Vec<Process>,
     /// A host, and the time that its packets take in each direction.
     distant: Option<(IpAddr, Duration)>,
     /// A host, and the extra time that its packets take once a connection has been greeted.
@@ -103,6 +113,7 @@ static NETWORK: Mutex<Network> = Mutex::new(Network {
     deliveries: BTreeSet::new(),
     cuts: Vec::new(),
     congested: Vec::new(),
+    narrow: Vec::new(),
     distant: None,
     delayed: None,
     slow_link: None,
@@ -228,14 +239,17 @@ impl Network {
         let Some(end) = self.ends.get(&id) else {
             return;
         };
-        let Some((sent_at, _)) = end.in_flight.front() else {
+        let Some((sent_at, first)) = end.in_flight.front() else {
             return;
         };
+        let is_narrow = self.narrow.contains(&end.process);
+        let is_dropped = |packet: &Packet| is_narrow && packet.is_large();
         let is_peer_open = self
             .ends
             .get(&id.peer())
             .is_some_and(|it| !it.is_closed && it.error.is_none());
         if self.is_cut(end.local, end.remote)
+            || is_dropped(first)
             || (!is_peer_open && self.is_cut(end.remote, end.local))
         {
             let deadline = end.user_timeout.map_or(Duration::MAX, |it| *sent_at + it);
@@ -257,7 +271,7 @@ impl Network {
         while let Some((_, packet)) = self
             .end(id)
             .in_flight
-            .pop_front_if(|it| it.0 + distance <= now)
+            .pop_front_if(|it| it.0 + distance <= now && !is_dropped(&it.1))
         {
             match (packet, is_peer_open) {
                 (Packet::Data(bytes), true) => self.end(id.peer()).received.extend(&bytes),
@@ -266,6 +280,14 @@ impl Network {
                 (Packet::Data(_), false) => self.fail(id, ErrorKind::ConnectionReset),
                 (Packet::Fin | Packet::Reset, false) => {}
             }
+        }
+        if self
+            .end(id)
+            .in_flight
+            .front()
+            .is_some_and(|it| is_dropped(&it.1))
+        {
+            self.schedule(id, now + RETRANSMIT_TIMEOUT);
         }
         if is_peer_open {
             self.notify(id.peer());
@@ -438,6 +460,22 @@ impl Drop for Cut {
         for cut in &self.0 {
             cuts.remove(cuts.iter().position(|it| it == cut).unwrap());
         }
+    }
+}
+
+/// Drops the large packets that a process sends, as a wrong MTU does, until this value is dropped.
+pub struct NarrowPath(Process);
+
+impl NarrowPath {
+    pub fn new(process: Process) -> Self {
+        lock().narrow.push(process);
+        NarrowPath(process)
+    }
+}
+
+impl Drop for NarrowPath {
+    fn drop(&mut self) {
+        lock().narrow.retain(|it| *it != self.0);
     }
 }
 

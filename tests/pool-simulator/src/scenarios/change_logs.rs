@@ -7,7 +7,7 @@ use mortar_common::FsError;
 
 use super::{BUFFERING, assert_fails, scenarios};
 use crate::faults::{both_ways, isolate};
-use crate::kernel::App;
+use crate::kernel::{App, File};
 use crate::os::disk::Disk;
 use crate::os::network::{Cut, move_away, wait_for_packets};
 use crate::os::scheduler::{now, set_clock_error, sleep, true_time};
@@ -39,13 +39,17 @@ scenarios! {
     logged_changes_pass_a_quota_and_a_full_disk { parts: WITH_QUOTA, mount_options: FULL }
     logged_times_are_those_of_the_primary { parts: BUFFERING, mount_options: FULL }
     bursts_survive_a_drain { sets: 2, parts: BUFFERING, mount_options: FULL }
+    a_sync_of_a_directory_reports_a_lost_buffer { parts: BUFFERING, mount_options: FULL }
+    no_change_overtakes_an_earlier_one { parts: BUFFERING, mount_options: FULL }
+    a_mount_with_timeouts_opens_no_replaced_name { parts: BUFFERING, mount_options: FULL }
+    a_new_primary_expects_cached_names { parts: BUFFERING, mount_options: FULL }
     a_merge_does_not_wait_for_a_holder { peers: 2, parts: BUFFERING, mount_options: FULL }
 }
 
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Gets the delegation of the empty `directory`, and stores the file `old` in it.
-fn take(app: &App, directory: &str) {
+pub(super) fn take(app: &App, directory: &str) {
     // An earlier delegation has been returned by then.
     sleep(SECOND * 3 / 2);
     app.list(directory).unwrap();
@@ -187,7 +191,7 @@ fn batches_survive_failovers(world: &World, random: &mut Random) {
     bursts.verify(&other).unwrap();
 }
 
-fn assert_has_failed(app: &App) {
+pub(super) fn assert_has_failed(app: &App) {
     assert_fails(app.fsync_dir("/top"), FsError::Io);
     assert_fails(app.mkdir("/top/later"), FsError::Io);
 }
@@ -515,4 +519,112 @@ fn a_shutdown_of_all_hosts_waits_for_logs(world: &World, _: &mut Random) {
     hosts.iter().for_each(|it| world.pool.start(*it));
     assert_eq!(other.load("/top/d/new").unwrap(), b"new");
     writer.fsync_dir("").unwrap();
+}
+
+/// Creates the file `path` with one byte, and gets its write lease.
+pub(super) fn open_leased(app: &App, path: &str) -> File {
+    let file = app.open(path, O_CREAT | O_WRONLY).unwrap();
+    for _ in 0..2 {
+        file.write(0, b"0").and_then(|()| file.fsync()).unwrap();
+    }
+    file
+}
+
+fn a_sync_of_a_directory_reports_a_lost_buffer(world: &World, _: &mut Random) {
+    let [other, writer, _] = world.apps();
+    writer.mount.allow_kills();
+    let file = open_leased(&writer, "/top/file");
+    file.write(0, b"new").unwrap();
+    writer.mount.kill_client();
+    writer.mount.restart_client();
+    // A shell ignores the result of close(2).
+    drop(file);
+    assert_eq!(other.load("/top/file").unwrap(), b"0");
+    assert_has_failed(&writer);
+}
+
+/// The network holds back a large change. A small one that follows must not reach the bricks alone.
+fn no_change_overtakes_an_earlier_one(world: &World, _: &mut Random) {
+    const LARGE: &[u8] = &[1; 5_000];
+    const BEYOND: u64 = 10_000;
+    type Change = fn(&App, &str, &[File; 2]);
+    let earlier: [(&str, Change); 2] = [
+        ("a logged file", |app, directory, _| {
+            app.store(&format!("{directory}/new"), LARGE).unwrap()
+        }),
+        ("a buffered write", |_, _, files| {
+            files[0].write(1, LARGE).unwrap()
+        }),
+    ];
+    let later: [(&str, Change); 4] = [
+        ("a write to another file", |_, _, files| {
+            files[1].write(1, b"1").unwrap()
+        }),
+        ("a write to the same file", |_, _, files| {
+            files[0].write(BEYOND, b"1").unwrap()
+        }),
+        ("a mkdir", |app, directory, _| {
+            app.mkdir(&format!("{directory}/done")).unwrap()
+        }),
+        ("a truncation", |_, _, files| files[1].truncate(0).unwrap()),
+    ];
+    let ([_, writer, _], brick) = (world.apps(), world.pool.replicas_of(0).remove(0).path);
+    let pairs = earlier.iter().flat_map(|one| later.map(|it| (*one, it)));
+    let mut overtaken = Vec::new();
+    for (number, (earlier, later)) in pairs.enumerate() {
+        let directory = format!("/top/{number}");
+        writer.mkdir(&directory).unwrap();
+        take(&writer, &directory);
+        let files = [0, 1].map(|it| open_leased(&writer, &format!("{directory}/{it}")));
+        let stored = || {
+            ["0", "1", "new", "done"].map(|name| {
+                let found = brick.join(&directory[1..]).join(name).metadata();
+                found.ok().map(|it| it.len())
+            })
+        };
+        let (before, narrow) = (stored(), writer.mount.drop_large_packets());
+        earlier.1(&writer, &directory, &files);
+        // Its batch has left by then, and is not yet overdue.
+        sleep(Duration::from_millis(25));
+        std::thread::scope(|scope| {
+            scope.spawn(|| later.1(&writer, &directory, &files));
+            sleep(SECOND / 4);
+            overtaken.extend((stored() != before).then_some((earlier.0, later.0)));
+            drop(narrow);
+        });
+        writer.fsync_dir(&directory).unwrap();
+        assert_ne!(stored(), before);
+    }
+    assert_eq!(overtaken, []);
+}
+
+/// Lets a mount without leases cache a name, runs `meanwhile`, and replaces the file through another mount.
+fn replace_cached_name(world: &World, meanwhile: impl FnOnce()) {
+    let [other, writer, _] = world.apps();
+    let options = "attribute-timeout=1,entry-timeout=1";
+    let other = App::new(&world.pool.mount_with(other.host(), "/v", options).unwrap());
+    other.mkdir("/top/d").unwrap();
+    other.store("/top/d/file", b"old").unwrap();
+    sleep(3 * SECOND);
+    other.stat("/top/d/file").unwrap();
+    let cached_until = now() + SECOND;
+    meanwhile();
+    writer.list("/top/d").unwrap();
+    writer.store("/top/d/part", b"new").unwrap();
+    writer.rename("/top/d/part", "/top/d/file").unwrap();
+    assert!(now() < cached_until, "the name is no longer cached");
+    assert_eq!(other.load("/top/d/file").unwrap(), b"new");
+    // The directory is delegated again when nobody else uses it.
+    sleep(11 * SECOND);
+    while_logged(&writer, "/top/d", SECOND, || ());
+}
+
+fn a_mount_with_timeouts_opens_no_replaced_name(world: &World, _: &mut Random) {
+    replace_cached_name(world, || ());
+}
+
+fn a_new_primary_expects_cached_names(world: &World, _: &mut Random) {
+    let primary = world.pool.primary_of(0);
+    replace_cached_name(world, || world.pool.kill(primary));
+    world.pool.start(primary);
 }

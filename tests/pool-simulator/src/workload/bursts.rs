@@ -1,8 +1,9 @@
 //! A mount with `write-behind=full` changes a tree in bursts. It and the other mounts must see each change at once.
-//! If it loses its log, it must fail, and the volume must have a state from after the last fsync.
+//! If it loses its log or a buffer, it must fail, and the volume must have a state from after the last fsync.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use fuse_client::cache::{Attrs, Timestamp};
@@ -10,7 +11,7 @@ use mortar_common::FsError;
 
 use super::content;
 use crate::checker::{Anomaly, Excuse, ensure};
-use crate::kernel::{App, Failed};
+use crate::kernel::{App, Failed, File};
 use crate::os::scheduler::{now, sleep};
 use crate::plan::{CLIENTS, FULL, Part};
 use crate::pool::eventually;
@@ -19,6 +20,14 @@ use crate::world::World;
 
 const PATHS_MAX: usize = 25;
 const NAMES: u64 = 8;
+const JOURNALS: u64 = 2;
+/// How many mounts one run may use up.
+const MOUNTS_MAX: usize = 4;
+const TIMEOUTS: &str = "attribute-timeout=1,entry-timeout=1";
+/// A mount returns its idle delegations within this time.
+const IDLE_TIME: Duration = Duration::from_millis(1_500);
+/// The longest delay that a mount may cause by not sending its changes.
+const STALL_MAX: Duration = Duration::from_secs(40);
 
 /// By path, the content of a file, or `None` for a directory.
 type Tree = BTreeMap<String, Option<Rc<Vec<u8>>>>;
@@ -26,36 +35,85 @@ type Tree = BTreeMap<String, Option<Rc<Vec<u8>>>>;
 pub struct Bursts<'a> {
     world: &'a World,
     root: &'a str,
+    writer: App,
     tree: Tree,
     /// The states since the last fsync.
     unsynced: Vec<Tree>,
+    /// By path, the files that the writer keeps open across its other changes. Their writes are buffered.
+    journals: BTreeMap<String, File>,
+    /// Whether this workload has killed the writer's client.
+    has_crashed: bool,
 }
 
 pub fn run(world: &World, root: &str, random: &mut Random) -> Result<(), Anomaly> {
-    let (host, began) = (random.pick(&CLIENTS), now());
-    let writer = App::new(&eventually("the volume can be mounted", || {
-        world.pool.mount_with(host, "/v", FULL)
-    }));
-    let has_failed = || {
+    let host = random.pick(&CLIENTS);
+    let mount = |options: &str| {
+        App::new(&eventually("the volume can be mounted", || {
+            world.pool.mount_with(host, "/v", options)
+        }))
+    };
+    let observer = mount(TIMEOUTS);
+    for number in 0..MOUNTS_MAX {
+        let (began, writer) = (now(), mount(FULL));
+        let root = format!("{root}-{number}");
+        if run_mount(world, [&writer, &observer], &root, began, random)? == Ending::Recovered {
+            break;
+        }
+    }
+    if !world.pause(random) && random.percent(25) {
+        stall(world, &mount(FULL), &format!("{root}-stalled"), random)?;
+    }
+    Ok(())
+}
+
+/// Why the work on one mount has ended.
+#[derive(PartialEq)]
+enum Ending {
+    /// The history is over.
+    Recovered,
+    /// The mount has lost changes, and must be replaced.
+    Failed,
+}
+
+/// Works on one tree after another, with a `writer` that was mounted at `began`.
+fn run_mount(
+    world: &World,
+    [writer, observer]: [&App; 2],
+    root: &str,
+    began: Duration,
+    random: &mut Random,
+) -> Result<Ending, Anomaly> {
+    let may_crash = random.percent(50);
+    if may_crash {
+        writer.mount.allow_kills();
+    }
+    let has_failed = |has_crashed: bool| {
         let excuses = [
-            Excuse::Eviction(host),
-            Excuse::Outage(host),
+            Excuse::Eviction(writer.host()),
+            Excuse::Outage(writer.host()),
             Excuse::NoSpace,
         ];
-        excuses
-            .iter()
-            .any(|it| world.checker.applied_since(*it, began))
-            && writer.fsync_dir("").is_err()
+        let is_excused = |it: &Excuse| world.checker.applied_since(*it, began);
+        (has_crashed || excuses.iter().any(is_excused)) && writer.fsync_dir("").is_err()
     };
     for root in (0..).map(|it| format!("{root}-{it}")) {
-        let mut bursts = match Bursts::new(world, &writer, &root) {
-            Err(_) if has_failed() => break,
+        let mut bursts = match Bursts::new(world, writer, &root) {
+            Err(_) if has_failed(false) => return Ok(Ending::Failed),
             created => created?,
         };
-        match bursts.run(&writer, random) {
-            Err(anomaly) if has_failed() => {
-                tracing::info!("the mount has lost its log: {anomaly:?}");
-                return bursts.verify_loss(&world.any_app(random));
+        let outcome =
+            bursts
+                .run(observer, random)
+                .and_then(|()| match may_crash && random.percent(50) {
+                    true => bursts.crash(random),
+                    false => Ok(()),
+                });
+        match outcome {
+            Err(anomaly) if has_failed(bursts.has_crashed) => {
+                tracing::info!("the mount has lost changes: {anomaly:?}");
+                bursts.journals.clear();
+                bursts.verify_loss(&world.any_app(random))?;
+                return Ok(Ending::Failed);
             }
             outcome => outcome?,
         }
@@ -63,7 +121,33 @@ pub fn run(world: &World, root: &str, random: &mut Random) -> Result<(), Anomaly
             break;
         }
     }
-    Ok(())
+    Ok(Ending::Recovered)
+}
+
+/// Checks that a `writer` whose large packets are lost delays another mount only for a bounded time.
+fn stall(world: &World, writer: &App, root: &str, random: &mut Random) -> Result<(), Anomaly> {
+    let (other, path) = (world.any_app(random), format!("{root}/file"));
+    writer.mkdir(root)?;
+    writer.list(root)?;
+    let file = writer.open(&path, libc::O_CREAT | libc::O_WRONLY)?;
+    // After a sync, the write is buffered instead of logged.
+    if random.percent(50) {
+        file.fsync().and_then(|()| file.write(0, b"0"))?;
+    }
+    let narrow = writer.mount.drop_large_packets();
+    std::thread::scope(|scope| {
+        // The write blocks if it is neither.
+        scope.spawn(|| drop(file.write(0, &[1; 5_000])));
+        sleep(Duration::from_millis(100));
+        let (seen, deadline) = (scope.spawn(|| drop(other.stat(&path))), now() + STALL_MAX);
+        while !seen.is_finished() && now() < deadline {
+            sleep(Duration::from_millis(100));
+        }
+        let has_ended = seen.is_finished();
+        drop(narrow);
+        ensure!(has_ended, "a stalled mount blocks {path} without a limit");
+        Ok(())
+    })
 }
 
 /// Returns the attributes that must not change when a batch is applied.
@@ -84,12 +168,16 @@ impl<'a> Bursts<'a> {
         Ok(Bursts {
             world,
             root,
+            writer: app.clone(),
             unsynced: vec![tree.clone()],
             tree,
+            journals: BTreeMap::new(),
+            has_crashed: false,
         })
     }
 
-    fn run(&mut self, writer: &App, random: &mut Random) -> Result<(), Anomaly> {
+    fn run(&mut self, observer: &App, random: &mut Random) -> Result<(), Anomaly> {
+        let writer = &self.writer.clone();
         // A recalled directory is not delegated for a while, so the other mounts look only at the end.
         while self.world.pause(random) {
             let longest = random.pick(&[3, 10, 40]);
@@ -99,6 +187,7 @@ impl<'a> Bursts<'a> {
                 0 => self.verify(writer)?,
                 1 | 2 => self.sync(writer)?,
                 3 => {
+                    self.close_journals()?;
                     let other = self.world.any_app(random);
                     let seen = [essence(writer.stat(&path)?), essence(other.stat(&path)?)];
                     ensure!(seen[0] == seen[1], "two mounts see {path} as {seen:?}");
@@ -108,10 +197,77 @@ impl<'a> Bursts<'a> {
                     self.verify(writer)?;
                     return Ok(());
                 }
+                4 if self.tree[&path].is_some() => {
+                    return self.replace_cached(observer, &path, random);
+                }
                 _ => self.verify_path(writer, &path)?,
             }
         }
+        self.close_journals()?;
         self.verify(&self.world.any_app(random))
+    }
+
+    /// Precedes the reads of other mounts, which may pass over the buffers of a stalled client.
+    fn close_journals(&mut self) -> Result<(), Failed> {
+        let journals = std::mem::take(&mut self.journals);
+        journals.into_values().try_for_each(File::close)
+    }
+
+    /// Replaces the file `path`, whose name `observer` caches without a lease.
+    fn replace_cached(
+        &mut self,
+        observer: &App,
+        path: &str,
+        random: &mut Random,
+    ) -> Result<(), Anomaly> {
+        let (writer, temporary) = (&self.writer.clone(), format!("{path}.part"));
+        self.close_journals()?;
+        sleep(IDLE_TIME);
+        observer.stat(path)?;
+        writer.list(path.rsplit_once('/').unwrap().0)?;
+        self.create(writer, &temporary, random)?;
+        self.rename(writer, &temporary, path)?;
+        let seen = Some(Rc::new(observer.load(path)?));
+        ensure!(seen == self.tree[path], "the replaced {path} was opened");
+        Ok(())
+    }
+
+    /// Kills the client in the middle of a burst. Unless the next sync fails, nothing may be missing.
+    fn crash(&mut self, random: &mut Random) -> Result<(), Anomaly> {
+        let writer = &self.writer.clone();
+        // A delayed request of the dead client would change the tree while it is read.
+        if self.world.checker.applies(Excuse::Eviction(writer.host())) {
+            return Ok(());
+        }
+        (0..random.within(1..30)).try_for_each(|_| self.change(writer, random))?;
+        (0..random.below(4)).try_for_each(|_| self.append(random))?;
+        sleep(random.millis(0..15));
+        self.has_crashed = true;
+        writer.mount.kill_client();
+        writer.mount.restart_client();
+        // Like a shell, this ignores the results of close(2).
+        self.journals.clear();
+        self.sync(writer)?;
+        self.verify(writer)
+    }
+
+    /// Extends a file that stays open.
+    fn append(&mut self, random: &mut Random) -> Result<(), Failed> {
+        let path = format!("{}/journal{}", self.root, random.within(0..JOURNALS));
+        if !self.journals.contains_key(&path) {
+            if !self.tree.contains_key(&path) {
+                self.expect(None, Some((&path, Some(Rc::default()))));
+            }
+            let file = self.writer.open(&path, libc::O_CREAT | libc::O_WRONLY)?;
+            self.journals.insert(path.clone(), file);
+        }
+        let old = self.tree[&path].clone().unwrap();
+        let record = content(random.next(), random.within(1..20) as usize);
+        self.expect(
+            None,
+            Some((&path, Some(Rc::new([&old[..], &record].concat())))),
+        );
+        self.journals[&path].write(old.len() as u64, &record)
     }
 
     pub fn sync(&mut self, app: &App) -> Result<(), Failed> {
@@ -131,6 +287,12 @@ impl<'a> Bursts<'a> {
             .any(&self.tree)
             .map(|it| (it.0.clone(), it.1.clone()))
             .unwrap();
+        if Arc::ptr_eq(&app.mount, &self.writer.mount) && random.percent(15) {
+            return Ok(self.append(random)?);
+        }
+        if self.journals.contains_key(&old) {
+            return Ok(());
+        }
         let directory = random
             .any(self.tree.iter().filter(|it| it.1.is_none()))
             .unwrap()

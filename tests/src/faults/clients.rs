@@ -1,5 +1,6 @@
 //! The clients that workloads run on: mounts that may be killed and mounted again at any time.
 
+use std::fs::File;
 use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -10,6 +11,7 @@ use super::Counts;
 use super::history::{ClientId, EntryId, History, Op, OpResult, Outcome};
 use super::holds::Holds;
 use crate::cluster::{Cluster, Mount};
+use crate::runner::Variant;
 use crate::simulator::Random;
 
 /// Timeout for mounting once all faults are cleared.
@@ -22,10 +24,6 @@ const PACE_MS: (u64, u64) = (2, 25);
 /// With [`Pacing::Adaptive`], a worker also sleeps this many times as long as it has worked.
 const BACKOFF_FACTOR: u32 = 6;
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-
-/// This client never has `write-behind=full`. A mount that loses its log refuses all further changes,
-/// whereas the workloads expect an evicted client to recover.
-pub(super) const UNLOGGED_CLIENT: ClientId = ClientId(0);
 
 /// A mount that can be killed and mounted again.
 pub(super) struct Client {
@@ -68,13 +66,8 @@ impl Client {
     pub fn mount(&self, cluster: &Cluster) -> Result<(), String> {
         let start = Instant::now();
         let host = cluster.host(&self.host);
-        let options = if self.id == UNLOGGED_CLIENT {
-            "write-behind=on"
-        } else {
-            ""
-        };
         loop {
-            match host.try_mount("gfs01,gfs02,gfs03:/v01", options) {
+            match host.try_mount("gfs01,gfs02,gfs03:/v01", "") {
                 Ok(mount) => {
                     *self.lock() = Some(mount);
                     self.generation.fetch_add(1, Ordering::AcqRel);
@@ -113,6 +106,17 @@ impl Client {
         let path = mount.as_ref()?.path().to_owned();
         let generation = self.generation.load(Ordering::Acquire);
         Some(MountRoot { path, generation })
+    }
+
+    /// Returns whether the mount has `write-behind=full` and has lost changes, so that it refuses all further ones.
+    pub fn has_failed(&self) -> bool {
+        let sync = |root: MountRoot| File::open(root.path)?.sync_all();
+        let fails = || {
+            let outcome = self.root().map(sync);
+            matches!(outcome, Some(Err(error)) if error.raw_os_error() == Some(libc::EIO))
+        };
+        // Any other loss is reported only once.
+        Variant::ChangeLog.is_active() && fails() && fails()
     }
 
     /// Returns the number of operations that this client has completed so far.

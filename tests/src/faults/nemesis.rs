@@ -1,6 +1,7 @@
 //! The nemesis: injects the faults of a plan into a cluster and records what it did and when.
 
 mod eviction;
+mod failed_mounts;
 mod injection;
 mod roles;
 
@@ -17,6 +18,7 @@ use super::maintenance::Drains;
 use super::plan::{AfterGroup, Fault, FaultGroup, PeerRole, Plan, TimedFault};
 use crate::cluster::{Cluster, VOLUME};
 
+use failed_mounts::FailedMount;
 use injection::ActiveFault;
 use roles::Roles;
 
@@ -65,6 +67,8 @@ pub(super) struct Report {
     pub silences: Vec<ClientInterval>,
     /// Intervals in which clients may not have known of a lost lock.
     pub unaware: Vec<ClientInterval>,
+    /// The mounts that had lost logged changes, and were replaced.
+    pub failed_mounts: Vec<FailedMount>,
     /// The evictions, drains and other events of the round, by kind.
     pub counts: Counts,
     /// Number of heals that finished before a fault could interrupt them.
@@ -117,6 +121,8 @@ pub(super) struct Nemesis<'a> {
     disrupted: DisruptedReplicas,
     /// Time of the first fault since the cluster was last healthy; `None` while it is healthy.
     degraded_since: Option<Time>,
+    /// When no mount was last known to have lost logged changes.
+    mounts_checked: Time,
 }
 
 impl<'a> Nemesis<'a> {
@@ -136,6 +142,7 @@ impl<'a> Nemesis<'a> {
             replicas,
             disrupted: DisruptedReplicas::default(),
             degraded_since: None,
+            mounts_checked: history.now(),
         }
     }
 
@@ -146,6 +153,7 @@ impl<'a> Nemesis<'a> {
             for eviction in plan.evictions.iter().filter(|it| it.before_group == at) {
                 if self.report.violations.is_empty() {
                     self.evict(*eviction);
+                    self.replace_failed_mounts();
                 }
             }
             if let Some(group) = plan
@@ -154,6 +162,7 @@ impl<'a> Nemesis<'a> {
                 .filter(|_| self.report.violations.is_empty())
             {
                 self.run_group(group);
+                self.replace_failed_mounts();
             }
         }
         self.report

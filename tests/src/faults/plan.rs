@@ -149,26 +149,17 @@ impl Plan {
         }
     }
 
-    /// Replaces the faults that may cost a client its change log, so that they hit only `victim`.
-    pub fn spare_change_logs(&mut self, victim: usize) {
-        let faults = self
-            .groups
-            .iter_mut()
-            .flat_map(|it| &mut it.phases)
-            .flatten();
-        let at_return = self.evictions.iter_mut().flat_map(|it| &mut it.at_return);
-        for TimedFault { fault, .. } in faults.chain(at_return) {
-            if let Fault::KillClient(client)
-            | Fault::FreezeClient(client)
-            | Fault::CutClient(client, _)
-            | Fault::CutClientFromPrimary(client) = fault
-            {
-                *client = victim;
-            } else if *fault == Fault::KillAll {
-                *fault = Fault::FreezeAll;
-            }
-        }
-        self.evictions.iter_mut().for_each(|it| it.client = victim);
+    /// Appends a group that kills `client`.
+    pub fn add_kill_of(&mut self, client: usize) {
+        let kill = TimedFault {
+            fault: Fault::KillClient(client),
+            after_ms: 0,
+            for_ms: SHORT_MS.0,
+        };
+        self.groups.push(FaultGroup {
+            phases: vec![vec![kill]],
+            then: AfterGroup::WaitForHeal,
+        });
     }
 
     /// Like [`Plan::new`], with evictions. They all hit one client, so that the other stays healthy.

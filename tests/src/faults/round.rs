@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use mortar_proto::control::VolumeHealReply;
 
 use super::check::{self, ClientInterval, ErrorCause, ErrorWindow, Rules, Violation};
-use super::clients::{Client, UNLOGGED_CLIENT};
+use super::clients::Client;
 use super::history::{Entry, History};
 use super::maintenance::{Drains, Maintenance};
 use super::nemesis::{Nemesis, Report};
@@ -78,6 +78,18 @@ const ALLOWED_COMBINED: [AllowedLogLine<'static>; 3] = [
     AllowedLogLine {
         text: "a locked file has migrated to another replica set while this client was evicted",
         why: "sets are drained during evictions",
+    },
+];
+
+/// Further log messages that are expected with `write-behind=full`.
+const ALLOWED_LOGGED: [AllowedLogLine<'static>; 2] = [
+    AllowedLogLine {
+        text: "write-behind=full: the changes from",
+        why: "the mount is replaced, and the round checks that a fault explains its loss",
+    },
+    AllowedLogLine {
+        text: "buffered writes are lost",
+        why: "that fails the mount too",
     },
 ];
 
@@ -157,10 +169,10 @@ impl Rig {
                 format!("{}/round-{round}", quota::DIRECTORY),
             ),
         };
-        if Variant::ChangeLog.is_active() {
-            plan.spare_change_logs(UNLOGGED_CLIENT.0.into());
-        }
         let mut random = Random::new(seed ^ round);
+        if Variant::ChangeLog.is_active() {
+            plan.add_kill_of(random.below(CLIENTS));
+        }
         self.cluster.reset_watchdog();
         let history = Arc::new(History::default());
         let stall_watch = StallWatch::start(&history);
@@ -189,11 +201,19 @@ impl Rig {
             )));
         }
         let stalls = stall_watch.finish();
-        if self.features == Features::Combined {
+        if self.has_write_behind() {
             report.add_machine_stalls(&stalls, &self.clients);
         }
         let entries = history.entries();
-        let rules = self.rules_of(&report);
+        let mut rules = self.rules_of(&report);
+        for failed in &report.failed_mounts {
+            match failed.error_window(&rules.error_windows) {
+                Some(window) => rules.error_windows.push(window),
+                None => violations.push(violation(format!(
+                    "a mount has lost changes without a fault: {failed:?}"
+                ))),
+            }
+        }
         let verdict = check::check_history(&entries, &rules);
         violations.extend(verdict.violations);
         if !violations.is_empty() {
@@ -276,9 +296,13 @@ impl Rig {
         })
     }
 
+    fn has_write_behind(&self) -> bool {
+        self.features == Features::Combined || Variant::WriteBehind.is_active()
+    }
+
     fn rules_of(&self, report: &Report) -> Rules {
         let mut error_windows = report.error_windows.clone();
-        if self.features == Features::Combined {
+        if self.has_write_behind() {
             error_windows.extend(report.silences.iter().map(|silence| ErrorWindow {
                 span: ClientInterval {
                     to: silence.to.after(SILENCE_AFTERMATH),
@@ -385,6 +409,9 @@ impl Rig {
         let mut allowed = ALLOWED.to_vec();
         if self.features == Features::Combined {
             allowed.extend(ALLOWED_COMBINED);
+        }
+        if Variant::ChangeLog.is_active() {
+            allowed.extend(ALLOWED_LOGGED);
         }
         self.cluster.assert_logs_clean(&allowed);
         Summary::of_logs(

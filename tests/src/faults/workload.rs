@@ -6,6 +6,7 @@ mod cells;
 pub(crate) mod holder_process;
 mod holders;
 mod journal;
+mod logged;
 mod names;
 mod rows;
 mod sections;
@@ -49,6 +50,9 @@ fn workloads(features: Features) -> Vec<Box<dyn Workload>> {
             workloads.extend(buffered::workloads());
             workloads.extend(holders::workloads());
         }
+    }
+    if Variant::ChangeLog.is_active() {
+        workloads.push(Box::new(logged::Logged::default()));
     }
     if Variant::Sqlite.is_active() {
         workloads.push(Box::new(rows::Rows::default()));

@@ -83,7 +83,7 @@ fn guarantees_hold_under_host_faults() {
 
 /// Write-behind, a quota, scrubs, snapshots and drains are all active, and clients are evicted while their
 /// processes hold locks and open files.
-#[test(long)]
+#[test(also(ChangeLog), long)]
 fn guarantees_hold_with_all_features_combined() {
     let total = run_rounds(1, Features::Combined);
     report::measurement(&format!("features: {}", total.features()));
@@ -103,6 +103,9 @@ fn guarantees_hold_with_all_features_combined() {
     // Only round 0 is certain to have these.
     if env_number("MORTAR_FAULT_ROUND").is_none() {
         expected.extend(["sets drained with the root", "evictions across a drain"]);
+    }
+    if Variant::ChangeLog.is_active() {
+        expected.push("prefixes checked on a new mount");
     }
     expected.retain(|what| total.features().of(what) == 0);
     assert!(expected.is_empty(), "the run had no {expected:?}");

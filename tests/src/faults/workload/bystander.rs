@@ -120,7 +120,7 @@ impl Bystander {
             // This is not EIO, so the eviction does not excuse it.
             let failure =
                 || "a descriptor without a lock does not work after an eviction".to_owned();
-            (was_read && was_written)
+            (was_read && (was_written || client.has_failed()))
                 .then_some(OpResult::Done)
                 .ok_or_else(failure)
         });

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use super::{Workload, decode_token, encode_token, is_read_phase, token, write_and_close};
 use crate::faults::clients::{MountRoot, WorkerContext};
 use crate::faults::history::{Name, Namespace, Op, OpResult, Token};
+use crate::runner::Variant;
 
 const NAMES: u8 = 8;
 /// Number of names of [`Namespace::Files`] in each of its directories.
@@ -55,6 +56,24 @@ pub(super) fn read_all(context: &WorkerContext, root: &MountRoot) {
         all_names(space).for_each(|name| lookup(context, &directory, name));
         list(context, &directory, space);
     }
+}
+
+/// Runs and records a change in `directory`. With `write-behind=full`, only a sync completes it.
+fn change(
+    context: &WorkerContext,
+    directory: &Path,
+    op: Op,
+    work: impl FnOnce() -> io::Result<OpResult>,
+) -> Option<OpResult> {
+    context.run(op, || {
+        if !Variant::ChangeLog.is_active() {
+            return work();
+        }
+        // A new mount at the same path would know nothing of the change.
+        let on_this_mount = File::open(directory)?;
+        let result = work()?;
+        on_this_mount.sync_all().map(|()| result)
+    })
 }
 
 fn lookup(context: &WorkerContext, directory: &Path, name: Name) {
@@ -129,39 +148,48 @@ impl Names {
     fn change_file(&mut self, context: &mut WorkerContext, directory: &Path, name: Name) {
         let path = path_of(directory, name);
         match context.random.below(4) {
-            0 => self.create_file(context, name, &path),
+            0 => self.create_file(context, directory, name),
             1 => {
                 let token = self.next(context);
                 let staged = staging_path(directory, token);
-                let prepared = context.run(Op::Other("write a file"), || {
+                let prepared = change(context, directory, Op::Other("write a file"), || {
                     write_and_close(File::create(&staged)?, &content(token))
                 });
                 if prepared.is_some() {
-                    context.run(Op::Replace(name, token), || {
+                    change(context, directory, Op::Replace(name, token), || {
                         fs::rename(&staged, &path).map(|()| OpResult::Done)
                     });
                 }
             }
             2 => {
-                context.run(Op::Remove(name), || to_op_result(fs::remove_file(&path)));
+                change(context, directory, Op::Remove(name), || {
+                    to_op_result(fs::remove_file(&path))
+                });
             }
             _ => rename(context, directory, name),
         }
     }
 
-    fn create_file(&mut self, context: &mut WorkerContext, name: Name, path: &Path) {
-        let token = self.next(context);
+    fn create_file(&mut self, context: &mut WorkerContext, directory: &Path, name: Name) {
+        let (token, path) = (self.next(context), path_of(directory, name));
         let mut file = None;
-        context.run(Op::Create(name, token), || match File::create_new(path) {
-            Ok(created) => {
-                file = Some(created);
-                Ok(OpResult::Done)
-            }
-            Err(error) if is_exists_error(&error) => Ok(OpResult::Exists),
-            Err(error) => Err(error),
-        });
+        change(
+            context,
+            directory,
+            Op::Create(name, token),
+            || match File::create_new(path) {
+                Ok(created) => {
+                    file = Some(created);
+                    Ok(OpResult::Done)
+                }
+                Err(error) if is_exists_error(&error) => Ok(OpResult::Exists),
+                Err(error) => Err(error),
+            },
+        );
         if let Some(file) = file {
-            context.run(Op::Fill(token), || write_and_close(file, &content(token)));
+            change(context, directory, Op::Fill(token), || {
+                write_and_close(file, &content(token))
+            });
         }
     }
 
@@ -171,14 +199,14 @@ impl Names {
             0 => {
                 let token = self.next(context);
                 let staged = staging_path(directory, token);
-                let prepared = context.run(Op::Other("create a tree"), || {
+                let prepared = change(context, directory, Op::Other("create a tree"), || {
                     fs::create_dir(&staged)?;
                     write_and_close(File::create(staged.join(ID))?, &content(token))
                 });
                 if prepared.is_none() {
                     return;
                 }
-                let created = context.run(Op::Create(name, token), || {
+                let created = change(context, directory, Op::Create(name, token), || {
                     to_op_result(fs::rename(&staged, &path))
                 });
                 if created == Some(OpResult::Exists) {
@@ -187,12 +215,14 @@ impl Names {
             }
             1 => {
                 let aside = staging_path(directory, self.next(context));
-                let removed = context.run(Op::Remove(name), || match fs::rename(&path, &aside) {
-                    Ok(()) => {
-                        Ok(fs::read(aside.join(ID)).map_or(OpResult::Done, |b| decode_token(&b)))
-                    }
-                    Err(error) => absent_if_not_found(error),
-                });
+                let removed =
+                    change(context, directory, Op::Remove(name), || {
+                        match fs::rename(&path, &aside) {
+                            Ok(()) => Ok(fs::read(aside.join(ID))
+                                .map_or(OpResult::Done, |b| decode_token(&b))),
+                            Err(error) => absent_if_not_found(error),
+                        }
+                    });
                 if removed.is_some_and(|removed| removed != OpResult::NotFound) {
                     remove_tree(context, &aside);
                 }
@@ -207,7 +237,7 @@ fn rename(context: &mut WorkerContext, directory: &Path, from: Name) {
         space: from.space,
         index: (from.index + 1 + context.random.below(usize::from(NAMES) - 1) as u8) % NAMES,
     };
-    context.run(Op::Rename(from, to), || {
+    change(context, directory, Op::Rename(from, to), || {
         to_op_result(fs::rename(path_of(directory, from), path_of(directory, to)))
     });
 }

@@ -39,6 +39,7 @@ sites! {
     ForwardedCopy: "the copy left by a migration of release 0.2.0",
     RefusedRenameLink: "the link that a refused rename has added",
     RenameTarget: "the target of a delayed rename",
+    RefusedCreate: "a new object that only some replicas could store",
     HealTarget: "files and directory entries on a heal target",
     MergedRemoval: "objects that one side of a split-brain removed",
     StagedCopy: "a copy that a merge has staged",

@@ -2,6 +2,7 @@
 
 use mortar_common::placement::{Layout, LayoutError, Mobility, PastLayout, SetIndex, SlotRange};
 
+use crate::data::Time;
 use crate::registry::{self, Epoch, Limits, ReplicaSet, Volume};
 
 impl Volume {
@@ -106,8 +107,54 @@ impl Epoch {
 }
 
 impl Limits {
-    /// Combines two sets of file system limits (link count, xattr size, file size), taking the
-    /// smaller value of each. A limit of 0 means unknown and is ignored.
+    /// The longest symlink target that Linux accepts.
+    pub const SYMLINK_BYTES_MAX: u32 = 4_095;
+    /// The latest time that any brick stores, which is in the year 2446.
+    pub const TIME_SECS_MAX: u64 = 0x3_7fff_ffff;
+
+    /// Fills in the limits that releases up to 0.4.0 did not measure. Their `xattr_bytes` tells the
+    /// file system: it is half a block, or 64 KiB on XFS.
+    #[must_use]
+    pub fn completed(self) -> Limits {
+        const XFS_SYMLINK_BYTES: u32 = 1_023;
+        let symlink_bytes = match (self.symlink_bytes, self.xattr_bytes) {
+            (0, 0) => 0,
+            (0, half @ ..=2_048) => 2 * half - 1,
+            (0, _) => XFS_SYMLINK_BYTES,
+            (measured, _) => measured,
+        };
+        let time_secs = match self.time_secs {
+            0 => Limits::TIME_SECS_MAX,
+            measured => measured,
+        };
+        Limits {
+            symlink_bytes,
+            time_secs,
+            ..self
+        }
+    }
+
+    /// Returns whether a disk with these limits cannot store everything that `other` allows.
+    pub fn is_below(self, other: Limits) -> bool {
+        let mut allowed = other.completed();
+        if allowed.acl_entries == 0 {
+            // The kernel passes no larger ACL to a mount than any disk with the same room for xattrs holds.
+            allowed.acl_entries = self.acl_entries;
+        }
+        allowed.intersect(self.completed()) != allowed
+    }
+
+    /// Returns `time`, or the latest time that all disks store if that is earlier.
+    pub fn clamp_time(self, time: Time) -> Time {
+        let secs = self.completed().time_secs.cast_signed();
+        match time.secs < secs {
+            true => time,
+            false => Time { secs, nanos: 0 },
+        }
+    }
+
+    /// Combines two sets of file system limits, taking the smaller value of each. A limit of 0 means
+    /// unknown and is ignored.
     #[must_use]
     pub fn intersect(self, other: Limits) -> Limits {
         fn smaller<T: Ord + Default>(one: T, other: T) -> T {
@@ -120,6 +167,16 @@ impl Limits {
             links: smaller(self.links, other.links),
             xattr_bytes: smaller(self.xattr_bytes, other.xattr_bytes),
             file_bytes: smaller(self.file_bytes, other.file_bytes),
+            // Peers of older releases combine limits too, and must get the same result.
+            symlink_bytes: match (self.symlink_bytes, other.symlink_bytes) {
+                (0, 0) => 0,
+                _ => smaller(
+                    self.completed().symlink_bytes,
+                    other.completed().symlink_bytes,
+                ),
+            },
+            acl_entries: smaller(self.acl_entries, other.acl_entries),
+            time_secs: smaller(self.time_secs, other.time_secs),
         }
     }
 }

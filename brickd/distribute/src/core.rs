@@ -10,6 +10,7 @@
 //! - [`generation`] detects that a restored set has missed migrations, and [`reconcile`] repeats them.
 //! - [`recovery`] settles the durable intents that any of these leaves behind.
 
+mod declined;
 pub mod generation;
 pub mod invalidation;
 pub mod location;
@@ -53,6 +54,7 @@ pub fn other_sets<'a>(
         layout,
         origin: operation.origin,
         attempt: 0,
+        declined: None,
         migrations: &set.migrations,
         migration: None,
         replies,

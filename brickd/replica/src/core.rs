@@ -291,7 +291,21 @@ struct PendingChange {
     apply_ms: Option<u64>,
     /// The local disk was full when the change was to be applied.
     waits_for_space: bool,
+    /// This replica has applied or declined the change.
     applied_here: bool,
+    /// The in-sync replicas that have declined the change.
+    declined_by: Backups,
+    split: SplitOutcome,
+}
+
+/// What becomes of a change that some in-sync replicas decline, and others apply. The later variant
+/// prevails if their reasons differ.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum SplitOutcome {
+    /// The primary undoes it, and all replicas stay in sync.
+    Undo,
+    /// It stands, and the replicas that lack it leave the epoch.
+    Evict,
 }
 
 impl Core {

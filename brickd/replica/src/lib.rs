@@ -53,6 +53,7 @@ use self::primary::conflict_scheduler::ConflictScheduler;
 use self::primary::heal_driver::HealDriver;
 use self::primary::pending::Pending;
 use self::primary::recover::Tail;
+use self::primary::refusals::Refusals;
 use self::primary::serve::{CallbackChannels, KeyedMutex};
 use self::primary::space::SpaceTracker;
 use self::primary::streams::Streams;
@@ -117,6 +118,8 @@ pub struct Replica {
     leases: primary::leases::LeaseDriver,
     apply_pool: ApplyPool,
     tail: Tail,
+    /// Its lock may be taken under the core's, and no other is taken under it.
+    refusals: Refusals,
     follower: Follower,
     heal_driver: HealDriver,
     /// The running or most recent scrub. Its findings outlive the tenure. Never locked together with
@@ -188,6 +191,7 @@ impl Replica {
             connections: Connections::default(),
             apply_pool: ApplyPool::default(),
             tail: Tail::default(),
+            refusals: Refusals::default(),
             follower: Follower::default(),
             heal_driver: HealDriver::default(),
             scrub: Mutex::default(),

@@ -16,6 +16,7 @@
 //! 6. Once all in-sync replicas have applied the change, the reply is sent with the current
 //!    attributes of the objects. An open does not wait for other replicas.
 //!
+//! [`refusals`] settles a change that a disk cannot store.
 //! [`replication`] opens the replication streams, [`heal_driver`] and [`scrub`] repair replicas, and
 //! [`recover`] promotes a replica to primary. [`tenure`] holds the state that ends with that role.
 
@@ -29,6 +30,7 @@ pub(crate) mod pending;
 
 pub(crate) mod quota;
 pub(crate) mod recover;
+pub(crate) mod refusals;
 mod replica_client;
 pub(crate) mod replication;
 pub mod scrub;

@@ -24,7 +24,7 @@ pub(super) fn layout_of(volume: &Volume) -> Option<Layout> {
 
 /// Returns the limits that primaries enforce in a pool whose peers have at least `level`.
 pub(super) fn limits_of(volume: &Volume, level: u32) -> Limits {
-    let mut limits = volume.limits.unwrap_or_default();
+    let mut limits = volume.limits.unwrap_or_default().completed();
     if level >= LEVEL_OPTIONS {
         limits.xattr_bytes = brickd_store::xattr_size::xattr_room(limits.xattr_bytes);
     }

@@ -375,6 +375,11 @@ impl Store for Brick {
         self.inner.apply(change, payload)
     }
 
+    fn take_back(&self, change: &Change, failure: &BrickError) -> bool {
+        let step = change.step.as_ref();
+        step.is_some_and(|step| self.inner.take_back(step, failure))
+    }
+
     fn object(&self, gfid: Gfid) -> Result<Object, BrickError> {
         self.inner
             .object(gfid)

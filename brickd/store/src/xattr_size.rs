@@ -4,6 +4,17 @@
 /// to this limit.
 pub const EXT4_XATTR_BYTES_MAX: u64 = 2_048;
 
+/// The size of one entry in the xattr value of an ACL. The value's header is shorter.
+pub const ACL_ENTRY_BYTES: u32 = 8;
+
+/// Returns the number of entries in the xattr `name` if it is an ACL, and otherwise 0.
+pub fn acl_entries(name: &[u8], value_bytes: usize) -> usize {
+    match name.starts_with(b"system.posix_acl_") {
+        true => value_bytes / ACL_ENTRY_BYTES as usize,
+        false => 0,
+    }
+}
+
 /// Returns the space for an object's xattrs on disks whose [`Limits`] have `xattr_bytes`. Except on
 /// XFS, that field is half of the block in which ext4 stores them.
 pub fn xattr_room(xattr_bytes: u32) -> u32 {

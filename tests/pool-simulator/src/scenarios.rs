@@ -20,6 +20,7 @@ mod migrations;
 mod open_files;
 mod overwrites;
 mod quotas;
+mod refusals;
 mod removed_sets;
 mod renames;
 mod repairs;
@@ -133,6 +134,7 @@ pub fn all() -> impl Iterator<Item = &'static Scenario> {
         open_files::ALL,
         overwrites::ALL,
         quotas::ALL,
+        refusals::ALL,
         removed_sets::ALL,
         renames::ALL,
         repairs::ALL,

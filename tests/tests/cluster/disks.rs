@@ -4,6 +4,7 @@ mod bad_blocks;
 mod failing_disk;
 mod full_disk;
 mod inherited_permissions;
+mod limits;
 mod power_cut;
 mod preallocation;
 mod without_acls;

@@ -16,6 +16,7 @@ use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{EndMove, Fsync, Object, Op, Recorded, RenameMode, Request};
 
+use super::declined::{must_complete, remove_remote_part};
 use super::recovery::IntentKind;
 use super::{
     has_migrated, inspect, invalidation, make_durable, migration, op, other_sets, request_one,
@@ -104,6 +105,7 @@ fn resolve_and_apply(
     let mut replies: Vec<(RemoteRequest, RemoteResult)> = Vec::new();
     let (mut locked, mut object_locks) = (Keys::none(), None);
     let (mut intent_is_durable, mut renames_completed) = (false, 0);
+    let mut declined = None;
     // An object may be removed while its lock is not held.
     let outlives_lock =
         |(request, _): &(RemoteRequest, RemoteResult)| !matches!(request, RemoteRequest::Stat(..));
@@ -114,6 +116,7 @@ fn resolve_and_apply(
         let others = other_sets(set, layout, operation, &replies);
         let others = others.map(|it| OtherSets {
             attempt,
+            declined,
             level,
             ..it
         });
@@ -153,6 +156,20 @@ fn resolve_and_apply(
                 drop(object_locks);
                 set.recovery.request(IntentKind::Pointer);
                 return Err(back_off(set));
+            }
+            // The destination of a rename must record its refusal, and undo its preparation.
+            Attempt::Declined(error)
+                if declined.is_none() && matches!(operation.op.op, Some(OpKind::Arrive(_))) =>
+            {
+                declined = Some(error);
+            }
+            Attempt::Declined(_) if must_complete(operation, &replies) => {
+                drop(object_locks);
+                return Err(back_off(set));
+            }
+            Attempt::Declined(error) => {
+                remove_remote_part(set, layout, operation, &replies, error)?;
+                return Ok(Executed::unconfirmed(plan::error_reply(error)));
             }
             Attempt::Refused(error) => {
                 unblock_opposing_rename(set, operation.op, error);
@@ -280,7 +297,7 @@ fn replay(
 
 /// Sends `request` to the set that stores its object, and returns that set's result or errno. Fails
 /// if the outcome is unknown, or if the object is being renamed or has just migrated.
-fn ask_other_set(
+pub(super) fn ask_other_set(
     set: &Distributor,
     layout: Option<&Layout>,
     request: &RemoteRequest,

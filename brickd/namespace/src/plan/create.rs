@@ -7,6 +7,7 @@ use mortar_common::placement::policy::PlacementPolicy;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Create, CreateStep, Object, OpenStep, Presence, SplitWork};
+use mortar_proto::registry::Limits;
 use mortar_proto::wire::LEVEL_PLACEMENT;
 
 use super::acl::{self, Acl, Inherited};
@@ -18,9 +19,6 @@ use super::cross_set::remote::{Dentry, OtherSets, PointerEntry};
 use super::cross_set::versions_dir::check_takes_pointers;
 use super::xattr::xattr_value;
 use super::{Context, PlanError, Planned};
-
-/// The maximum length of a symlink target, in bytes.
-const TARGET_BYTES_MAX: usize = 4095;
 
 pub(super) fn create(op: &Create, context: &Context<'_>) -> Result<Planned, PlanError> {
     let parent_gfid = context.gfid_or_previous(op.parent)?;
@@ -52,7 +50,7 @@ pub(super) fn create(op: &Create, context: &Context<'_>) -> Result<Planned, Plan
         return plan_existing_local(op, context, parent_gfid, &found);
     }
     let mode = with_type(op.mode)?;
-    check_target(mode, &op.target)?;
+    check_target(mode, &op.target, context.limits)?;
     context.check_new_gfid((gfid, op.home), parent_gfid, &op.name)?;
     if mode & S_IFMT == S_IFDIR {
         context.check_links(&parent)?;
@@ -225,14 +223,18 @@ fn with_type(mode: u32) -> Result<u32, PlanError> {
     Ok(kind | mode & PERMISSIONS)
 }
 
-fn check_target(mode: u32, target: &[u8]) -> Result<(), PlanError> {
+fn check_target(mode: u32, target: &[u8], limits: Limits) -> Result<(), PlanError> {
     if mode & S_IFMT != S_IFLNK {
         return Ok(());
     }
     if target.is_empty() {
         return Err(FsError::NotFound.into());
     }
-    if target.len() > TARGET_BYTES_MAX {
+    let bytes_max = match limits.symlink_bytes {
+        0 => Limits::SYMLINK_BYTES_MAX,
+        known => known,
+    };
+    if target.len() > bytes_max as usize {
         return Err(FsError::NameTooLong.into());
     }
     if target.contains(&0) {

@@ -147,14 +147,15 @@ fn amend(
         }
     }
     steps.extend(write_steps(gfid, 0, logged.len.into()));
+    let stored = |time: Option<SetTime>| Some(context.limits.clamp_time(time?.explicit()?));
     steps.extend(logged.attributes.map(|it| {
         Step::Setattr(SetAttrStep {
             gfid: op.gfid,
             mode: it.mode.map(mode),
             uid: it.uid,
             gid: it.gid,
-            atime: it.atime.and_then(SetTime::explicit),
-            mtime: it.mtime.and_then(SetTime::explicit),
+            atime: stored(it.atime),
+            mtime: stored(it.mtime),
             ..SetAttrStep::default()
         })
     }));

@@ -47,8 +47,8 @@ pub(super) fn setattr(op: &SetAttr, context: &Context<'_>) -> Result<Planned, Pl
         uid: op.uid,
         gid: op.gid,
         size: op.size,
-        atime,
-        mtime,
+        atime: atime.map(|it| context.limits.clamp_time(it)),
+        mtime: mtime.map(|it| context.limits.clamp_time(it)),
         drop_capability,
         open: false,
     };

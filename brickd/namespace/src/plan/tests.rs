@@ -56,6 +56,7 @@ impl TestSet {
                 links: 5,
                 xattr_bytes: 200,
                 file_bytes: 1 << 20,
+                ..Limits::default()
             },
             space: Space {
                 others_fit_pointer: false,
@@ -106,6 +107,7 @@ impl TestSet {
             held_keys: held,
             others: self.placement.as_ref().map(|(this, layout)| OtherSets {
                 attempt: 0,
+                declined: None,
                 this: *this,
                 layout,
                 origin: Origin {

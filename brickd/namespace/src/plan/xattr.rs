@@ -1,6 +1,6 @@
 //! Plans setting and removing extended attributes and ACLs.
 
-use brickd_store::xattr_size::xattr_bytes;
+use brickd_store::xattr_size::{acl_entries, xattr_bytes};
 use bytes::Bytes;
 use mortar_common::labels::is_host_label;
 use mortar_common::placement::policy::PlacementPolicy;
@@ -220,6 +220,9 @@ fn step(
     context: &Context<'_>,
 ) -> Result<Planned, PlanError> {
     check_total_size(gfid, object, name, value.len(), context)?;
+    if (1..acl_entries(name, value.len())).contains(&(context.limits.acl_entries as usize)) {
+        return Err(FsError::TooBig.into());
+    }
     context.check_space(METADATA_BYTES, 0)?;
     let step = SetXattrStep {
         gfid: Some(gfid),
@@ -261,8 +264,7 @@ fn check_total_size(
     }
 }
 
-/// Returns whether the kernel accepts `value` as a file capability of revision 2 or 3. A change that
-/// the kernel refuses would take every replica offline.
+/// Returns whether the kernel accepts `value` as a file capability of revision 2 or 3.
 fn is_valid_capability(value: &[u8]) -> bool {
     match value.as_chunks() {
         ([[0 | 1, 0, 0, 2], _, _, _, _], []) => true,

@@ -4,8 +4,11 @@
 use std::collections::BTreeMap;
 
 use brickd_store::steps::step_info;
+use mortar_common::SessionId;
 use mortar_proto::SLOTS_PER_SESSION;
-use mortar_proto::data::{Change, Recorded, SlotSeq};
+use mortar_proto::data::{Change, Recorded, Revocation, SlotSeq};
+
+use super::SessionTable;
 
 /// Maximum number of operations per request whose results are cached; a longer request violates the
 /// protocol.
@@ -124,6 +127,18 @@ impl ReplyCache {
                 slot: *number,
                 seq: slot.seq,
             })
+    }
+}
+
+impl SessionTable {
+    /// Drops the results of revoked changes, so that their operations count as not executed.
+    pub fn forget_results(&mut self, revocation: &Revocation) {
+        if let Some(session) = self.sessions.get_mut(SessionId(revocation.session)) {
+            for slot in session.reply_cache.slots.values_mut() {
+                slot.done
+                    .retain(|it| !revocation.numbers.contains(&it.number));
+            }
+        }
     }
 }
 

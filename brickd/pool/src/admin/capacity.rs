@@ -44,8 +44,8 @@ impl AdminService {
             .await
     }
 
-    /// Checks that the xattrs of each object of replica set `set` fit on a disk with `limits`. Reads
-    /// every object, but only if that disk has less room for them than the volume permits.
+    /// Checks that each object of replica set `set`, with its xattrs, fits on a disk with `limits`.
+    /// Reads every object, but only if one of those limits is lower than the volume's.
     pub(super) async fn check_xattrs_fit(
         &self,
         volume: &Volume,
@@ -54,7 +54,7 @@ impl AdminService {
         error_prefix: impl FnOnce() -> String,
     ) -> Result<(), Refusal> {
         let permitted = volume.limits.unwrap_or_default();
-        if permitted.intersect(limits).xattr_bytes == permitted.xattr_bytes {
+        if !limits.is_below(permitted) {
             return Ok(());
         }
         let room = xattr_room(limits.xattr_bytes);
@@ -67,13 +67,18 @@ impl AdminService {
         };
         let mut request = CheckRequest {
             xattr_room: room,
+            limits: Some(limits.completed()),
             ..progress_request(volume, replica)
         };
         loop {
             let page = self.check_page_on(&peer, request.clone()).await?;
             if let Some(path) = page.oversized {
+                let limit = match page.exceeded.is_empty() {
+                    true => format!("{room} bytes of extended attributes per file"),
+                    false => page.exceeded,
+                };
                 return Err(Refusal(format!(
-                    "{}: its file system holds {room} bytes of extended attributes per file, and \
+                    "{}: its file system holds {limit}, and \
                      {path} on the bricks has more: use the same file system and block size as the other bricks",
                     error_prefix()
                 )));

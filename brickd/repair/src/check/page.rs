@@ -6,13 +6,14 @@ use std::time::{Duration, Instant};
 
 use brickd_store::brick::store::handle_bucket;
 use brickd_store::brick::{Brick, BrickError, HealSource, Store};
-use brickd_store::xattr_size::xattr_bytes;
+use brickd_store::xattr_size::{acl_entries, xattr_bytes};
 use mortar_common::{FsError, Gfid, Pointer};
 use mortar_proto::control::{
     CheckAsk, CheckCursor, CheckOrder, CheckPage, CheckPart, CheckRequest, CheckedName,
     CheckedNesting, CheckedObject, CheckedOrphan, CheckedPointer,
 };
 use mortar_proto::data::{DiskSpace, HealObjectStep, ReadDir, Xattr};
+use mortar_proto::registry::Limits;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::{enclosing_remote_dir, pointers};
@@ -122,8 +123,29 @@ fn disk_usage(brick: &Brick, mut from: u32) -> Result<CheckPage, BrickError> {
     Ok(page)
 }
 
-/// Looks for an object whose xattrs exceed `request.xattr_room`. Each call scans for about a second,
-/// and returns a cursor if objects remain.
+/// Returns in words which of `limits` the object of `step` exceeds, apart from the room for xattrs.
+fn exceeded_limit(step: &HealObjectStep, limits: Limits) -> Option<String> {
+    let object = step.object.unwrap_or_default();
+    let acls = step.xattrs.iter();
+    let acl = acls.map(|it| acl_entries(&it.name, it.value.len())).max();
+    let mtime = object.mtime.unwrap_or_default().secs.max(0).cast_unsigned();
+    let links = if object.is_dir() { 0 } else { object.nlink };
+    let size = if object.is_file() { object.size } else { 0 };
+    let (target, acl) = (step.target.len() as u64, acl.unwrap_or(0) as u64);
+    let measures = [
+        (target, limits.symlink_bytes.into(), "bytes per symlink"),
+        (size, limits.file_bytes, "bytes per file"),
+        (links.into(), limits.links.into(), "hard links per file"),
+        (acl, limits.acl_entries.into(), "entries per ACL"),
+        (mtime, limits.time_secs, "seconds since 1970 in a timestamp"),
+    ];
+    let mut measures = measures.into_iter();
+    let (_, limit, unit) = measures.find(|(found, limit, _)| (1..*found).contains(limit))?;
+    Some(format!("{limit} {unit}"))
+}
+
+/// Looks for an object that exceeds `request.xattr_room` or `request.limits`. Each call scans for
+/// about a second, and returns a cursor if objects remain.
 fn find_oversized(
     brick: &Brick,
     request: &CheckRequest,
@@ -133,15 +155,18 @@ fn find_oversized(
     let mut handles = Handles::after(brick, request, cursor);
     let mut page = CheckPage::default();
     while let Some(gfid) = handles.next()? {
-        let xattrs = match brick.heal_object(gfid) {
-            Ok(step) => step.xattrs,
+        let step = match brick.heal_object(gfid) {
+            Ok(step) => step,
             Err(error) if is_absent(&error) => continue,
             Err(error) => return Err(error),
         };
-        let sizes = xattrs
+        let exceeded = exceeded_limit(&step, request.limits.unwrap_or_default());
+        let sizes = step
+            .xattrs
             .iter()
             .map(|it| xattr_bytes(&it.name, it.value.len()));
-        if sizes.sum::<usize>() > request.xattr_room as usize {
+        if exceeded.is_some() || sizes.sum::<usize>() > request.xattr_room as usize {
+            page.exceeded = exceeded.unwrap_or_default();
             page.oversized = Some(brick.path_of(gfid).unwrap_or_else(|| gfid.to_string()));
             break;
         }

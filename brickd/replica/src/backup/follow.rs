@@ -17,7 +17,7 @@ use std::time::Duration;
 use brickd_namespace::keys::{KeyQueue, keys_of_step};
 use brickd_store::brick::BrickError;
 use brickd_store::steps::{BLOCK_BYTES, StepKind, is_batched, is_memory_only, kind_of};
-use mortar_common::{BrickId, Incarnation, cpu_latency};
+use mortar_common::{BrickId, FsError, Incarnation, cpu_latency};
 use mortar_net::Socket;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Ack, AckKind, Hello, Ordered, Role as HelloRole};
@@ -27,6 +27,8 @@ use tracing::{debug, info};
 
 use super::standby::Standby;
 use crate::Replica;
+use crate::core::Role;
+use crate::primary::refusals::Applied;
 use crate::primary::streams::{FlushMode, OrderedChange};
 
 /// Writes larger than this are applied by the apply pool.
@@ -53,6 +55,8 @@ struct State {
     /// Numbers of the changes received but not yet applied.
     unapplied: BTreeSet<u64>,
     received_max: u64,
+    /// The answer to the first change that this replica has failed to apply since it came in sync.
+    failed: Option<Ack>,
     /// The socket of the newest stream, on which acks are sent.
     ack_socket: Option<Socket>,
     /// Encoded acks that the primary is not waiting for; they are sent with the next flush.
@@ -143,6 +147,14 @@ impl Replica {
         };
         self.heal_tracker.learn_page_cache(hello);
         self.run_commands(commands);
+        if !hello.joined {
+            self.refusals.clear();
+            self.follower.lock().failed = None;
+        }
+        if !self.refusals.follow(from, answer.last_number) {
+            self.leave_after_refusal();
+            return Err(FrameError::Closed);
+        }
         if !hello.joined {
             if !self.fetch_lost_epochs(from, epoch) {
                 answer.refusal = "the primary has not reported its state".to_owned();
@@ -303,12 +315,16 @@ impl Replica {
                 } else {
                     AckKind::AckApplied
                 };
+                let failed = state.failed.clone().filter(|it| it.number <= number);
                 drop(state);
-                self.send_ack(Ack {
+                let ack = Ack {
                     number,
                     kind: kind.into(),
                     ..Default::default()
-                });
+                };
+                // The first answer may have been lost with the previous connection.
+                let declined = self.own_refusal(number).map(|it| declining(number, it));
+                self.send_ack(failed.or(declined).unwrap_or(ack));
                 return None;
             }
             state.received_max = number;
@@ -363,7 +379,13 @@ impl Replica {
     ) -> Vec<Arc<OrderedChange>> {
         let number = numbered.change.number;
         let ack = match self.apply_received(numbered) {
-            Ok(synced) => {
+            Ok((Applied::Declined(error), _)) => {
+                if self.refusals.is_inherited(number) && self.role().0 == Role::Backup {
+                    self.leave_after_refusal();
+                }
+                declining(number, error)
+            }
+            Ok((Applied::Yes, synced)) => {
                 self.event(|core, now| core.on_applied(number, now));
                 let kind = AckKind::AckApplied.into();
                 Ack {
@@ -390,8 +412,13 @@ impl Replica {
                 }
             }
         };
+        let has_failed =
+            ack.kind() == AckKind::AckFailed && ack.declined == 0 && self.role().0 == Role::Backup;
         let next: Vec<Arc<OrderedChange>> = {
             let mut state = self.follower.lock();
+            if has_failed {
+                state.failed.get_or_insert_with(|| ack.clone());
+            }
             state.unapplied.remove(&number);
             let ready = state.queue.done(&number);
             state
@@ -415,19 +442,21 @@ impl Replica {
     /// A sync request waits for all earlier changes, flushes the brick, and returns its own change
     /// number: everything up to that number is now durable. Any other change returns 0, and is
     /// preceded by a free space check if this replica is being healed.
-    fn apply_received(self: &Arc<Self>, numbered: &OrderedChange) -> Result<u64, BrickError> {
+    fn apply_received(
+        self: &Arc<Self>,
+        numbered: &OrderedChange,
+    ) -> Result<(Applied, u64), BrickError> {
         let number = numbered.change.number;
         if !matches!(numbered.change.step, Some(Step::Sync(_))) {
             self.check_space_while_syncing(&numbered.change)?;
-            self.apply_locally(numbered)?;
-            return Ok(0);
+            return Ok((self.apply_locally(numbered)?, 0));
         }
         let state = self.follower.lock();
         drop(self.follower.applied.wait_while(state, |state| {
             state.unapplied.first().is_some_and(|first| *first < number)
         }));
         self.store.sync_all()?;
-        Ok(number)
+        Ok((Applied::Yes, number))
     }
 
     /// Sends `ack` and any buffered acks on the current replication stream. Without a stream the
@@ -479,6 +508,18 @@ impl State {
             let _ = socket.shutdown(Shutdown::Both);
         }
         self.outbox.clear();
+    }
+}
+
+/// Returns the answer that declines the change `number`. A primary of an older release evicts its sender.
+fn declining(number: u64, error: FsError) -> Ack {
+    Ack {
+        number,
+        kind: AckKind::AckFailed.into(),
+        reason: format!("the brick's file system cannot store the change: {error}"),
+        refused: true,
+        declined: error.errno(),
+        ..Ack::default()
     }
 }
 

@@ -4,7 +4,8 @@ use mortar_common::BrickId;
 use mortar_proto::data::EpochRef;
 
 use super::{
-    Backups, ChangeAck, Command, Core, NotServing, OrderedChange, PendingChange, Role, WaitFor,
+    Backups, ChangeAck, Command, Core, NotServing, OrderedChange, PendingChange, Role,
+    SplitOutcome, WaitFor,
 };
 
 /// Maximum number of changes in flight. Further changes wait before they are ordered.
@@ -41,6 +42,8 @@ impl Core {
                     apply_ms: None,
                     waits_for_space: false,
                     applied_here: false,
+                    declined_by: Backups::new(),
+                    split: SplitOutcome::Undo,
                 };
                 self.pending.insert(number, pending);
                 self.last_replicated = number;
@@ -115,10 +118,41 @@ impl Core {
             pending.to_apply.retain(|it| *it != from);
         }
         self.advance_pending(now_ms, &mut out);
-        if self.is_draining() {
+        if self.is_draining() || self.has_failed_backup() {
             self.reconcile(now_ms, &mut out);
         }
         out
+    }
+
+    /// Records that the in-sync replica `from`, which may be this primary, has declined change `number`
+    /// and applied nothing. That answers the change like an ack. If this primary applies it and `split`
+    /// allows no undo, it completes only once `from` is evicted.
+    pub fn on_declined(
+        &mut self,
+        from: BrickId,
+        number: u64,
+        split: SplitOutcome,
+        now_ms: u64,
+    ) -> Vec<Command> {
+        let Some(pending) = self.pending.get_mut(&number) else {
+            // A change of the previous primary, which this one has applied.
+            return self.on_ack(from, number, ChangeAck::Failed, now_ms);
+        };
+        pending.declined_by.push(from);
+        pending.split = pending.split.max(split);
+        match from == self.me {
+            true => self.on_applied(number, now_ms),
+            false => self.on_ack(from, number, ChangeAck::Applied, now_ms),
+        }
+    }
+
+    /// Returns whether this primary has ordered change `number`, and still waits for an answer to it.
+    pub fn is_in_flight(&self, number: u64) -> bool {
+        self.pending.contains_key(&number)
+    }
+
+    fn has_failed_backup(&self) -> bool {
+        self.links.values().any(|link| link.failed)
     }
 
     /// Records that the primary has applied change `number` locally. Returns a command to reply to
@@ -129,7 +163,7 @@ impl Core {
             pending.applied_here = true;
             self.advance_pending(now_ms, &mut out);
         }
-        if self.is_draining() {
+        if self.is_draining() || self.has_failed_backup() {
             self.reconcile(now_ms, &mut out);
         }
         out
@@ -141,7 +175,7 @@ impl Core {
     pub fn is_applied_elsewhere(&self, number: u64) -> bool {
         let has_applied = |pending: &PendingChange| {
             let mut others = self.links.keys();
-            others.any(|brick| !pending.to_apply.contains(brick))
+            others.any(|it| !pending.to_apply.contains(it) && !pending.declined_by.contains(it))
         };
         self.pending.get(&number).is_some_and(has_applied)
     }
@@ -246,6 +280,19 @@ impl Core {
             if pending.apply_ms.is_none() && pending.to_hold.is_empty() {
                 pending.apply_ms = Some(now_ms);
                 out.push(Command::Apply(*number));
+            }
+            if pending.applied_here
+                && pending.split == SplitOutcome::Evict
+                && !pending.declined_by.contains(&self.me)
+            {
+                for brick in &pending.declined_by {
+                    if let Some(link) = self.links.get_mut(brick)
+                        && !pending.to_apply.contains(brick)
+                    {
+                        link.failed = true;
+                        pending.to_apply.push(*brick);
+                    }
+                }
             }
             if pending.applied_here && pending.to_apply.is_empty() {
                 completed.push(*number);

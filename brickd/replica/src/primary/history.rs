@@ -79,6 +79,7 @@ impl From<ChangeError> for HistoryFailure {
     fn from(error: ChangeError) -> Self {
         match error {
             ChangeError::NoSpace => FsError::NoSpace.into(),
+            ChangeError::Declined(error) => error.into(),
             other => NotServed::from(other).into(),
         }
     }

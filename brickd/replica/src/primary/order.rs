@@ -8,14 +8,15 @@ use brickd_namespace::Origin;
 use brickd_store::brick::BrickError;
 use brickd_store::steps::{is_batched, is_memory_only};
 use bytes::Bytes;
-use mortar_common::{BrickId, SessionId};
+use mortar_common::{BrickId, FsError, SessionId};
 use mortar_proto::data::change::Step;
-use mortar_proto::data::{Change, CopySynced, LogStamp, LostName, SettledStep, Time};
+use mortar_proto::data::{Change, CopySynced, LogStamp, LostName, Revocation, SettledStep, Time};
 use mortar_sys::{HashMap, now_ms};
 use tracing::{debug, error};
 
 use super::conflict_scheduler::KeyGuard;
 use super::pending::{Stage, Waiter};
+use super::refusals::{Applied, undo_step};
 use super::streams::{FlushMode, OrderedChange, OutgoingStream};
 use crate::Replica;
 use crate::core::{ChangeAck, Command, NotServing, Role, WaitFor};
@@ -33,6 +34,16 @@ pub enum ChangeError {
     Failed,
     /// A disk lacks the space for the change. It is not in the reply cache.
     NoSpace,
+    /// A disk cannot store the change, for this reason. No replica has it, and it is not in the reply cache.
+    Declined(FsError),
+}
+
+/// The fields of a change that say on whose behalf it is ordered.
+#[derive(Clone, Copy)]
+pub(super) struct Provenance<'a> {
+    pub origin: Origin,
+    pub logged: Option<LogStamp>,
+    pub revocation: Option<&'a Revocation>,
 }
 
 /// An ordered change and the metadata sent with it on the replication streams.
@@ -60,21 +71,26 @@ impl Replica {
         wait: WaitFor,
         timeout: Duration,
     ) -> Result<(Arc<OrderedChange>, Arc<Waiter>), ChangeError> {
-        self.order_stamped(step_at, payload, (origin, None), wait, timeout)
+        let provenance = Provenance {
+            origin,
+            logged: None,
+            revocation: None,
+        };
+        self.order_with(step_at, payload, provenance, wait, timeout)
     }
 
-    /// Like [`Replica::order`], for a step that may come from a change log.
-    pub(super) fn order_stamped(
+    /// Like [`Replica::order`], for a step that may come from a change log or revoke other changes.
+    pub(super) fn order_with(
         self: &Arc<Self>,
         step_at: &mut dyn FnMut(Time) -> Option<Step>,
         payload: Bytes,
-        origin: (Origin, Option<LogStamp>),
+        provenance: Provenance<'_>,
         wait: WaitFor,
         timeout: Duration,
     ) -> Result<(Arc<OrderedChange>, Arc<Waiter>), ChangeError> {
         let deadline_ms = now_ms() + timeout.as_millis() as u64;
         loop {
-            match self.try_order(step_at, &payload, origin, wait) {
+            match self.try_order(step_at, &payload, provenance, wait) {
                 Ok(done) => return Ok(done),
                 Err(NotServing::Wait) if now_ms() < deadline_ms && !self.is_stopped() => {
                     self.wait_for_core_change(Duration::from_millis(50));
@@ -88,7 +104,7 @@ impl Replica {
         self: &Arc<Self>,
         step_at: &mut dyn FnMut(Time) -> Option<Step>,
         payload: &Bytes,
-        (origin, logged): (Origin, Option<LogStamp>),
+        provenance: Provenance<'_>,
         wait: WaitFor,
     ) -> Result<(Arc<OrderedChange>, Arc<Waiter>), NotServing> {
         let mut streams = self.streams.lock();
@@ -105,7 +121,7 @@ impl Replica {
             epoch: ordered.epoch.number,
             number: ordered.number,
         });
-        let step = step_at(time);
+        let (step, origin) = (step_at(time), provenance.origin);
         let numbered = Arc::new(OrderedChange {
             change: Change {
                 number: ordered.number,
@@ -115,7 +131,8 @@ impl Replica {
                 slot: origin.slot,
                 seq: origin.seq,
                 index: origin.index,
-                logged,
+                logged: provenance.logged,
+                revocation: provenance.revocation.cloned(),
                 step,
             },
             payload: payload.clone(),
@@ -202,7 +219,7 @@ impl Replica {
 
     /// Completes a change that has been sent to the backups. Waits until all in-sync backups have
     /// received it, applies it locally, releases the locks in `guard`, and waits until they have
-    /// applied it too.
+    /// applied it too. The locks of a change that may yet be revoked are held to the end.
     ///
     /// Fails if the local apply fails or this replica stops being primary. A change already applied
     /// here still succeeds if a split-brain merge will preserve it.
@@ -216,8 +233,11 @@ impl Replica {
             self.streams.flush();
         }
         self.apply_when_held(numbered, waiter)?;
-        drop(guard);
-        self.wait_for_backups(waiter)
+        let change = &numbered.change;
+        let _guard = guard
+            .filter(|_| undo_step(change).is_some() || self.own_refusal(change.number).is_some());
+        self.wait_for_backups(waiter)?;
+        self.decide_refusals([(change.number, Origin::default())].into_iter())
     }
 
     /// Applies a change locally once all in-sync backups have received it.
@@ -235,9 +255,11 @@ impl Replica {
                 false => ChangeError::Abandoned,
             });
         }
-        self.apply_as_primary(numbered)?;
-        let number = numbered.change.number;
-        self.event(|core, now| core.on_applied(number, now));
+        let change = &numbered.change;
+        match self.apply_as_primary(numbered)? {
+            Applied::Yes => self.event(|core, now| core.on_applied(change.number, now)),
+            Applied::Declined(error) => self.on_declined(self.setting.me, change, error),
+        }
         Ok(())
     }
 
@@ -256,22 +278,31 @@ impl Replica {
 
     /// Applies a replicated change to this replica: to the brick and to the in-memory table of
     /// sessions and locks. A disk change is first logged, so that replicas that miss it can be
-    /// healed. On an error, the session table is unchanged.
-    pub(crate) fn apply_locally(&self, numbered: &OrderedChange) -> Result<(), BrickError> {
+    /// healed. The session table is unchanged if the change fails or is declined.
+    pub(crate) fn apply_locally(&self, numbered: &OrderedChange) -> Result<Applied, BrickError> {
         let change = &numbered.change;
         self.observe_change_time(change);
         let memory_only = change.step.as_ref().is_some_and(is_memory_only);
         if !memory_only {
             self.heal_tracker.record_change(change)?;
+            if let Some(declined) = self.decline_if_dependent(change) {
+                return Ok(declined);
+            }
             self.invalidated_dentries.record_change(change, now_ms());
             if let Err(failure) = self.store.apply(change, &numbered.payload)
                 && !self.space.record_if_failed_reservation(change, &failure)
             {
+                if let Some(declined) = self.decline_if_beyond_limit(change, &failure) {
+                    return Ok(declined);
+                }
                 self.log_apply_failure(change.number, &failure);
                 return Err(self.diagnose_refusal(failure));
             }
             self.conflicts.on_change_applied(change);
             self.write_tracker.record_change(change);
+        }
+        if let Some(revocation) = &change.revocation {
+            self.apply_revocation(change.number, revocation)?;
         }
         let bytes = numbered.payload.len() as u64;
         self.usage.add_applied(bytes);
@@ -289,7 +320,7 @@ impl Replica {
         {
             self.record_dentry_invalidation(lost);
         }
-        Ok(())
+        Ok(Applied::Yes)
     }
 
     /// Applies another replica set's notice that it has unlinked or renamed the directory entry of

@@ -110,8 +110,13 @@ impl Replica {
                 return;
             }
         }
-        if let Err(failure) = self.ensure_heal_logs() {
-            return self.disk_failed(&failure);
+        match self
+            .ensure_heal_logs()
+            .and_then(|()| self.inherit_refusals())
+        {
+            Ok(true) => {}
+            Ok(false) => return,
+            Err(failure) => return self.disk_failed(&failure),
         }
         let last = self
             .lock_core()

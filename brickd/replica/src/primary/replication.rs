@@ -7,7 +7,7 @@ use std::time::Duration;
 use brickd_repair::heal::journal::EvictionInfo;
 use brickd_store::brick::DeletionCheck;
 use brickd_store::steps::is_heal;
-use mortar_common::{BrickId, Incarnation};
+use mortar_common::{BrickId, FsError, Incarnation};
 use mortar_net::Socket;
 use mortar_proto::data::{Ack, AckKind, EpochRef, Hello, Role as HelloRole};
 use mortar_proto::frame::{self, FrameError};
@@ -281,6 +281,14 @@ impl Replica {
             }
             AckKind::AckHeld => ChangeAck::Held,
             AckKind::AckApplied => ChangeAck::Applied,
+            AckKind::AckFailed if ack.declined != 0 && self.is_in_sync(from) => {
+                let numbered = lock_unacked(unacked).remove(&ack.number);
+                // Otherwise this answers a retransmission of a change that it has answered before.
+                if let Some(numbered) = numbered {
+                    self.on_declined(from, &numbered.change, FsError::from_errno(ack.declined));
+                }
+                return Ok(());
+            }
             AckKind::AckFailed => self.handle_failed_ack(from, &ack, unacked),
         };
         if answer != ChangeAck::Held {
@@ -530,6 +538,7 @@ impl Replica {
         } else {
             self.follower.applied_up_to()
         };
+        let up_to = self.refusals.decided_up_to(up_to);
         let synced = self.store.sync_all();
         match synced.and_then(|()| self.store_synced(up_to)) {
             Ok(()) => {}

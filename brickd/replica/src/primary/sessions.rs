@@ -20,6 +20,7 @@ use mortar_sys::now_ms;
 use tracing::{debug, info};
 
 use super::conflict_scheduler::KeyGuard;
+use super::history::HistoryFailure;
 use super::order::ChangeError;
 use super::serve::NotServed;
 use crate::Replica;
@@ -66,7 +67,10 @@ impl Replica {
         for gfid in freeable {
             if let Err(reason) = self.free_orphan(gfid, SessionTable::may_free) {
                 debug!(?reason, "cannot free an unlinked file now; will retry");
-                return;
+                // A file that a snapshot's folder has no room for must not hold up the others.
+                if matches!(reason, HistoryFailure::NotServed(_)) {
+                    return;
+                }
             }
         }
     }

@@ -7,6 +7,7 @@ mod heal;
 mod heal_entry;
 mod keep;
 mod link;
+mod refusal;
 mod rename;
 mod set_aside;
 mod setattr;
@@ -14,6 +15,7 @@ mod unlink;
 mod write;
 mod xattrs;
 
+pub(super) use refusal::parse_staged_keep;
 pub(super) use rename::PENDING_PREFIX;
 pub(super) use unlink::FREE_PREFIX;
 #[cfg(test)]
@@ -23,12 +25,13 @@ use std::os::fd::{AsFd, BorrowedFd};
 
 use mortar_common::Gfid;
 use mortar_proto::data::change::Step;
-use mortar_proto::data::{Change, Time};
+use mortar_proto::data::{Change, Time, UnlinkStep};
 use rustix::io::Errno;
 
 use super::ballast::BallastUse;
 use super::disk_format::EntryName;
 use super::inner::Inner;
+use super::inode_cache::Touch;
 use super::store::BrickError;
 use crate::steps::{Effect, is_batched, is_heal, is_memory_only, step_info};
 
@@ -75,15 +78,31 @@ impl Inner {
             Err(Errno::IO) if self.discard_bad_blocks(step)? => {
                 self.apply_step(stamp, step, payload)
             }
+            // A file system that accepts only UTF-8 names.
+            Err(Errno::ILSEQ) => Err(Errno::INVAL),
             applied => applied,
+        };
+        // Emergency space does not help against a limit, so that ENOSPC bypasses the retries.
+        let apply_within_limits = || match apply() {
+            Err(Errno::NOSPC) if self.has_room_for(step) => Ok(Err(Errno::NOSPC)),
+            applied => applied.map(Ok),
         };
         let applied = self.raise_format_for(step).and_then(|()| {
             self.account_step(step, || match ballast_use_of(step) {
                 None => apply(),
-                Some(purpose) => self.retry_with_ballast(purpose, apply),
+                Some(purpose) => self.retry_with_ballast(purpose, apply_within_limits)?,
             })
         });
         applied.map_err(|error| self.error(error, || describe(change.number, step)))?;
+        if change.revocation.is_some()
+            && let Step::Unlink(UnlinkStep {
+                gfid: Some(file), ..
+            }) = step
+            && let Ok(inode) = self.cached_inode(*file)
+        {
+            // The ctime must be the same, whether or not this replica had made the revoked link.
+            self.touch(&inode, Touch::Attributes, stamp.time, stamp.number);
+        }
         if !is_heal(change) && !is_batched(change) {
             self.applied.advance(change.number);
         }

@@ -1,6 +1,7 @@
 //! Validates, initializes, deinitializes and opens brick directories. Every error is one sentence
 //! for the administrator.
 
+mod limits;
 mod probe;
 mod teardown;
 
@@ -21,7 +22,6 @@ use super::store::BrickError;
 use super::volume_file::VolumeFile;
 use super::xattr::{self, XattrTarget};
 use super::{BrickIdentity, Reserve, dirty_spans, inheritance};
-use crate::xattr_size::EXT4_XATTR_BYTES_MAX;
 use teardown::remove_metadata;
 
 pub(super) use probe::supports_acls;
@@ -42,10 +42,6 @@ pub(super) const PRIVATE_SUBDIRS: [&str; 5] = ["handle", "heal", "txn", "orphan"
 
 const EXT4_MAGIC: i64 = 0xef53;
 const XFS_MAGIC: i64 = 0x5846_5342;
-/// ext4 allows 65,000 hard links, one of which is the handle.
-const EXT4_LINKS_MAX: u32 = 64_999;
-/// Maximum number of blocks in an ext4 file.
-const EXT4_FILE_BLOCKS_MAX: u64 = u32::MAX as u64;
 
 type SetupError = BrickError;
 
@@ -94,7 +90,11 @@ pub(super) fn check(path: &Path, force: bool) -> Result<Limits, SetupError> {
         .map_err(|error| setup_error(path, "cannot open the directory", error))?;
     probe::check_disk(path, &dir)?;
     check_space(path, &dir)?;
-    limits_of(path, &dir)
+    // A full disk would pass for one with low limits, so this comes last.
+    probe::in_scratch_dir(path, &dir, |scratch| {
+        limits::measure(scratch)
+            .map_err(|error| ("cannot measure the limits of the file system", error))
+    })
 }
 
 /// Verifies that there is no Mortar brick at, above or below `path`, and no GlusterFS brick at or
@@ -226,33 +226,6 @@ fn check_space(path: &Path, dir: &OwnedFd) -> Result<(), SetupError> {
         ));
     }
     Ok(())
-}
-
-fn limits_of(path: &Path, dir: &OwnedFd) -> Result<Limits, SetupError> {
-    let magic = file_system(dir)
-        .map_err(|error| setup_error(path, "cannot determine the file system type", error))?;
-    if magic == XFS_MAGIC {
-        return Ok(Limits {
-            links: i32::MAX.unsigned_abs() - 1,
-            xattr_bytes: xattr::XATTR_SIZE_MAX as u32,
-            file_bytes: i64::MAX.unsigned_abs(),
-        });
-    }
-    // Assume the strictest limits, those of ext4, for an unknown file system.
-    let block_bytes = rustix::fs::fstatvfs(dir)
-        .map_err(|error| {
-            setup_error(
-                path,
-                "cannot determine the block size of the file system",
-                error,
-            )
-        })?
-        .f_bsize;
-    Ok(Limits {
-        links: EXT4_LINKS_MAX,
-        xattr_bytes: (block_bytes / 2).min(EXT4_XATTR_BYTES_MAX) as u32,
-        file_bytes: block_bytes.saturating_mul(EXT4_FILE_BLOCKS_MAX),
-    })
 }
 
 /// Returns whether `dir` is on ext4 or XFS, where the fsync of an object also commits its creation

@@ -1,15 +1,15 @@
 //! Crash recovery: completes or rolls back interrupted operations when a brick is opened.
 
-use std::ffi::CString;
+use std::ffi::{CStr, CString};
 use std::os::fd::AsFd;
 
 use rustix::fs::AtFlags;
 use rustix::io::Errno;
 
-use super::apply::{FREE_PREFIX, PENDING_PREFIX};
+use super::apply::{FREE_PREFIX, PENDING_PREFIX, parse_staged_keep};
 use super::ballast::BallastUse;
 use super::handle::each_entry;
-use super::inner::{Inner, is_full};
+use super::inner::{Inner, is_disk_failure, is_full};
 use super::read::gfid_of_name;
 use super::{dirty_spans, durable};
 
@@ -45,7 +45,8 @@ impl Inner {
         if let Some(synced_ms) = swept_from_ms
             && !self.lacks_most_entries()?
         {
-            self.begin_sweep(synced_ms)?;
+            let swept = self.begin_sweep(synced_ms);
+            self.tolerate(swept, || "free what a crash has leaked".to_owned())?;
         }
         if let Some(root_handle) = new_handles {
             self.sync_disk()?;
@@ -59,39 +60,68 @@ impl Inner {
         Ok(())
     }
 
-    /// Completes or rolls back the interrupted operations in `.mortar/txn`. Large files are freed
-    /// later, in the background.
+    /// Completes or rolls back the interrupted operations in `.mortar/txn`. One that allows neither
+    /// stays there for the next start. Large files are freed later, in the background.
     fn recover_txn(&self) -> Result<(), Errno> {
         for name in names_in(&self.txn)? {
-            let bytes = name.to_bytes();
-            if bytes.starts_with(FREE_PREFIX.as_bytes()) {
-                continue;
-            }
-            if let Some(finished) = self.finish_keep(&name) {
-                match finished {
-                    // The brick was not in sync. A heal has removed the folder, or filled the name.
-                    Err(Errno::NOENT | Errno::EXIST) => {
-                        rustix::fs::unlinkat(&self.txn, &*name, AtFlags::empty())?
-                    }
-                    other => other?,
-                }
-            } else if bytes.starts_with(PENDING_PREFIX.as_bytes()) {
-                self.finish_pending(&name)?;
-                rustix::fs::unlinkat(&self.txn, &*name, AtFlags::empty())?;
-            } else if let Some(gfid) = gfid_of_name(&name) {
-                // A staged directory that was never renamed into place. It is empty.
-                match rustix::fs::unlinkat(&self.txn, &*name, AtFlags::REMOVEDIR) {
-                    Ok(()) => self.drop_handle(gfid)?,
-                    Err(Errno::NOTDIR) => {
-                        rustix::fs::unlinkat(&self.txn, &*name, AtFlags::empty())?;
-                    }
-                    Err(error) => return Err(error),
-                }
-            } else {
-                rustix::fs::unlinkat(&self.txn, &*name, AtFlags::empty())?;
-            }
+            let recovered = self.recover_operation(&name);
+            let what = || format!("complete .mortar/txn/{}", name.to_string_lossy());
+            self.tolerate(recovered, what)?;
         }
         Ok(())
+    }
+
+    fn recover_operation(&self, name: &CStr) -> Result<(), Errno> {
+        let bytes = name.to_bytes();
+        let remove = || match rustix::fs::unlinkat(&self.txn, name, AtFlags::empty()) {
+            // A replayed change removes its own record.
+            Err(Errno::NOENT) => Ok(()),
+            removed => removed,
+        };
+        if bytes.starts_with(FREE_PREFIX.as_bytes()) {
+            Ok(())
+        } else if let Some(finished) = self.finish_keep(name) {
+            match (finished, parse_staged_keep(name)) {
+                // The brick was not in sync. A heal has removed the folder, or filled the name.
+                (Err(Errno::NOENT | Errno::EXIST), _) => remove(),
+                (Err(error), Some((kept, owner))) if !is_disk_failure(error) => {
+                    self.unstage_kept(name, kept, owner)
+                }
+                (finished, _) => finished,
+            }
+        } else if bytes.starts_with(PENDING_PREFIX.as_bytes()) {
+            self.finish_pending(name).and_then(|()| remove())
+        } else if let Some(gfid) = gfid_of_name(name) {
+            // A staged directory that was never renamed into place. It is empty.
+            match rustix::fs::unlinkat(&self.txn, name, AtFlags::REMOVEDIR) {
+                Ok(()) => self.drop_handle(gfid),
+                Err(Errno::NOTDIR) => remove(),
+                Err(error) => Err(error),
+            }
+        } else {
+            remove()
+        }
+    }
+
+    /// Passes on the `outcome` of a part of the recovery only if the disk has failed. Any other error
+    /// would recur at each start, and the brick can serve without that part.
+    fn tolerate(
+        &self,
+        outcome: Result<(), Errno>,
+        what: impl FnOnce() -> String,
+    ) -> Result<(), Errno> {
+        match outcome {
+            Err(error) if !is_disk_failure(error) => {
+                tracing::warn!(
+                    brick = %self.path.display(),
+                    %error,
+                    "brick recovery cannot {}: the files are kept, and 'mortar volume check' lists them",
+                    what()
+                );
+                Ok(())
+            }
+            outcome => outcome,
+        }
     }
 }
 

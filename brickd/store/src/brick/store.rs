@@ -231,6 +231,11 @@ pub trait Store: Send + Sync {
     /// that affect only memory (sessions, opens, locks) are no-ops. Create, link, unlink, rmdir and
     /// rename are idempotent.
     fn apply(&self, change: &Change, payload: &[u8]) -> Result<(), BrickError>;
+    /// Removes what `change` had prepared, if its `failure` comes from a limit of a healthy file system
+    /// that is not full. Returns whether that is so, and the brick is as it was before the change.
+    fn take_back(&self, _change: &Change, _failure: &BrickError) -> bool {
+        false
+    }
 
     /// Returns the attributes of `gfid` as clients see them, including cached timestamps and
     /// version counters that are not yet written back. The result also says which kinds of xattr

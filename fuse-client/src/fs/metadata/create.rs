@@ -304,11 +304,14 @@ impl Fs {
     }
 
     fn create_open(&self, caller: Caller, create: Create) -> FsResult<(data::Result, Instant)> {
-        let created = create.gfid;
+        let (created, is_remote) = (create.gfid, create.session_there != 0);
         let outcome = self.change_op(caller, op::Op::Create(create), Idempotency::NonIdempotent);
         // After an eviction from the directory's replica set, the file's own set may keep the open.
         if let Err(error) = outcome
-            && (may_have_been_applied(error) || error == FsError::Io)
+            && (may_have_been_applied(error)
+                || error == FsError::Io
+                // So it does if a disk has refused the pointer.
+                || error == FsError::NoSpace && is_remote)
         {
             self.abandon_open(created);
         }

@@ -233,7 +233,7 @@ fn change_copy(
     let migration = Some(id);
     match set.attempt(&operation, others.map(|it| OtherSets { migration, ..it }))? {
         Attempt::Applied(..) => Ok(()),
-        Attempt::Refused(error) => Err(error.into()),
+        Attempt::Refused(error) | Attempt::Declined(error) => Err(error.into()),
         Attempt::Cached(_) | Attempt::NeedsReply(_) | Attempt::NeedsRename(_) => {
             Err(FsError::Invalid.into())
         }

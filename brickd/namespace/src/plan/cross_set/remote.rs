@@ -70,6 +70,8 @@ pub struct OtherSets<'a> {
     pub origin: Origin,
     /// Distinguishes the transmissions of one operation.
     pub attempt: u64,
+    /// The error with which a disk has refused the previous plan of this operation.
+    pub declined: Option<FsError>,
     /// The objects that are migrating into or out of this set.
     pub migrations: &'a Migrations,
     /// The migration on whose behalf the operation runs. Its objects are not restricted.

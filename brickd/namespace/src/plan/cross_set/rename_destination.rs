@@ -173,6 +173,9 @@ impl Arrival<'_> {
         // The leftover intent of a rename out of this set would move the new entry away again.
         self.context.check_no_pending_rename(self.object)?;
         self.context.check_arrival_project(self.op)?;
+        if let Some(error) = self.context.others.and_then(|it| it.declined) {
+            return Err(error.into());
+        }
         match (self.is_local, &self.staged) {
             (true, None) => self.move_remote_link(),
             // The object has migrated since the pointer was staged. The source set starts over.

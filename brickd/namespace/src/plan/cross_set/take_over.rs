@@ -1,5 +1,7 @@
 //! Plans the completion of a migrating object's copy.
 
+use brickd_store::xattr_size::xattr_bytes;
+use mortar_common::labels::is_host_label;
 use mortar_common::{FsError, Gfid, SessionId};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{LockStep, OpenStep, ReleaseStep, TakeOver};
@@ -10,7 +12,7 @@ use crate::session_state::SessionStatus;
 
 /// Plans setting the metadata of a copy that already has its data, and replacing all its opens and
 /// locks with those in `op`. Fails with EAGAIN if a session in `op` is unknown here, and with ENOSPC
-/// if the preallocated ranges do not fit.
+/// if the preallocated ranges or the xattrs do not fit.
 pub(in crate::plan) fn take_over(
     op: &TakeOver,
     context: &Context<'_>,
@@ -21,6 +23,15 @@ pub(in crate::plan) fn take_over(
     let copy = context.object(gfid)?;
     if wanted.mode & S_IFMT != copy.mode & S_IFMT {
         return Err(FsError::Invalid.into());
+    }
+    // The step sets many attributes, so a disk could not refuse it as a whole.
+    let xattrs = step.xattrs.iter().filter(|it| !is_host_label(&it.name));
+    let total = xattrs.map(|it| xattr_bytes(&it.name, it.value.len())).sum();
+    if (1..total).contains(&(context.limits.xattr_bytes as usize)) {
+        return Err(FsError::NoSpace.into());
+    }
+    if wanted.is_file() && wanted.size > context.file_bytes_max() {
+        return Err(FsError::FileTooLarge.into());
     }
     let missing_blocks = wanted.blocks.saturating_sub(copy.blocks);
     let to_reserve = match step.reserved.is_empty() {

@@ -82,6 +82,7 @@ impl Pool {
                 links: 65_000,
                 xattr_bytes: 0,
                 file_bytes: 1 << 44,
+                ..Limits::default()
             },
         );
         there.serve(
@@ -91,6 +92,7 @@ impl Pool {
                 links: 0,
                 xattr_bytes: 4_000,
                 file_bytes: 1 << 40,
+                ..Limits::default()
             },
         );
         let server = tonic::transport::Server::builder().add_service(PoolServer::new(FakePeer {

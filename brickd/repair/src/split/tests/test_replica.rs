@@ -117,6 +117,9 @@ impl TestSide {
             links: 0,
             xattr_bytes: 1_024,
             file_bytes: 0,
+            symlink_bytes: 0,
+            acl_entries: 0,
+            time_secs: 0,
         };
         Context {
             confined_to: Default::default(),

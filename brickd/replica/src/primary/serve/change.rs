@@ -39,6 +39,8 @@ pub enum Attempt {
     Applied(Box<Planned>, Lease),
     /// The operation fails with this errno, and has had no visible effect.
     Refused(FsError),
+    /// A disk cannot store one of the steps, for this reason. Earlier steps stay, as after a failover.
+    Declined(FsError),
     /// The operation has already been executed, with this entry in the reply cache.
     Cached(Recorded),
     /// The plan needs another replica set's reply to this request.
@@ -174,7 +176,12 @@ impl Replica {
                 Next::Acquire(more) => keys = more,
                 Next::Prepare(steps) => {
                     for step in steps {
-                        self.order_recalled(step, Origin::default(), None)?;
+                        match self.order_recalled(step, Origin::default(), None) {
+                            Err(ChangeError::Declined(error)) => {
+                                return Ok(Attempt::Declined(error));
+                            }
+                            ordered => ordered?,
+                        }
                     }
                 }
                 Next::Remove(obstacle) => {
@@ -455,6 +462,7 @@ impl Replica {
         let is_first_effect = planned.remote_objects.is_empty();
         let failed = |error| match error {
             ChangeError::NoSpace => Ok(Attempt::Refused(FsError::NoSpace)),
+            ChangeError::Declined(error) => Ok(Attempt::Declined(error)),
             ChangeError::NotNow(why) if is_first_effect => {
                 Err(NotServed::from(why).without_effect())
             }
@@ -485,7 +493,13 @@ impl Replica {
         }
         for (at, step) in (1..).zip(&planned.next_steps) {
             let origin = planned.origin_of_step(at, origin);
-            self.order_recalled(step.clone(), origin, guard.take_if(|_| at == last))?;
+            match self.order_recalled(step.clone(), origin, guard.take_if(|_| at == last)) {
+                // After that step, the retransmission finds the success in the reply cache.
+                Err(ChangeError::Declined(error)) if at <= planned.commit_step => {
+                    return Ok(Attempt::Declined(error));
+                }
+                ordered => ordered?,
+            }
         }
         Ok(Attempt::Applied(planned, lease))
     }
@@ -503,7 +517,7 @@ impl Replica {
         guard: Option<KeyGuard<'_>>,
     ) -> Result<(), NotServed> {
         let _recalled = self.recall(broken_by([&step]), Author::Server);
-        self.order_recalled(step, origin, guard)
+        Ok(self.order_recalled(step, origin, guard)?)
     }
 
     /// Like [`Replica::order_step`], for a step of no client whose keys are held and whose leases are
@@ -530,11 +544,11 @@ impl Replica {
         step: Step,
         origin: Origin,
         guard: Option<KeyGuard<'_>>,
-    ) -> Result<(), NotServed> {
+    ) -> Result<(), ChangeError> {
         let mut step_at = |_| Some(step.clone());
         let wait = WaitFor::Everyone;
         let (numbered, waiter) =
             self.order(&mut step_at, Bytes::new(), origin, wait, READY_TIMEOUT)?;
-        Ok(self.complete_change(&numbered, &waiter, guard)?)
+        self.complete_change(&numbered, &waiter, guard)
     }
 }

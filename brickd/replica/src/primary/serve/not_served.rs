@@ -96,6 +96,9 @@ impl From<ChangeError> for NotServed {
             ),
             ChangeError::Failed => NotServed::new(ReplyStatus::ReplyNotReady, "the brick failed"),
             ChangeError::NoSpace => NotServed::not_ready("a brick's disk is full"),
+            ChangeError::Declined(error) => NotServed::not_ready(format!(
+                "a brick's file system has refused an internal change: {error}"
+            )),
         }
     }
 }

@@ -3,24 +3,32 @@
 //!
 //! An entry joins the pipeline only if its conflict keys are free at once. Otherwise a create would be planned
 //! before its directory exists, or two batches would wait for each other's keys.
+//!
+//! When a step fails, later entries may already count as successful. So its errno goes into the reply cache, and the
+//! client is told to retransmit the request, which then stops at the right entry.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use brickd_namespace::Origin;
 use brickd_namespace::plan::{OtherSets, Planned};
-use mortar_proto::data::LogStamp;
+use mortar_common::FsError;
 use mortar_proto::data::change::Step;
+use mortar_proto::data::{LogStamp, SettledStep};
 
 use super::{Operation, READY_TIMEOUT};
 use crate::Replica;
-use crate::core::WaitFor;
+use crate::core::{NotServing, WaitFor};
 use crate::primary::conflict_scheduler::KeyGuard;
 use crate::primary::history::{HistoryFailure, Pass};
 use crate::primary::leases::Recalled;
-use crate::primary::order::ChangeError;
+use crate::primary::order::{ChangeError, Provenance};
 use crate::primary::pending::Waiter;
 use crate::primary::space::Charge;
 use crate::primary::streams::OrderedChange;
+
+/// Makes the client send its request again.
+const RETRANSMIT: ChangeError = ChangeError::NotNow(NotServing::Wait);
 
 /// What an operation holds until its steps are applied locally.
 pub(super) struct Guards<'a> {
@@ -32,7 +40,8 @@ pub(super) struct Guards<'a> {
 /// The steps that one request has in flight. Dropping it completes them.
 pub struct Pipeline<'a> {
     replica: &'a Arc<Replica>,
-    in_flight: Vec<(Arc<OrderedChange>, Arc<Waiter>)>,
+    /// Each with the operation that fails with it. There is none for a step that only cleans up.
+    in_flight: Vec<(Arc<OrderedChange>, Arc<Waiter>, Origin)>,
     held: Vec<(Guards<'a>, Charge<'a>)>,
 }
 
@@ -101,18 +110,24 @@ impl<'a> Pipeline<'a> {
                     .or(it.time),
             });
             let order = |timeout| {
-                replica.order_stamped(
+                replica.order_with(
                     &mut |_| Some(step.clone()),
                     payload.clone(),
-                    (origin, stamp),
+                    Provenance {
+                        origin,
+                        logged: stamp,
+                        revocation: None,
+                    },
                     WaitFor::Everyone,
                     timeout,
                 )
             };
             // A joining replica waits for the changes in flight.
-            let ordered = order(Duration::ZERO)
+            let (change, waiter) = order(Duration::ZERO)
                 .or_else(|_| self.drain().and_then(|()| order(READY_TIMEOUT)))?;
-            self.in_flight.push(ordered);
+            let fails = (at <= planned.commit_step).then_some(operation.origin);
+            self.in_flight
+                .push((change, waiter, fails.unwrap_or_default()));
         }
         self.held.push((guards, charge));
         Ok(())
@@ -122,21 +137,41 @@ impl<'a> Pipeline<'a> {
         let (replica, changes) = (self.replica, std::mem::take(&mut self.in_flight));
         let (guards, _charges): (Vec<_>, Vec<_>) = self.held.drain(..).unzip();
         replica.streams.flush();
-        for (done, (change, waiter)) in (1..).zip(&changes) {
+        for (done, (change, waiter, fails)) in (1..).zip(&changes) {
             let applied = replica.apply_when_held(change, waiter);
             if let Err(ChangeError::NoSpace) = applied {
                 // A later change would record a success in the reply cache.
                 changes[done..]
                     .iter()
                     .try_for_each(|it| replica.discard_when_possible(&it.0))?;
+                if change.change.logged.is_some() {
+                    return Err(self.fail_at(*fails, FsError::NoSpace));
+                }
             }
             applied?;
         }
-        drop(guards);
+        let numbers = changes.iter().map(|it| (it.0.change.number, it.2));
+        let is_declined = |(number, _): (u64, Origin)| replica.own_refusal(number).is_some();
+        let _guards = Some(guards).filter(|_| numbers.clone().any(is_declined));
         changes
             .iter()
             .rev()
-            .try_for_each(|it| replica.wait_for_backups(&it.1))
+            .try_for_each(|it| replica.wait_for_backups(&it.1))?;
+        match replica.decide_refusals(numbers) {
+            Err(ChangeError::Declined(_)) => Err(RETRANSMIT),
+            decided => decided,
+        }
+    }
+
+    /// Makes a retransmission of the request fail at the operation `origin` with `error`.
+    fn fail_at(&self, origin: Origin, error: FsError) -> ChangeError {
+        let settled = Step::Settled(SettledStep {
+            errno: error.errno(),
+            ..SettledStep::default()
+        });
+        // If this fails, the retransmission executes the operation again.
+        let _ = self.replica.order_step(settled, origin, None);
+        RETRANSMIT
     }
 }
 

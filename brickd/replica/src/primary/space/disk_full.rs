@@ -18,6 +18,7 @@ use tracing::info;
 use crate::Replica;
 use crate::core::Role;
 use crate::primary::order::ChangeError;
+use crate::primary::refusals::Applied;
 use crate::primary::space::SelfFenceReason;
 use crate::primary::streams::OrderedChange;
 
@@ -53,12 +54,13 @@ impl Replica {
     pub(crate) fn apply_as_primary(
         self: &Arc<Self>,
         numbered: &OrderedChange,
-    ) -> Result<(), ChangeError> {
+    ) -> Result<Applied, ChangeError> {
         let (number, began) = (numbered.change.number, mortar_sys::now());
         let mut wait_guard = None;
         loop {
-            let Err(failure) = self.apply_locally(numbered) else {
-                return Ok(());
+            let failure = match self.apply_locally(numbered) {
+                Ok(applied) => return Ok(applied),
+                Err(failure) => failure,
             };
             let elsewhere = || self.lock_core().is_applied_elsewhere(number);
             if !failure.is_out_of_resources() || began.elapsed() > STEP_DOWN_AFTER && elsewhere() {
@@ -109,6 +111,17 @@ impl Replica {
                 .note_waiting_for_space(numbered.change.number, now_ms());
         }
         Ok(())
+    }
+
+    /// Leaves the epoch, because another replica may have applied a change that this one has declined.
+    /// The brick restarts at once, as after a full disk, and is then healed.
+    pub(crate) fn leave_after_refusal(self: &Arc<Self>) {
+        let what =
+            "restarting after a change that the file systems of only some replicas could store";
+        self.disk_failed(&BrickError::Refused {
+            what: what.to_owned().into(),
+            error: FsError::NoSpace,
+        });
     }
 
     /// Runs `write`, a metadata write that this replica cannot continue without, retrying while the

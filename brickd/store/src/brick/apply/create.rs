@@ -310,7 +310,7 @@ impl Inner {
     fn stage_dir_exclusive(&self, new: &NewObject<'_>) -> Result<CachedInode, Errno> {
         self.mkdir_in_txn(new)?;
         let created = self.init_staged_dir(new, |fd| self.create_dir_handle(new.gfid, fd));
-        if matches!(created, Err(Errno::EXIST)) {
+        if created.is_err() {
             let handle = HandleName::of(new.gfid);
             rustix::fs::unlinkat(&self.txn, handle.gfid_c_str(), AtFlags::REMOVEDIR)?;
         }

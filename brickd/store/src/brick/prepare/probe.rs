@@ -13,12 +13,23 @@ use crate::brick::durable::OPEN_DIR;
 use crate::brick::handle::KernelHandle;
 use crate::brick::xattr::{self, XattrTarget};
 
+const NAME_BYTES_MAX: usize = 255;
 /// The entries that the probe may create.
-const NAMES: [&str; 4] = ["file", "link", "symlink", "renamed"];
+pub(super) const NAMES: [&str; 4] = ["file", "link", "symlink", "renamed"];
 
 /// Verifies, in a temporary directory under `parent`, that the file system supports all features
 /// that a brick needs. `path` is used in error messages.
 pub(super) fn check_disk(path: &Path, parent: &OwnedFd) -> Result<(), SetupError> {
+    in_scratch_dir(path, parent, probe)
+}
+
+/// Runs `test` in a temporary directory under `parent`, in which it may create the [`NAMES`]. Its
+/// error says what has failed.
+pub(super) fn in_scratch_dir<T>(
+    path: &Path,
+    parent: &OwnedFd,
+    test: impl FnOnce(&OwnedFd) -> Result<T, (&'static str, Errno)>,
+) -> Result<T, SetupError> {
     let unwritable = |error| {
         setup_error(
             path,
@@ -31,7 +42,7 @@ pub(super) fn check_disk(path: &Path, parent: &OwnedFd) -> Result<(), SetupError
     rustix::fs::mkdirat(parent, &*name, Mode::from_raw_mode(0o700)).map_err(unwritable)?;
     let dir = rustix::fs::openat(parent, &*name, OPEN_DIR, Mode::empty());
     let probed = dir.map_err(unwritable).and_then(|dir| {
-        let probed = probe(&dir).map_err(|(lack, error)| setup_error(path, lack, error));
+        let probed = test(&dir).map_err(|(lack, error)| setup_error(path, lack, error));
         for name in NAMES {
             // Removing the directory fails if any entry is left.
             let _ = rustix::fs::unlinkat(&dir, name, AtFlags::empty());
@@ -90,6 +101,12 @@ fn probe(dir: &OwnedFd) -> Result<(), (&'static str, Errno)> {
         .map_err(lacks(
             "the file system does not support hard links or xattrs on symbolic links (use ext4 \
              or XFS)",
+        ))?;
+    let longest = "n".repeat(NAME_BYTES_MAX);
+    rustix::fs::linkat(dir, file, dir, &*longest, AtFlags::empty())
+        .and_then(|()| rustix::fs::unlinkat(dir, &*longest, AtFlags::empty()))
+        .map_err(lacks(
+            "the file system does not support names of 255 bytes (use ext4 or XFS)",
         ))?;
     let rename = |to, flags| rustix::fs::renameat_with(dir, link, dir, to, flags);
     rename(symlink, RenameFlags::EXCHANGE)

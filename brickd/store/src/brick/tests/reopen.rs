@@ -352,3 +352,67 @@ impl Drop for SetOnDrop<'_> {
         self.0.store(true, Ordering::Relaxed);
     }
 }
+
+/// Makes the directory `path` refuse new entries, or accept them again.
+fn set_immutable(path: &std::path::Path, is_immutable: bool) {
+    let dir = std::fs::File::open(path).unwrap();
+    let mut flags = rustix::fs::ioctl_getflags(&dir).unwrap();
+    flags.set(rustix::fs::IFlags::IMMUTABLE, is_immutable);
+    rustix::fs::ioctl_setflags(&dir, flags).unwrap();
+}
+
+#[test_macros::needs_root]
+#[test]
+fn a_file_that_its_folder_refuses_stays_an_orphan() {
+    let mut fixture = Fixture::new();
+    let folder = fixture.create_object(Gfid::ROOT, "folder", libc::S_IFDIR | 0o700);
+    let file = fixture.create_object(Gfid::ROOT, "file", libc::S_IFREG | 0o600);
+    std::fs::write(fixture.root().join("file"), "data").unwrap();
+    fixture.apply(Step::Unlink(UnlinkStep {
+        parent: Some(Gfid::ROOT),
+        name: "file".into(),
+        gfid: Some(file),
+        orphan: true,
+        ..UnlinkStep::default()
+    }));
+    let (kept, name) = (fixture.gfid(), format!("{file}.kept"));
+    let keep = fixture.change(Step::Keep(mortar_proto::data::KeepStep {
+        gfid: Some(file),
+        kept: Some(kept),
+        folder: Some(folder),
+        name: name.clone().into(),
+    }));
+    let assert_is_orphan = |fixture: &Fixture| {
+        assert!(fixture.brick().inner.is_orphan(file));
+        assert_eq!(fixture.brick().object(file).unwrap().size, 4);
+        assert!(fixture.brick().object(kept).is_err());
+    };
+    let path = fixture.root().join("folder");
+    set_immutable(&path, true);
+    let failure = fixture.brick().apply(&keep, &[]).unwrap_err();
+    assert!(fixture.brick().take_back(&keep, &failure));
+    assert_is_orphan(&fixture);
+
+    fixture.brick().apply(&keep, &[]).unwrap_err();
+    fixture.crash();
+    assert_is_orphan(&fixture);
+
+    set_immutable(&path, false);
+    fixture.brick().apply(&keep, &[]).unwrap();
+    assert_eq!(std::fs::read(path.join(name)).unwrap(), b"data");
+}
+
+#[test_macros::needs_root]
+#[test]
+fn a_brick_opens_and_keeps_what_its_recovery_cannot_finish() {
+    let mut fixture = Fixture::new();
+    let staged = fixture
+        .root()
+        .join(format!(".mortar/txn/{}", fixture.gfid()));
+    fixture.crash_then(|| {
+        std::fs::create_dir(&staged).unwrap();
+        std::fs::write(staged.join("file"), "data").unwrap();
+    });
+    assert_eq!(std::fs::read(staged.join("file")).unwrap(), b"data");
+    assert_eq!(fixture.brick().leftovers().unwrap().len(), 1);
+}

@@ -11,6 +11,7 @@ fn replace(brick: u64, with: Brick) -> Command {
             links: 500,
             xattr_bytes: 0,
             file_bytes: 1 << 40,
+            ..Limits::default()
         }),
     }))
 }
@@ -22,6 +23,7 @@ fn an_evicted_brick_is_replaced_in_place() {
         links: 65_000,
         xattr_bytes: 4_000,
         file_bytes: 1 << 30,
+        ..Limits::default()
     });
     let spare = replace(10, new_brick(77, 3, "/b"));
     assert_rejected(&mut view, &spare, "is still in sync");

@@ -1,0 +1,454 @@
+//! Settles a change that a healthy disk cannot store, such as a name for which a directory has no room.
+//!
+//! A replica *declines* such a change: it applies nothing, reports the errno, and stays in sync. It also
+//! declines the changes that depend on that one. Once every in-sync replica has answered, the primary decides:
+//!
+//! | declined by | outcome |
+//! |---|---|
+//! | all | A revocation voids the change, and the operation fails with the errno. |
+//! | some, and it only adds or moves a name | The same. The revocation undoes that where it was applied. |
+//! | some, otherwise | The change stands. Those replicas leave the epoch, and are healed. |
+//!
+//! Two ext4 disks hash names differently, so they rarely fill a directory at the same name. Without the second row,
+//! a full directory would always cost a replica.
+//!
+//! Until the decision is applied, the replicas may differ, and the refusal is *undecided*:
+//! - The primary holds the change's conflict keys and grants no lease on what it changes, so no other change builds
+//!   on it, and no cache keeps it.
+//! - A replica confirms no sync that includes the change, so its partners keep the dirty records.
+//! - If the primary changes, nobody knows the other answers. A replica with an undecided refusal then
+//!   leaves the epoch, unless it is the only one.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use brickd_namespace::Origin;
+use brickd_namespace::keys::keys_of_step;
+use brickd_store::brick::BrickError;
+use bytes::Bytes;
+use mortar_common::destruction::Site;
+use mortar_common::{BrickId, FsError, Gfid};
+use mortar_proto::data::change::Step;
+use mortar_proto::data::{
+    Change, FreeStep, ReleaseStep, RenameStep, Revocation, RmDirStep, SettledStep, UnlinkStep,
+};
+use mortar_proto::wire::LEVEL_REFUSALS;
+use mortar_sys::{Mutex, now_ms};
+use tracing::info;
+
+use super::order::{ChangeError, Provenance};
+use crate::Replica;
+use crate::core::{NotServing, Role, SplitOutcome, WaitFor};
+
+/// The error with which a replica declines a change that depends on a declined one.
+const DEPENDS_ON_DECLINED: FsError = FsError::Again;
+/// How long a revocation waits while a join or a handover pauses all changes.
+const REVOCATION_TIMEOUT: Duration = Duration::from_secs(30);
+/// Minimum time between two log lines about declined changes, which any user can repeat.
+const LOG_INTERVAL_MS: u64 = 10_000;
+
+/// What a replica has done with an ordered change.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Applied {
+    Yes,
+    /// Nothing was applied, for this reason.
+    Declined(FsError),
+}
+
+/// The undecided refusals that a replica knows of: its own and, on the primary, those of the backups.
+/// Each is a change in flight, which bounds their number.
+#[derive(Default)]
+pub struct Refusals {
+    /// Spares all other changes the lock.
+    has_undecided: AtomicBool,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    undecided: BTreeMap<u64, Refusal>,
+    /// The primary that decides them.
+    primary: Option<BrickId>,
+    /// The changes up to this number came from an earlier primary.
+    inherited_up_to: u64,
+    next_log_ms: u64,
+}
+
+#[derive(Clone)]
+struct Refusal {
+    change: Change,
+    /// The replicas that have declined the change, each with its reason.
+    by: Vec<(BrickId, FsError)>,
+    split: SplitOutcome,
+}
+
+impl Refusal {
+    fn error_of(&self, brick: BrickId) -> Option<FsError> {
+        self.by.iter().find(|it| it.0 == brick).map(|it| it.1)
+    }
+}
+
+impl Refusals {
+    fn is_empty(&self) -> bool {
+        !self.has_undecided.load(Ordering::Acquire)
+    }
+
+    fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = self.state.lock();
+        let result = change(&mut state);
+        self.has_undecided
+            .store(!state.undecided.is_empty(), Ordering::Release);
+        result
+    }
+
+    fn insert(&self, change: &Change, by: (BrickId, FsError), split: SplitOutcome) {
+        self.update(|state| {
+            let refusal = state.undecided.entry(change.number).or_insert(Refusal {
+                change: change.clone(),
+                by: Vec::new(),
+                split,
+            });
+            refusal.by.push(by);
+            refusal.split = refusal.split.max(split);
+        });
+    }
+
+    fn get(&self, number: u64) -> Option<Refusal> {
+        match self.is_empty() {
+            true => None,
+            false => self.state.lock().undecided.get(&number).cloned(),
+        }
+    }
+
+    fn remove(&self, number: u64) -> Option<Refusal> {
+        self.update(|state| state.undecided.remove(&number))
+    }
+
+    /// Returns `number`, or the change before the first undecided refusal if that is lower.
+    pub(crate) fn decided_up_to(&self, number: u64) -> u64 {
+        let state = self.state.lock();
+        let first = state.undecided.keys().next();
+        first.map_or(number, |first| number.min(first.saturating_sub(1)))
+    }
+
+    /// Records that this replica follows `primary`, and has received the changes up to `received_max`.
+    /// Returns `false` if an earlier primary has left a refusal undecided.
+    pub(crate) fn follow(&self, primary: BrickId, received_max: u64) -> bool {
+        let mut state = self.state.lock();
+        if state.primary.replace(primary) != Some(primary) {
+            let last = state.undecided.keys().next_back().copied();
+            state.inherited_up_to = received_max.max(last.unwrap_or(0));
+        }
+        let first = state.undecided.keys().next();
+        first.is_none_or(|it| *it > state.inherited_up_to)
+    }
+
+    /// Returns whether the change `number` came from an earlier primary.
+    pub(crate) fn is_inherited(&self, number: u64) -> bool {
+        number <= self.state.lock().inherited_up_to
+    }
+
+    /// Forgets all refusals, because a heal makes this replica match its primary.
+    pub(crate) fn clear(&self) {
+        self.update(|state| state.undecided.clear());
+    }
+}
+
+/// Returns the step that undoes `change`, if that only adds a name or an empty object, or moves a name to a
+/// free place. The step succeeds on a replica that has declined `change` too.
+pub(super) fn undo_step(change: &Change) -> Option<Step> {
+    // A logged change has been acknowledged, and later entries of its log are already in flight.
+    if change.logged.is_some() {
+        return None;
+    }
+    // Other replica sets act on these records as soon as they see them.
+    let is_record = |parent| matches!(parent, Some(Gfid::RENAME_INTENTS | Gfid::DECISIONS));
+    if let Some(Step::Rename(step)) = &change.step {
+        let is_plain = step.replaced.is_none() && step.whiteout.is_none() && !step.unseen;
+        let is_phase = step.to_parent == Some(Gfid::MIGRATIONS);
+        return (is_plain && !is_phase && !is_record(step.to_parent)).then(|| {
+            Step::Rename(RenameStep {
+                from_parent: step.to_parent,
+                from_name: step.to_name.clone(),
+                from_shown_in: step.to_shown_in,
+                to_parent: step.from_parent,
+                to_name: step.from_name.clone(),
+                to_shown_in: step.from_shown_in,
+                ..step.clone()
+            })
+        });
+    }
+    if let Some(Step::Link(step)) = &change.step {
+        return (!is_record(step.parent)).then(|| {
+            Step::Unlink(UnlinkStep {
+                parent: step.parent,
+                name: step.name.clone(),
+                gfid: step.gfid,
+                orphan: step.orphan,
+                shown_in: step.shown_in,
+                ..UnlinkStep::default()
+            })
+        });
+    }
+    let Some(Step::Create(step)) = &change.step else {
+        return None;
+    };
+    let (parent, name, gfid) = (step.parent, step.name.clone(), step.gfid);
+    (!is_record(parent)).then(|| match step.mode & libc::S_IFMT {
+        _ if name.is_empty() => Step::Free(FreeStep { gfid }),
+        libc::S_IFDIR => Step::Rmdir(RmDirStep { parent, name, gfid }),
+        _ => Step::Unlink(UnlinkStep {
+            parent,
+            name,
+            gfid,
+            shown_in: step.shown_in,
+            ..UnlinkStep::default()
+        }),
+    })
+}
+
+/// Returns the steps that close the file of an undone create for the sessions that it has opened it for.
+fn releases_of(change: &Change) -> Vec<Step> {
+    let Some(Step::Create(step)) = &change.step else {
+        return Vec::new();
+    };
+    let sessions = [if step.open { change.session } else { 0 }, step.opened_by];
+    let (sessions, gfid) = (sessions.into_iter().filter(|it| *it != 0), step.gfid);
+    Vec::from_iter(sessions.map(|session| Step::Release(ReleaseStep { session, gfid })))
+}
+
+impl Replica {
+    /// Returns the error with which this replica has declined the change `number`, while that is undecided.
+    pub(crate) fn own_refusal(&self, number: u64) -> Option<FsError> {
+        self.refusals.get(number)?.error_of(self.setting.me)
+    }
+
+    /// Declines `change` if it must follow one that this replica has declined.
+    pub(super) fn decline_if_dependent(&self, change: &Change) -> Option<Applied> {
+        if self.refusals.is_empty() || change.revocation.is_some() {
+            return None;
+        }
+        let (me, keys) = (self.setting.me, keys_of_step(change));
+        let blocks = |earlier: &Refusal| {
+            earlier.error_of(me).is_some()
+                && keys_of_step(&earlier.change).iter().any(|(held, mode)| {
+                    keys.iter()
+                        .any(|(key, later)| key == held && mode.blocks(later))
+                })
+        };
+        let state = self.refusals.state.lock();
+        let mut earlier = state.undecided.range(..change.number).rev();
+        let is_dependent = earlier.any(|(_, it)| blocks(it));
+        drop(state);
+        is_dependent.then(|| self.decline(change, DEPENDS_ON_DECLINED))
+    }
+
+    /// Declines `change` if `failure` is a limit of the disk that has left the brick as it was. A
+    /// replica that is being healed does not decline: the primary heals whatever it rejects.
+    pub(super) fn decline_if_beyond_limit(
+        &self,
+        change: &Change,
+        failure: &BrickError,
+    ) -> Option<Applied> {
+        if self.role().0 == Role::Syncing || !self.store.take_back(change, failure) {
+            return None;
+        }
+        let now_ms = now_ms();
+        let is_due = self.refusals.update(|state| {
+            let is_due = now_ms >= state.next_log_ms;
+            if is_due {
+                state.next_log_ms = now_ms + LOG_INTERVAL_MS;
+            }
+            is_due
+        });
+        if is_due {
+            info!(volume = self.setting.volume_name, %failure, "the brick's file system has refused a change although it is not full");
+        }
+        Some(self.decline(change, failure.fs_error()))
+    }
+
+    fn decline(&self, change: &Change, error: FsError) -> Applied {
+        let split = self.split_outcome(change, error);
+        self.refusals
+            .insert(change, (self.setting.me, error), split);
+        Applied::Declined(error)
+    }
+
+    /// Returns what becomes of `change` if some replicas decline it with `error`, and others apply it.
+    fn split_outcome(&self, change: &Change, error: FsError) -> SplitOutcome {
+        // Other errors, such as EPERM, mean that one brick was tampered with. It must not stop the others.
+        let is_limit = matches!(
+            error,
+            FsError::NoSpace | FsError::NameTooLong | FsError::TooManyLinks | FsError::TooBig
+        );
+        match is_limit && undo_step(change).is_some() && self.min_peer_level() >= LEVEL_REFUSALS {
+            true => SplitOutcome::Undo,
+            false => SplitOutcome::Evict,
+        }
+    }
+
+    /// Handles the answer of the in-sync replica `from`, which may be this primary, that it has declined `change`.
+    pub(crate) fn on_declined(self: &Arc<Self>, from: BrickId, change: &Change, error: FsError) {
+        let split = self.split_outcome(change, error);
+        if from == self.setting.me {
+            // A heal target may have applied it.
+            for brick in self.partner_bricks() {
+                self.heal_tracker.log_unapplied(brick, change);
+            }
+        }
+        self.event(|core, now| {
+            // Under the core's lock, the change cannot complete before the refusal is known.
+            if core.is_in_flight(change.number) {
+                self.refusals.insert(change, (from, error), split);
+            }
+            core.on_declined(from, change.number, split, now)
+        });
+    }
+
+    /// Decides the refusals among `changes`, which all in-sync replicas have answered. Each comes with the
+    /// operation, if any, whose retransmission must fail if that change is the first that is void.
+    ///
+    /// # Errors
+    /// [`ChangeError::Declined`] if some are void. The caller holds their conflict keys until then.
+    pub(super) fn decide_refusals(
+        self: &Arc<Self>,
+        changes: impl Iterator<Item = (u64, Origin)>,
+    ) -> Result<(), ChangeError> {
+        if self.refusals.is_empty() {
+            return Ok(());
+        }
+        let mut void = Vec::new();
+        for (number, origin) in changes {
+            match self.refusals.get(number) {
+                // The replicas that have declined it are evicted by now.
+                Some(it)
+                    if it.split == SplitOutcome::Evict
+                        && it.error_of(self.setting.me).is_none() =>
+                {
+                    self.refusals.remove(number);
+                }
+                refusal => void.extend(refusal.map(|it| (it, origin))),
+            }
+        }
+        let Some((first, origin)) = void.first() else {
+            return Ok(());
+        };
+        let in_sync = self.lock_core().in_sync();
+        let is_unanimous = |it: &Refusal| in_sync.iter().all(|by| it.error_of(by.0).is_some());
+        let error = first.error_of(self.setting.me).unwrap_or(first.by[0].1);
+        let revocation = Revocation {
+            numbers: Vec::from_iter(void.iter().map(|it| it.0.change.number)),
+            session: first.change.session,
+        };
+        let revoked = if void.iter().all(|it| is_unanimous(&it.0)) {
+            let is_final = error != DEPENDS_ON_DECLINED;
+            let settled = SettledStep {
+                errno: error.errno(),
+                ..SettledStep::default()
+            };
+            let origin = if is_final { *origin } else { Origin::default() };
+            self.revoke(revocation, Step::Settled(settled), origin)
+        } else if first.split == SplitOutcome::Undo && void.len() == 1 {
+            self.undo(revocation, &first.change)
+        } else {
+            Err(ChangeError::Failed)
+        };
+        match revoked {
+            Ok(()) if error == DEPENDS_ON_DECLINED => Err(ChangeError::NotNow(NotServing::Wait)),
+            Ok(()) => Err(ChangeError::Declined(error)),
+            Err(_) => {
+                let is_undecided = self.refusals.get(first.change.number).is_some();
+                if is_undecided && self.role().0 == Role::Primary {
+                    self.leave_after_refusal();
+                }
+                Err(ChangeError::Abandoned)
+            }
+        }
+    }
+
+    fn undo(self: &Arc<Self>, revocation: Revocation, change: &Change) -> Result<(), ChangeError> {
+        let step = undo_step(change).ok_or(ChangeError::Failed)?;
+        if let Some(Step::Create(create)) = &change.step {
+            let gfid = create.gfid.unwrap_or_default();
+            let openers = self.lock_session_state().openers(gfid);
+            let mut openers = openers.iter().map(|it| it.0);
+            let is_used = openers.any(|it| it != change.session && it != create.opened_by)
+                || self
+                    .store
+                    .object(gfid)
+                    .is_ok_and(|it| it.data_counter.max(it.attr_counter) > change.number);
+            if self.role().0 != Role::Primary
+                || Site::RefusedCreate.confirm(!is_used, gfid).is_err()
+            {
+                return Err(ChangeError::Failed);
+            }
+        }
+        self.revoke(revocation, step, Origin::default())?;
+        releases_of(change)
+            .into_iter()
+            .try_for_each(|it| self.order_internal(it).map(drop))
+    }
+
+    fn revoke(
+        self: &Arc<Self>,
+        revocation: Revocation,
+        step: Step,
+        origin: Origin,
+    ) -> Result<(), ChangeError> {
+        let provenance = Provenance {
+            origin,
+            logged: None,
+            revocation: Some(&revocation),
+        };
+        let (numbered, waiter) = self.order_with(
+            &mut |_| Some(step.clone()),
+            Bytes::new(),
+            provenance,
+            WaitFor::Everyone,
+            REVOCATION_TIMEOUT,
+        )?;
+        self.complete_change(&numbered, &waiter, None)
+    }
+
+    /// Ends the refusals that the change `number` revokes.
+    pub(super) fn apply_revocation(
+        &self,
+        number: u64,
+        revocation: &Revocation,
+    ) -> Result<(), BrickError> {
+        for void in &revocation.numbers {
+            if let Some(refusal) = self.refusals.get(*void) {
+                // A replica that has applied and synced it may have been evicted since.
+                self.heal_tracker.record_change(&Change {
+                    number,
+                    ..refusal.change
+                })?;
+                self.refusals.remove(*void);
+            }
+        }
+        self.lock_session_state().forget_results(revocation);
+        Ok(())
+    }
+
+    /// Deals with the refusals that the previous primary has left undecided, before this replica
+    /// succeeds it. Returns `false` if it leaves the epoch instead.
+    ///
+    /// # Errors
+    /// If a heal log cannot be written.
+    pub(super) fn inherit_refusals(self: &Arc<Self>) -> Result<bool, BrickError> {
+        if self.refusals.follow(self.setting.me, u64::MAX) {
+            return Ok(true);
+        }
+        if self.lock_core().in_sync().len() > 1 {
+            self.leave_after_refusal();
+            return Ok(false);
+        }
+        let undecided = self.refusals.update(|it| std::mem::take(&mut it.undecided));
+        for log in self.heal_tracker.heal_logs() {
+            undecided.values().try_for_each(|it| log.mark(&it.change))?;
+        }
+        Ok(true)
+    }
+}

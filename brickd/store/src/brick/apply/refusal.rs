@@ -1,0 +1,228 @@
+//! Tells a change that is beyond a limit of the file system from one that a failed, full or diverged
+//! brick cannot apply, and verifies that it has left no trace.
+
+use std::ffi::CStr;
+use std::os::fd::AsFd;
+
+use mortar_common::history::HistoryName;
+use mortar_common::{FsError, Gfid};
+use mortar_proto::data::change::Step;
+use mortar_proto::data::{KeepStep, SetAttrStep};
+use rustix::fs::{AtFlags, FallocateFlags};
+use rustix::io::Errno;
+
+use super::{Occupant, required_gfid};
+use crate::brick::disk_format::{EntryName, HandleName, ObjectXattr, XATTR, XATTR_BYTES_MAX};
+use crate::brick::inner::Inner;
+use crate::brick::recover::names_in;
+use crate::brick::store::BrickError;
+use crate::brick::xattr::{self, XattrTarget};
+use crate::steps::{Effect, StepKind, charged_objects, kind_of, step_info};
+
+/// A disk with this much free space is not too full for a name or an attribute. Users leave more.
+const ROOMY_BYTES: u64 = 64 << 20;
+const ROOMY_INODES: u64 = 16;
+
+impl Inner {
+    /// Returns whether ENOSPC for `step` comes from a limit, such as that of a directory's size.
+    pub(super) fn has_room_for(&self, step: &Step) -> bool {
+        let is_small = matches!(kind_of(step), StepKind::Namespace | StepKind::Attributes)
+            && !matches!(step, Step::TakeOver(_));
+        (is_small || matches!(step, Step::Keep(_) | Step::HealName(_)))
+            && rustix::fs::fstatvfs(&self.root).is_ok_and(|disk| {
+                disk.f_bavail.saturating_mul(disk.f_frsize) >= ROOMY_BYTES
+                    && (disk.f_files == 0 || disk.f_ffree >= ROOMY_INODES)
+            })
+    }
+
+    /// See [`crate::brick::Store::take_back`].
+    pub(in crate::brick) fn take_back(&self, step: &Step, failure: &BrickError) -> bool {
+        let BrickError::Refused { error, .. } = failure else {
+            return false;
+        };
+        let is_limit = matches!(
+            error,
+            FsError::NameTooLong
+                | FsError::TooManyLinks
+                | FsError::FileTooLarge
+                | FsError::TooBig
+                | FsError::Range
+                | FsError::Overflow
+                | FsError::Invalid
+                | FsError::NotSupported
+                | FsError::NotPermitted
+                | FsError::Access
+                | FsError::TextBusy
+        ) || *error == FsError::NoSpace && self.has_room_for(step);
+        is_limit
+            && self.account(&charged_objects(step), || self.roll_back(step, *error)) == Ok(true)
+    }
+
+    /// Removes what `step` had prepared when it failed with `error`. Returns whether nothing of it is left.
+    fn roll_back(&self, step: &Step, error: FsError) -> Result<bool, Errno> {
+        // The kernel checks the range of a data change first, but shortens one that begins within the limit.
+        let is_past_end = |gfid: Option<Gfid>, offset: u64| -> Result<bool, Errno> {
+            Ok(error == FsError::FileTooLarge && self.object(required_gfid(gfid)?)?.size <= offset)
+        };
+        if !matches!(step, Step::Keep(_)) && !self.are_entries_unchanged(step)? {
+            return Ok(false);
+        }
+        match step {
+            Step::Create(step) => self.lacks_handle(required_gfid(step.gfid)?),
+            Step::Link(_) | Step::Rmdir(_) => Ok(true),
+            Step::Unlink(step) => self.keep_named(step.gfid),
+            Step::Rename(step) => {
+                step.whiteout.map_or(Ok(()), |it| self.drop_handle(it))?;
+                self.keep_named(step.replaced.filter(|_| step.replaced_orphan))
+            }
+            Step::Setattr(step) => self.has_failed_at_first_part(step),
+            Step::Setxattr(step) => {
+                Ok(self.xattr_of(step.gfid, &step.name)?.as_ref() != Some(&step.value))
+            }
+            Step::Removexattr(step) => Ok(self.xattr_of(step.gfid, &step.name)?.is_some()),
+            Step::Write(step) => is_past_end(step.gfid, step.offset),
+            Step::CopyRange(step) => is_past_end(step.to, step.to_offset),
+            Step::Fallocate(step) => {
+                let zeroes = FallocateFlags::PUNCH_HOLE | FallocateFlags::ZERO_RANGE;
+                match step.mode & zeroes.bits() {
+                    0 => Ok(error == FsError::FileTooLarge),
+                    _ => is_past_end(step.gfid, step.offset),
+                }
+            }
+            Step::Keep(keep) => {
+                self.roll_back_keep(keep)?;
+                Ok(self.are_entries_unchanged(step)?
+                    && !self.lacks_handle(required_gfid(keep.gfid)?)?)
+            }
+            Step::TakeOver(_)
+            | Step::Fsync(_)
+            | Step::Free(_)
+            | Step::HealObject(_)
+            | Step::HealData(_)
+            | Step::HealName(_)
+            | Step::HealFile(_)
+            | Step::Sync(_)
+            | Step::SessionOpen(_)
+            | Step::SessionEnd(_)
+            | Step::Silence(_)
+            | Step::Delegate(_)
+            | Step::Open(_)
+            | Step::Release(_)
+            | Step::Lock(_)
+            | Step::Settled(_) => Ok(false),
+        }
+    }
+
+    /// Returns whether every directory entry that `step` changes is as the primary has found it.
+    fn are_entries_unchanged(&self, step: &Step) -> Result<bool, Errno> {
+        for effect in step_info(step).effects() {
+            if let Effect::Name {
+                parent,
+                name,
+                before,
+                ..
+            } = effect
+            {
+                let (name, (_, dir)) = (EntryName::new(*parent, name)?, self.dir(*parent)?);
+                let found = match self.occupant(dir.as_fd(), &name) {
+                    // The file system does not accept the name at all.
+                    Err(Errno::NAMETOOLONG | Errno::INVAL | Errno::ILSEQ) => Occupant::Nothing,
+                    found => found?,
+                };
+                if found != before.map_or(Occupant::Nothing, Occupant::Object) {
+                    return Ok(false);
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    fn lacks_handle(&self, gfid: Gfid) -> Result<bool, Errno> {
+        match self.stat_handle(&HandleName::of(gfid)) {
+            Ok(_) => Ok(false),
+            Err(Errno::NOENT) => Ok(true),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Removes the orphan marker of a file that has kept its name after all.
+    fn keep_named(&self, file: Option<Gfid>) -> Result<bool, Errno> {
+        file.map_or(Ok(()), |it| self.unmark_orphan(&HandleName::of(it)))
+            .map(|()| true)
+    }
+
+    fn xattr_of(&self, gfid: Option<Gfid>, name: &[u8]) -> Result<Option<bytes::Bytes>, Errno> {
+        match self.get_xattr(required_gfid(gfid)?, name) {
+            Ok(value) => Ok(Some(value)),
+            Err(Errno::NODATA | Errno::OPNOTSUPP) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns whether the first system call of `step` has failed. It sets the size, the owner, the mode
+    /// and the times in this order.
+    fn has_failed_at_first_part(&self, step: &SetAttrStep) -> Result<bool, Errno> {
+        let object = self.object(required_gfid(step.gfid)?)?;
+        let differs = |wanted: Option<u32>, found| wanted.is_some_and(|it| it != found);
+        Ok(if let Some(size) = step.size {
+            size != object.size
+        } else if step.uid.is_some() || step.gid.is_some() {
+            differs(step.uid, object.uid) || differs(step.gid, object.gid)
+        } else if let Some(mode) = step.mode {
+            mode & 0o7777 != object.mode & 0o7777
+        } else {
+            !step.drop_capability && step.project == 0
+        })
+    }
+
+    fn roll_back_keep(&self, step: &KeepStep) -> Result<(), Errno> {
+        let kept = required_gfid(step.kept)?;
+        let is_staged = |name: &CStr| parse_staged_keep(name).is_some_and(|it| it.0 == kept);
+        match names_in(&self.txn)?.iter().find(|it| is_staged(it)) {
+            Some(staged) => self.unstage_kept(staged, kept, required_gfid(step.gfid)?),
+            None => Ok(()),
+        }
+    }
+
+    /// Turns the file `staged` in `txn/`, which was to be kept for a snapshot as `kept`, back into the
+    /// orphan `owner`. Snapshots read an orphan too. After a crash in between, recovery starts over.
+    pub(in crate::brick) fn unstage_kept(
+        &self,
+        staged: &CStr,
+        kept: Gfid,
+        owner: Gfid,
+    ) -> Result<(), Errno> {
+        if !self.lacks_handle(owner)? {
+            return Err(Errno::EXIST);
+        }
+        let stat = rustix::fs::statat(&self.txn, staged, AtFlags::SYMLINK_NOFOLLOW)?;
+        let linked = self.stat_handle(&HandleName::of(kept));
+        if linked.is_ok_and(|it| it.st_ino == stat.st_ino) {
+            self.drop_handle(kept)?;
+        }
+        let (handle, file) = (
+            HandleName::of(owner),
+            XattrTarget::Entry(self.txn.as_fd(), staged),
+        );
+        self.mark_orphan(&handle)?;
+        let mut buffer = [0; XATTR_BYTES_MAX];
+        let len = xattr::get(file, XATTR, &mut buffer)?;
+        let stored =
+            ObjectXattr::decode(&buffer[..len], self.number_at_open).ok_or(Errno::INVAL)?;
+        let restored = ObjectXattr {
+            gfid: owner,
+            ..stored
+        };
+        xattr::set(file, XATTR, restored.encode().bytes())?;
+        self.in_bucket(&handle, || {
+            self.rename_noreplace(&self.txn, staged, &self.handle, handle.c_str())
+        })
+    }
+}
+
+/// Returns the new and the former gfid of the file that a keep step has staged as `name`.
+pub(in crate::brick) fn parse_staged_keep(name: &CStr) -> Option<(Gfid, Gfid)> {
+    let mut words = name.to_str().ok()?.strip_prefix("keep ")?.splitn(3, ' ');
+    let (kept, entry) = (words.next()?.parse().ok()?, words.nth(1)?);
+    Some((kept, HistoryName::from_entry(0, entry.as_bytes())?.owner))
+}

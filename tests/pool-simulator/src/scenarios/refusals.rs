@@ -1,0 +1,217 @@
+//! A directory that the disks of all or of some replicas cannot grow, although they have free space.
+
+use std::ffi::CString;
+use std::time::Duration;
+
+use libc::{O_CREAT, O_EXCL, O_WRONLY};
+use mortar_common::FsError;
+use mortar_common::destruction::Site;
+use rustix::mount::MountFlags;
+
+use super::{BUFFERING, QUICK_EVICTION, SPREAD, assert_fails, scenarios};
+use crate::kernel::{App, Failed};
+use crate::os::Host;
+use crate::os::disk::Disk;
+use crate::os::log::evictions;
+use crate::os::network::wait_for_packets;
+use crate::os::scheduler::sleep;
+use crate::plan::{FULL, Part};
+use crate::random::Random;
+use crate::world::World;
+
+scenarios! {
+    a_directory_that_no_replica_can_grow_refuses_names { parts: &[Part::Quota] }
+    a_directory_that_no_replica_can_grow_refuses_names as with_one_replica { replicas: 1 }
+    a_directory_that_one_replica_cannot_grow_refuses_names { parts: &[Part::Quota], reaches: &[Site::RefusedCreate] }
+    a_directory_that_one_replica_cannot_grow_refuses_names as with_three_replicas { replicas: 3 }
+    a_refusal_survives_its_primary { replicas: 3, parts: &[QUICK_EVICTION], seeds: 2 }
+    a_refusal_survives_its_primary as with_two_replicas { parts: &[QUICK_EVICTION] }
+    a_refused_pointer_leaves_nothing_in_the_other_set { sets: 2, parts: &[SPREAD] }
+    a_refused_log_leaves_a_prefix_and_fails { parts: BUFFERING, mount_options: FULL }
+    a_log_that_one_replica_refuses_is_kept { parts: BUFFERING, mount_options: FULL }
+}
+
+/// Holds about 40 of the names from [`long_name`], or 200 handles.
+const DIRECTORY_KIB: u32 = 16;
+/// More names than a limited directory holds.
+const TOO_MANY: usize = 100;
+const ORIGINAL: &str = "/top/original";
+
+/// Keeps the directories on the disks of some hosts from growing, until it is dropped.
+struct DirectoryLimit(Vec<Host>);
+
+impl DirectoryLimit {
+    fn on(hosts: impl IntoIterator<Item = Host>) -> Self {
+        let limit = DirectoryLimit(Vec::from_iter(hosts));
+        limit.set(DIRECTORY_KIB);
+        limit
+    }
+
+    fn set(&self, kib: u32) {
+        let options = CString::new(format!("max_dir_size_kb={kib}")).unwrap();
+        for host in &self.0 {
+            rustix::mount::mount_remount(Disk(*host).path(), MountFlags::NOATIME, &*options)
+                .unwrap();
+        }
+    }
+}
+
+impl Drop for DirectoryLimit {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
+/// Returns the hosts of a replica set, the primary first.
+fn hosts_of(world: &World, set: u32) -> Vec<Host> {
+    Vec::from_iter(world.pool.replicas_of(set).iter().map(|it| it.host))
+}
+
+fn long_name(directory: &str, number: usize) -> String {
+    format!("{directory}/{number:0>250}")
+}
+
+fn create(app: &App, path: &str) -> Result<(), Failed> {
+    app.open(path, O_CREAT | O_EXCL | O_WRONLY)?.close()
+}
+
+/// Calls `add` with new names in `directory` until it fails with ENOSPC. Returns how many it has added.
+fn fill(directory: &str, add: impl Fn(&str) -> Result<(), Failed>) -> usize {
+    let mut outcomes = (0..TOO_MANY).map(|it| (it, add(&long_name(directory, it))));
+    let (count, refused) = outcomes.find(|it| it.1.is_err()).expect("no refusal");
+    assert_fails(refused, FsError::NoSpace);
+    count
+}
+
+/// Makes the full directory `directory`, and checks that it refuses each kind of new name without a trace.
+/// Returns a name that it has no room for.
+fn check_new_names_are_refused(world: &World, directory: &str) -> String {
+    let [app, observer, _] = world.apps();
+    app.store(ORIGINAL, b"data").unwrap();
+    let links = observer.stat(ORIGINAL).unwrap().nlink;
+    app.mkdir(directory).unwrap();
+    let count = fill(directory, |path| create(&app, path));
+    let refused = long_name(directory, count);
+    assert_fails(app.mkdir(&refused), FsError::NoSpace);
+    assert_fails(app.link(ORIGINAL, &refused), FsError::NoSpace);
+    assert_fails(app.rename(ORIGINAL, &refused), FsError::NoSpace);
+    assert_fails(observer.stat(&refused), FsError::NotFound);
+    assert_eq!(observer.stat(ORIGINAL).unwrap().nlink, links);
+    assert_eq!(observer.list(directory).unwrap().len(), count);
+    refused
+}
+
+fn a_directory_that_no_replica_can_grow_refuses_names(world: &World, _: &mut Random) {
+    let ([app, ..], before) = (world.apps(), evictions());
+    let limit = DirectoryLimit::on(hosts_of(world, 0));
+    let refused = check_new_names_are_refused(world, "/top/full");
+    drop(limit);
+    app.rename(ORIGINAL, &refused).unwrap();
+    assert_eq!(evictions(), before);
+}
+
+fn a_directory_that_one_replica_cannot_grow_refuses_names(world: &World, _: &mut Random) {
+    let before = evictions();
+    for host in hosts_of(world, 0) {
+        let _limit = DirectoryLimit::on([host]);
+        check_new_names_are_refused(world, &format!("/top/{}", host.0));
+    }
+    assert_eq!(evictions(), before);
+}
+
+/// Kills the primary at each message of a link that some replicas refuse.
+fn a_refusal_survives_its_primary(world: &World, random: &mut Random) {
+    let [app, observer, _] = world.apps();
+    for packets in 1..=4 * world.plan.replicas as u64 {
+        let (directory, hosts) = (format!("/top/{packets}"), hosts_of(world, 0));
+        let subset = random.within(1..1 << hosts.len());
+        let limited = (0..hosts.len()).filter(|it| subset >> it & 1 == 1);
+        let limit = DirectoryLimit::on(limited.map(|it| hosts[it]));
+        app.store(ORIGINAL, b"data").unwrap();
+        app.mkdir(&directory).unwrap();
+        let refused = long_name(&directory, fill(&directory, |it| app.link(ORIGINAL, it)));
+        // Otherwise the heal would compare the directory anyway.
+        sleep(Duration::from_secs(12));
+        let linked = std::thread::scope(|scope| {
+            scope.spawn(|| {
+                wait_for_packets(packets, 1, Duration::from_secs(1));
+                world.pool.kill_and_restart(hosts[0]);
+            });
+            app.link(ORIGINAL, &refused)
+        });
+        drop(limit);
+        world.pool.wait_healed();
+        let on_bricks = world.pool.brick_paths().into_iter();
+        for path in on_bricks.map(|it| it.join(&refused[1..])) {
+            assert_eq!(path.exists(), linked.is_ok(), "{path:?}: {linked:?}");
+        }
+        assert_eq!(observer.stat(&refused).is_ok(), linked.is_ok());
+    }
+}
+
+fn a_refused_pointer_leaves_nothing_in_the_other_set(world: &World, _: &mut Random) {
+    let ([app, observer, _], before) = (world.apps(), evictions());
+    let (directory, elsewhere) = (
+        world.mkdir_in(0, "/top/full"),
+        world.mkdir_in(1, "/top/far"),
+    );
+    let original = world.store_in(1, &format!("{elsewhere}/original"), b"data");
+    let mut hosts = hosts_of(world, 0);
+    hosts.retain(|it| !hosts_of(world, 1).contains(it));
+    let limit = DirectoryLimit::on(hosts);
+    let count = fill(&directory, |path| app.link(&original, path));
+    let links = count as u32 + 1;
+    assert_eq!(observer.stat(&original).unwrap().nlink, links);
+    let refused = (count..2 * TOO_MANY).filter(|number| {
+        let path = long_name(&directory, *number);
+        match number % 2 {
+            0 => create(&app, &path).is_err(),
+            _ => app.mkdir(&path).is_err(),
+        }
+    });
+    assert!(refused.take(20).count() == 20);
+    assert_eq!(evictions(), before);
+    drop(limit);
+
+    let _limit = DirectoryLimit::on(hosts_of(world, 0));
+    let name = long_name(&directory, count);
+    assert_fails(app.rename(&original, &name), FsError::NoSpace);
+    assert_fails(observer.stat(&name), FsError::NotFound);
+    assert_eq!(observer.stat(&original).unwrap().nlink, links);
+    assert_eq!(evictions(), before);
+}
+
+/// Logs more files than `directory` can hold. Returns whether the mount reports them as durable.
+fn log_too_many(app: &App, directory: &str) -> bool {
+    app.mkdir(directory).unwrap();
+    app.list(directory).unwrap();
+    let store = |number| app.store(&long_name(directory, number), b"data");
+    (0..TOO_MANY).try_for_each(store).is_ok() && app.fsync_dir(directory).is_ok()
+}
+
+fn a_refused_log_leaves_a_prefix_and_fails(world: &World, _: &mut Random) {
+    let ([observer, _, app], before) = (world.apps(), evictions());
+    let _limit = DirectoryLimit::on(hosts_of(world, 0));
+    assert!(!log_too_many(&app, "/top/full"));
+    let count = observer.list("/top/full").unwrap().len();
+    assert!(count > 0);
+    for number in 0..count {
+        let path = long_name("/top/full", number);
+        assert_eq!(observer.load(&path).unwrap(), b"data");
+    }
+    assert_eq!(evictions(), before);
+}
+
+fn a_log_that_one_replica_refuses_is_kept(world: &World, _: &mut Random) {
+    let [observer, _, app] = world.apps();
+    for rank in 0..2 {
+        let (limit, directory) = (
+            DirectoryLimit::on([hosts_of(world, 0)[rank]]),
+            format!("/top/{rank}"),
+        );
+        assert!(log_too_many(&app, &directory));
+        assert_eq!(observer.list(&directory).unwrap().len(), TOO_MANY);
+        drop(limit);
+        world.pool.wait_healed();
+    }
+}

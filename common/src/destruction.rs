@@ -51,6 +51,8 @@ sites! {
     PartlyCoveredBlock: "an unreadable block that a change partly covers",
     ClaimDirectory: "the directory of a Kubernetes claim",
     DeletedSnapshot: "the history of a deleted snapshot",
+    UnseenBlocks: "the blocks of a removed file that no snapshot shows",
+    NeedlessCopies: "the blocks that were saved for a refused change",
     RestoredEntry: "what a restore replaces",
     ReplicatedEntry: "what a round of geo-replication replaces",
     UnusedBrick: "`.mortar` of a partly initialized brick",

@@ -1,13 +1,19 @@
 //! The names and gfids in `.mortar-history`, where a replica set saves old states for its snapshots.
 //!
 //! That directory has one *folder* per snapshot, named by its number. A folder has up to two files per object.
+//! One directory holds only some millions of names. So a folder that grows is *divided*: further files go into its
+//! subdirectories, the *groups*, by a hash of their owner. A file is either in its folder or in its group.
 
 use crate::Gfid;
 use crate::placement::name_hash;
 
 /// The name of [`Gfid::HISTORY`] in the root of a brick.
 pub const DIRECTORY: &str = ".mortar-history";
+/// Number of groups that a folder can have.
+pub const GROUPS: u8 = 64;
 const KEPT_SUFFIX: &str = ".kept";
+/// The gfid of a group is that of its folder, with its index plus one from this bit on.
+const GROUP_SHIFT: u32 = 34;
 
 impl Gfid {
     /// The directory [`DIRECTORY`].
@@ -21,9 +27,29 @@ impl Gfid {
         }
     }
 
-    /// Returns whether this is [`Gfid::HISTORY`] or a folder.
+    /// Returns the gfid of the group `index` in the folder `number`.
+    pub const fn folder_group(number: u32, index: u8) -> Gfid {
+        let folder = Gfid::folder(number);
+        Gfid {
+            lo: folder.lo | (index as u64 + 1) << GROUP_SHIFT,
+            ..folder
+        }
+    }
+
+    /// Returns the number of this folder, or `None` if this is no folder.
+    pub fn folder_number(self) -> Option<u32> {
+        Some((self.lo >> 2) as u32).filter(|it| *it != 0 && self == Gfid::folder(*it))
+    }
+
+    /// Returns whether this is a group of a folder.
+    pub fn is_folder_group(self) -> bool {
+        let index = ((self.lo >> GROUP_SHIFT) as u8).wrapping_sub(1);
+        index < GROUPS && self == Gfid::folder_group((self.lo >> 2) as u32, index)
+    }
+
+    /// Returns whether this is [`Gfid::HISTORY`], a folder or a group.
     pub fn is_history_dir(self) -> bool {
-        self == Gfid::folder((self.lo >> 2) as u32)
+        self == Gfid::HISTORY || self.folder_number().is_some() || self.is_folder_group()
     }
 }
 
@@ -48,12 +74,22 @@ pub struct HistoryName {
 }
 
 impl HistoryName {
-    /// Returns the directory that contains the file.
+    /// Returns the folder that contains the file, directly or in its group.
     pub fn folder(self) -> Gfid {
         Gfid::folder(self.number)
     }
 
-    /// Returns its name in that directory.
+    /// Returns the index of its group.
+    pub fn group_index(self) -> u8 {
+        (name_hash(Gfid::HISTORY, &self.owner.to_bytes()) % u64::from(GROUPS)) as u8
+    }
+
+    /// Returns its group, which may not exist.
+    pub fn group(self) -> Gfid {
+        Gfid::folder_group(self.number, self.group_index())
+    }
+
+    /// Returns its name in the folder or group.
     pub fn entry(self) -> String {
         match self.kind {
             FileKind::Version => self.owner.to_string(),
@@ -89,5 +125,25 @@ impl HistoryName {
     pub fn new_gfid(self) -> Gfid {
         self.owner
             .pointer(name_hash(Gfid::HISTORY, self.link().as_bytes()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn folders_and_groups_are_told_apart() {
+        for number in [1, 77, u32::MAX] {
+            let folder = Gfid::folder(number);
+            assert_eq!(folder.folder_number(), Some(number));
+            assert!(folder.is_history_dir() && !folder.is_folder_group());
+            for group in (0..GROUPS).map(|it| Gfid::folder_group(number, it)) {
+                assert!(group.is_history_dir() && group.is_folder_group() && group.is_pointer());
+                assert_eq!(group.folder_number(), None);
+            }
+            assert!(!Gfid::folder_group(number, GROUPS).is_history_dir());
+        }
+        assert!(Gfid::HISTORY.is_history_dir() && Gfid::HISTORY.folder_number().is_none());
     }
 }

@@ -193,6 +193,22 @@ impl Distributor {
             .read_history(None, ProjectId::NONE, |it| it.files_of(owner))
     }
 
+    /// Chooses the directory for the file `name`, which has migrated here.
+    pub(crate) fn place_in_history(
+        &self,
+        name: HistoryName,
+    ) -> Result<brickd_history::Place, HistoryFailure> {
+        self.replica
+            .read_history(None, ProjectId::NONE, |it| it.place(name))
+    }
+
+    /// Has the blocks of `file` freed that no snapshot shows, if it is a kept file.
+    pub(crate) fn trim_later(&self, name: HistoryName, file: &data::Object) {
+        if let Some(cache) = self.replica.history_cache() {
+            cache.trims.add(name, file);
+        }
+    }
+
     /// Marks all snapshots as damaged in this set.
     pub(crate) fn damage_snapshots(&self) -> Result<(), HistoryFailure> {
         self.replica.damage_folders(u32::MAX)

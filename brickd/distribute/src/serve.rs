@@ -146,7 +146,12 @@ impl Distributor {
             let layout = self.layout.for_change(operation)?;
             let is_compound = layout.is_some()
                 && !operation.request.for_set
-                && matches!(operation.op.op, Some(OpKind::Rename(_) | OpKind::Rmdir(_)));
+                && match operation.op.op {
+                    Some(OpKind::Rename(_) | OpKind::Rmdir(_)) => true,
+                    // A snapshot waits for the logs, and no logged change needs a second set.
+                    Some(OpKind::Link(_) | OpKind::Unlink(_)) => operation.logged().is_none(),
+                    _ => false,
+                };
             let _pass = is_compound.then(|| self.replica.begin_compound_change());
             return operation::execute(self, layout.as_deref(), operation);
         }

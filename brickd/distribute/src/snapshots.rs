@@ -1,29 +1,29 @@
 //! Serves the requests for snapshots, and empties the folders of deleted ones.
 
 mod copying;
+mod trimming;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{OnceLock, Weak};
 use std::time::Duration;
 
-use brickd_history::{Catalog, History, Part};
-use brickd_namespace::plan::{OtherSets, error_reply};
+use brickd_history::{Catalog, History, Part, files_in, read_folder};
+use brickd_namespace::plan::{OtherSets, ReserveUse, error_reply};
 use brickd_replica::{Executed, HistoryFailure, NotServed, Operation};
-use mortar_common::history::HistoryName;
 use mortar_common::{FsError, Gfid, ProjectId};
 use mortar_proto::data::FolderState::{FolderCut, FolderDamaged, FolderPending, FolderReady};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::result::Ok as Answer;
-use mortar_proto::data::{self, FolderList, Op, ReadDir, Request, SnapshotAction, SnapshotOrder};
-use mortar_proto::registry::Volume;
+use mortar_proto::data::{self, DiskSpace, FolderList, Op, Request, SnapshotAction, SnapshotOrder};
+use mortar_proto::registry::{Snapshot, Volume};
 use mortar_sys::{Mutex, now_ms};
 use prost::Message;
 
 pub use self::copying::Verifiers;
 use crate::Distributor;
 use crate::core::recovery::IntentKind;
-use crate::core::{each_object, list_entries, migration, other_sets};
+use crate::core::{list_entries, migration, other_sets};
 
 const TICK: Duration = Duration::from_millis(500);
 /// After a pass that has left files in a dead folder, the next one waits this long.
@@ -31,9 +31,13 @@ const RETRY_MS: u64 = 3_000;
 /// The folders are measured at this interval, or so rarely that it takes one part in this many of the time.
 const MEASURE_INTERVAL_MS: u64 = 60_000;
 const MEASURE_SHARE: u64 = 100;
-/// What a new folder needs, with the directory of all folders.
-const FOLDER_BYTES: u64 = 32 << 10;
-const FOLDER_OBJECTS: u64 = 5;
+/// What a new folder needs, with the directory of all folders and the version of the root.
+const FOLDER_SPACE: DiskSpace = DiskSpace {
+    bytes: 32 << 10,
+    objects: 5,
+};
+/// How long a seal saves link counts. The rest is saved by the deferred unlinks themselves.
+const LINK_COUNTS_MS_MAX: u64 = 2_000;
 
 /// The background work for snapshots. It starts with the first one.
 #[derive(Default)]
@@ -44,6 +48,15 @@ pub struct Reclaimer {
     measure_at_ms: AtomicU64,
     /// The space of each snapshot, by id.
     measured: Mutex<BTreeMap<u64, u64>>,
+    trimmer: trimming::Trimmer,
+}
+
+/// Returns the part of the reserve that the folder of `snapshot` may use.
+fn reserve_for(snapshot: &Snapshot) -> ReserveUse {
+    match snapshot.round {
+        Some(_) => ReserveUse::Round,
+        None => ReserveUse::Snapshot,
+    }
 }
 
 impl Distributor {
@@ -81,9 +94,9 @@ impl Distributor {
         self.verifiers.clear();
         let (mut list, began_ms) = (self.folders()?, now_ms());
         for folder in &mut list.folders {
-            each_object(self, Gfid::folder(folder.number()), |_, file| {
-                folder.bytes += file.blocks * 512
-            })?;
+            for file in files_in(self.store(), folder.number()) {
+                folder.bytes += file?.1.blocks * 512;
+            }
         }
         *self.reclaimer.measured.lock() =
             list.folders.iter().map(|it| (it.id(), it.bytes)).collect();
@@ -190,7 +203,7 @@ impl Distributor {
             SnapshotAction::SnapshotCount => return answer(self.folders_with_counters()?),
             SnapshotAction::SnapshotPage => {
                 let page = order.page.as_ref().ok_or(FsError::Invalid)?;
-                return Ok(Some(Answer::Readdir(self.store().read_dir(page)?)));
+                return Ok(Some(Answer::Readdir(read_folder(self.store(), page)?)));
             }
             SnapshotAction::SnapshotLocate => *objects = self.locate_objects(&order.gfids)?,
             // Any change would count in a split-brain.
@@ -221,17 +234,18 @@ impl Distributor {
                 self.try_edit_catalog(|it| folders.map(|known| it.adopt(known, this)))?
             }
             SnapshotAction::SnapshotArrive => {
+                replica.read_history(None, ProjectId::NONE, |it| it.check_folders())?;
                 self.try_edit_catalog(|it| it.admit(folders?, this))?
             }
 
             SnapshotAction::SnapshotPrepare => {
-                if snapshot?.round.is_some_and(|it| it.is_copy) {
-                    self.finish_unlinks();
-                }
+                self.finish_unlinks(snapshot?);
+                let reserve = reserve_for(snapshot?);
                 crate::core::inspect(self, &Default::default(), |it| {
-                    it.check_space(FOLDER_BYTES, FOLDER_OBJECTS)
+                    it.check_reserve(reserve, FOLDER_SPACE)
                 })?;
                 self.try_edit_catalog(|it| it.prepare(snapshot?))?;
+                replica.note_unnamed_files(snapshot?.number);
                 // An unreachable writer would outlast the barrier.
                 replica.flush_write_leases();
                 replica.flush_change_logs()?;
@@ -245,7 +259,8 @@ impl Distributor {
             }
             SnapshotAction::SnapshotCut => replica.cut(snapshot?)?,
             SnapshotAction::SnapshotSeal => {
-                self.save_root()?;
+                self.save_root(snapshot?)?;
+                self.save_link_counts(snapshot?);
                 replica.seal(snapshot?)?
             }
             SnapshotAction::SnapshotAbort => delete(&[FolderPending, FolderCut])?,
@@ -267,18 +282,57 @@ impl Distributor {
     }
 
     /// Mortar's own entries in the root change its times, and save nothing.
-    fn save_root(&self) -> Result<(), HistoryFailure> {
+    fn save_root(&self, snapshot: &Snapshot) -> Result<(), HistoryFailure> {
         if self
             .layout()
             .is_some_and(|it| it.home_of(Gfid::ROOT) != self.index())
         {
             return Ok(());
         }
+        self.save_header(Gfid::ROOT, reserve_for(snapshot))
+    }
+
+    /// Saves the link counts that mounts saw at the cut of `snapshot`, where the brick has further links.
+    fn save_link_counts(&self, snapshot: &Snapshot) {
+        let until_ms = now_ms() + LINK_COUNTS_MS_MAX;
+        let cache = self.replica.history_cache();
+        let files = cache.map(|it| it.notes.files_with_removed_links(snapshot.number));
+        let files = files.into_iter().flatten();
+        files
+            .take_while(|_| now_ms() < until_ms)
+            .for_each(|it| self.save_link_count(it));
+    }
+
+    /// Saves the link count of `file` for the newest snapshot, if it has several links. The deferred unlink
+    /// saves it too, but that may come after the next snapshot.
+    pub(crate) fn save_link_count(&self, file: Gfid) {
+        if self.knows_snapshots()
+            && self.store().object(file).is_ok_and(|it| it.nlink > 1)
+            && let Err(failure) = self.save_header(file, ReserveUse::Removal)
+        {
+            tracing::debug!(%file, ?failure, "cannot save a link count for a snapshot now");
+        }
+    }
+
+    fn save_header(&self, object: Gfid, reserve: ReserveUse) -> Result<(), HistoryFailure> {
         self.with_other_sets(|others| {
             self.replica.run_rounds(others, |it, cursor| {
-                it.save(Gfid::ROOT, &Part::Header, cursor)
+                it.save(object, &Part::Header, Some(reserve), cursor)
             })
         })
+    }
+
+    /// Returns whether background work may change the history. It would make a side of a split-brain count as changed.
+    fn may_change_history(&self) -> bool {
+        !self.is_standalone() && !self.is_behind()
+    }
+
+    /// Fails with EAGAIN if background work must leave the history of `owner` alone for now.
+    fn check_history_is_idle(&self, owner: Gfid) -> Result<(), FsError> {
+        let is_idle = self.may_change_history()
+            && self.migrations.is_loaded(self.epoch())
+            && !self.writes().is_tracked(owner);
+        is_idle.then_some(()).ok_or(FsError::Again)
     }
 
     fn start_reclaimer(&self) {
@@ -289,12 +343,13 @@ impl Distributor {
                     now_ms() >= it.paused_until_ms.load(Ordering::Relaxed)
                         && !it.is_busy.swap(true, Ordering::AcqRel)
                 };
-                let Some(this) = this
-                    .upgrade()
-                    .filter(|it| replica.may_read() && is_due(&it.reclaimer))
-                else {
+                let Some(this) = this.upgrade().filter(|_| replica.may_read()) else {
                     return;
                 };
+                this.trim_if_due();
+                if !is_due(&this.reclaimer) {
+                    return;
+                }
                 this.in_background(|this| {
                     if let Err(failure) = this.reclaim() {
                         tracing::debug!(?failure, "cannot free a deleted snapshot now; will retry");
@@ -315,34 +370,30 @@ impl Distributor {
             tracing::debug!(?failure, "cannot measure the snapshots now; will retry");
         }
         let (dead, mut outcome) = (Vec::from_iter(self.replica.catalog()?.dead()), Ok(()));
-        // It would make this side of a split-brain count as changed.
-        let may_change = || !self.is_standalone() && !self.is_behind();
-        if dead.is_empty() || !may_change() {
+        if dead.is_empty() || !self.may_change_history() {
             return Ok(());
         }
         migration::load_table(self)?;
         for number in dead {
-            for entry in
-                ReadDir::first(Gfid::folder(number)).entries(|page| self.store().read_dir(page))
-            {
-                let Some(name) = HistoryName::from_entry(number, &entry?.name) else {
-                    continue;
-                };
-                let plan = |history: &History<'_>, cursor| match may_change()
-                    && self.migrations.is_loaded(self.epoch())
-                    && !self.writes().is_tracked(name.owner)
-                {
-                    true => history.reclaim(name, cursor),
-                    false => Err(FsError::Again.into()),
+            for file in files_in(self.store(), number) {
+                let (name, _) = file?;
+                let plan = |history: &History<'_>, cursor| {
+                    self.check_history_is_idle(name.owner)?;
+                    history.reclaim(name, cursor)
                 };
                 match self.with_other_sets(|others| self.replica.run_rounds(others, plan)) {
                     Err(failure) if !self.is_current() => return Err(failure),
                     other => outcome = outcome.and(other),
                 }
             }
+            let plan = |history: &History<'_>, cursor| match self.may_change_history() {
+                true => history.remove_group(number, cursor),
+                false => Err(FsError::Again.into()),
+            };
+            outcome = outcome.and(self.replica.run_rounds(None, plan));
         }
         outcome.and(self.edit_catalog(|it| {
-            if may_change() {
+            if self.may_change_history() {
                 it.remove_empty(self.store())
             }
         }))

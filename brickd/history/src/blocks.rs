@@ -16,7 +16,7 @@ use crate::{History, HistoryError, Reader, Result};
 
 /// Maximum number of table entries that are read or written at a time.
 pub(crate) const WINDOW_BLOCKS: u64 = 1 << 16;
-const ENTRY_BYTES: u64 = 8;
+pub(crate) const ENTRY_BYTES: u64 = 8;
 
 /// An entry of the table, stored as 0, 1, 2 or the checksum.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub(crate) enum Content {
 }
 
 impl Entry {
-    fn of(bytes: &[u8]) -> Entry {
+    pub fn of(bytes: &[u8]) -> Entry {
         Entry::Data(xxh3_64(bytes).max(3))
     }
 
@@ -99,6 +99,16 @@ impl Version {
             None => offset.checked_sub(self.entry_offset(0))? / ENTRY_BYTES,
         };
         (self.object().is_file() && block < self.block_count()).then_some(block)
+    }
+}
+
+impl Writer {
+    /// Clears the table entries of `blocks`, which are in ascending order.
+    pub fn mark_unsaved(&mut self, blocks: &[u64]) {
+        for run in blocks.chunk_by(|one, next| one + 1 == *next) {
+            let zeros = Entry::Unsaved.encode().repeat(run.len());
+            self.marks.push((self.version.entry_offset(run[0]), zeros));
+        }
     }
 }
 

@@ -6,13 +6,18 @@ use mortar_common::Gfid;
 use mortar_sys::{HashMap, Mutex};
 
 use crate::listing::Names;
+use crate::{CutNotes, TrimQueue};
 
 /// Each part is emptied before it would exceed this many entries.
 const ENTRIES_MAX: usize = 1 << 18;
 
-/// Saves repeated reads of the brick.
+/// Saves repeated reads of the brick, and holds what is not worth storing there.
 #[derive(Default)]
 pub struct Cache {
+    /// The files that snapshots do not show as the brick has them.
+    pub notes: CutNotes,
+    /// The kept files that may be larger than necessary.
+    pub trims: TrimQueue,
     listings: Mutex<Listings>,
     /// For a live object, a snapshot since which it has no version, and its attribute counter. A change or
     /// a migration raises that counter.

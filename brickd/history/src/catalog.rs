@@ -19,7 +19,7 @@ use mortar_proto::data::{
 use mortar_proto::registry::Snapshot;
 use prost::Message;
 
-use crate::if_exists;
+use crate::{files_in, if_exists};
 
 /// Holds a [`Folder`] or, on [`Gfid::HISTORY`], the highest number in decimal.
 const XATTR: &[u8] = b"trusted.mortar-snapshot";
@@ -250,6 +250,12 @@ impl Catalog {
             .map(|it| *it.0)
     }
 
+    /// Returns whether a snapshot has raised the pool level, so that every peer can read divided folders.
+    pub(crate) fn may_divide(&self) -> bool {
+        let mut snapshots = self.folders.values().flat_map(|it| &it.snapshot);
+        snapshots.any(|it| it.divides_folders)
+    }
+
     /// Returns the snapshot, if it can be read here.
     pub(crate) fn readable(&self, number: u32, id: u64) -> Option<&Snapshot> {
         self.folders
@@ -276,6 +282,12 @@ impl Catalog {
         }
         self.highest = self.highest.max(snapshot.number);
         Ok(())
+    }
+
+    /// Returns whether the snapshot `number` is the one that may be cut next.
+    pub fn awaits_cut(&self, number: u32) -> bool {
+        let folder = self.folders.get(&number);
+        number == self.highest && folder.is_some_and(|it| it.state() == FolderPending)
     }
 
     /// Takes the folder of `snapshot` from one state to the next. Fails with EBUSY if it is in neither.
@@ -333,14 +345,9 @@ impl Catalog {
         is_wanted: impl Fn(FileKind, Gfid) -> bool,
     ) -> Result<Option<HistoryName>, BrickError> {
         for number in self.numbers(..).rev() {
-            for entry in ReadDir::first(Gfid::folder(number)).entries(|page| store.read_dir(page)) {
-                // An empty folder may be removed meanwhile.
-                let Some(entry) = if_exists(entry)? else {
-                    break;
-                };
-                if let Some(name) = HistoryName::from_entry(number, &entry.name)
-                    && entry.gfid.is_some_and(|it| is_wanted(name.kind, it))
-                {
+            for file in files_in(store, number) {
+                let (name, file) = file?;
+                if file.gfid.is_some_and(|it| is_wanted(name.kind, it)) {
                     return Ok(Some(name));
                 }
             }

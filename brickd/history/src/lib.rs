@@ -18,30 +18,39 @@ mod blocks;
 mod cache;
 mod catalog;
 mod copies;
+mod cost;
+mod cut;
+mod folders;
 mod listing;
 mod offline;
 mod read;
 mod reclaim;
 mod save;
+mod trim;
+mod trim_queue;
+mod undo;
 mod version;
 
 use std::ops::Range;
 
 use brickd_namespace::keys::{Key, Keys, Mode};
-use brickd_namespace::plan::{Context, PlanError, reserve_fits_pointer};
-use brickd_store::brick::{BrickError, Objects, SpaceClass};
+use brickd_namespace::plan::{Context, PlanError};
+use brickd_store::brick::{BrickError, Objects};
 use brickd_store::steps::step_info;
 use bytes::Bytes;
 use mortar_common::history::{FileKind, HistoryName};
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
-use mortar_proto::data::{DiskSpace, Object};
+use mortar_proto::data::{DiskSpace, FallocateStep, Object};
 
 pub use cache::Cache;
 pub use catalog::Catalog;
 pub use copies::{Copies, ReadCopy};
+pub use cut::CutNotes;
+pub use folders::{Place, files_in, folder_counter, read_folder};
 pub use offline::Offline;
 pub use save::{Need, Part};
+pub use trim_queue::TrimQueue;
 
 /// Why the history could not be read, or a step could not be planned.
 #[derive(Debug, thiserror::Error)]
@@ -62,6 +71,9 @@ pub enum HistoryError {
     /// Nobody can tell what this version has saved.
     #[error("the saved state of {} in snapshot folder {} is corrupt", .0.owner, .0.number)]
     Corrupt(HistoryName),
+    /// The directory for a new file in this folder has reached its limit.
+    #[error("snapshot folder {0} cannot take more files")]
+    FolderFull(u32),
 }
 
 impl From<BrickError> for HistoryError {
@@ -151,6 +163,25 @@ impl Round {
     fn push(&mut self, step: Step) {
         self.steps.push((step, Bytes::new()));
     }
+
+    /// Frees `range` of `file`.
+    fn punch(&mut self, file: Gfid, range: Range<u64>) {
+        let len = range.end - range.start;
+        match self.steps.last_mut() {
+            Some((Step::Fallocate(last), _))
+                if last.gfid == Some(file) && last.offset + last.len == range.start =>
+            {
+                last.len += len
+            }
+            Some(_) | None => self.push(Step::Fallocate(FallocateStep {
+                gfid: Some(file),
+                mode: (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE) as u32,
+                offset: range.start,
+                len,
+                ..FallocateStep::default()
+            })),
+        }
+    }
 }
 
 impl<'a> Reader<'a> {
@@ -170,9 +201,7 @@ impl<'a> Reader<'a> {
     }
 
     fn file(&self, name: HistoryName) -> Result<Option<Object>> {
-        Ok(if_exists(
-            self.store.lookup(name.folder(), name.entry().as_bytes()),
-        )?)
+        Ok(self.find(name)?.map(|it| it.1))
     }
 
     /// Reads up to the end of the file. Returns `None` if the range is lost.
@@ -225,21 +254,6 @@ impl History<'_> {
         names
             .filter_map(|name| Some(self.file(name).transpose()?.map(|it| (name, it))))
             .collect()
-    }
-
-    /// Like [`Context::check_space`], for what leads to free space. That may use the same part of the reserve as pointers.
-    fn check_reserve(&self, needed: DiskSpace) -> Result<()> {
-        let Err(full) = self.context.check_space(needed.bytes, needed.objects) else {
-            return Ok(());
-        };
-        let free = self.context.store.free_space(SpaceClass::Heal)?;
-        let left = DiskSpace {
-            bytes: free.bytes.saturating_sub(needed.bytes),
-            objects: free.objects.saturating_sub(needed.objects),
-        };
-        (reserve_fits_pointer(left) && self.context.space.others_fit_pointer)
-            .then_some(())
-            .ok_or(full.into())
     }
 }
 

@@ -46,7 +46,8 @@ impl OfflineHistory for Offline {
                 HistoryError::MoreKeys(_)
                 | HistoryError::Unreadable(..)
                 | HistoryError::Mismatch(..)
-                | HistoryError::Corrupt(_) => FsError::Io,
+                | HistoryError::Corrupt(_)
+                | HistoryError::FolderFull(_) => FsError::Io,
             })
     }
 }

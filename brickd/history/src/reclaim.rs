@@ -2,22 +2,23 @@
 //! object, or merged into the version before it.
 
 use brickd_namespace::keys::Mode;
-use brickd_namespace::plan::unseen_rename;
+use brickd_namespace::plan::{ReserveUse, unseen_rename};
+use mortar_common::Gfid;
 use mortar_common::destruction::Site;
 use mortar_common::history::{FileKind, HistoryName};
 use mortar_proto::data::change::Step;
-use mortar_proto::data::{FallocateStep, Object, UnlinkStep};
+use mortar_proto::data::{Object, UnlinkStep};
 
-use crate::blocks::{BLOCK_BYTES, Entry, WINDOW_BLOCKS, window_of};
+use crate::blocks::{Entry, WINDOW_BLOCKS, window_of};
 use crate::version::Version;
 use crate::{History, Result, Round};
 
 /// The most that a merge copies before it frees the source. It may have only the reserve.
 const ROUND_BYTES: u64 = 1 << 20;
 
-fn unlink(name: HistoryName, file: &Object) -> Step {
+fn unlink(name: HistoryName, (directory, file): (Gfid, Object)) -> Step {
     Step::Unlink(UnlinkStep {
-        parent: Some(name.folder()),
+        parent: Some(directory),
         name: name.entry().into(),
         gfid: file.gfid,
         ..UnlinkStep::default()
@@ -35,7 +36,7 @@ impl History<'_> {
             },
             mut round,
         ) = (name, Round::default());
-        let Some(file) = self.file(name)? else {
+        let Some(found @ (directory, file)) = self.find(name)? else {
             return Ok(round);
         };
         Site::DeletedSnapshot.confirm(self.catalog.dead().any(|it| it == number), owner)?;
@@ -46,7 +47,7 @@ impl History<'_> {
                     if error.fs_error() == mortar_common::FsError::Stale => {}
                 other => other?,
             }
-            round.push(unlink(name, &file));
+            round.push(unlink(name, found));
             return Ok(round);
         }
         self.lock(owner, Mode::Change)?;
@@ -61,7 +62,7 @@ impl History<'_> {
             FileKind::Kept => (None, Some(file)),
         };
         let Some(target) = object.and_then(|it| self.catalog.target(&it, ..number)) else {
-            round.push(unlink(name, &file));
+            round.push(unlink(name, found));
             return Ok(round);
         };
         if let Some(version) = version
@@ -71,9 +72,10 @@ impl History<'_> {
                 .transpose()?
         {
             round = self.merge(&version, older, cursor)?;
-            self.check_reserve(round.space())?;
+            self.context
+                .check_reserve(ReserveUse::Move, round.space())?;
             if round.next.is_none() {
-                round.push(unlink(name, &file));
+                round.push(unlink(name, found));
             }
             return Ok(round);
         }
@@ -81,13 +83,24 @@ impl History<'_> {
             number: target,
             ..name
         };
-        // A version there was never committed.
-        self.file(to)?.inspect(|it| round.push(unlink(to, it)));
+        let to_directory = match self.find(to)? {
+            // That version was never committed.
+            Some(torn) => {
+                round.push(unlink(to, torn));
+                torn.0
+            }
+            None => {
+                let place = self.place(to)?.checked()?;
+                place.steps.into_iter().for_each(|it| round.push(it));
+                place.directory
+            }
+        };
         round.push(unseen_rename(
             &file,
-            (name.folder(), &name.entry().into()),
-            (to.folder(), &to.entry().into()),
+            (directory, &name.entry().into()),
+            (to_directory, &to.entry().into()),
         ));
+        self.cache.trims.add(to, &file);
         Ok(round)
     }
 
@@ -127,19 +140,13 @@ impl History<'_> {
                 next: Some(end),
                 ..writer.commit()
             };
-            let mode = (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE) as u32;
             let last_data = from[..(end - start) as usize]
                 .iter()
                 .rposition(|it| matches!(it, Entry::Data(_)));
-            last_data.inspect(|last| {
-                round.push(Step::Fallocate(FallocateStep {
-                    gfid: Some(newer.gfid),
-                    mode,
-                    offset: newer.data_offset(start),
-                    len: (*last as u64 + 1) * BLOCK_BYTES,
-                    ..FallocateStep::default()
-                }))
-            });
+            if let Some(last) = last_data {
+                let merged = newer.data_offset(start)..newer.data_offset(start + last as u64 + 1);
+                round.punch(newer.gfid, merged);
+            }
             return Ok(round);
         }
         Ok(writer.commit())

@@ -2,18 +2,19 @@
 
 use std::ops::Range;
 
-use brickd_namespace::keys::{Mode, keys_of};
+use brickd_namespace::keys::{Mode, keys_of_all};
+use brickd_namespace::plan::ReserveUse;
 use brickd_store::steps::{Effect, step_info};
 use bytes::Bytes;
-use mortar_common::Gfid;
 use mortar_common::history::{FileKind, HistoryName};
+use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{KeepStep, Object, RenameMode};
 
-use crate::blocks::{Content, Entry, WINDOW_BLOCKS, blocks_of, bytes_of, window_of};
+use crate::blocks::{BLOCK_BYTES, Content, Entry, WINDOW_BLOCKS, blocks_of, bytes_of, window_of};
 use crate::listing::{is_included, position};
 use crate::version::Version;
-use crate::{History, HistoryError, Result, Round};
+use crate::{History, HistoryError, Place, Result, Round};
 
 /// The conflict keys are released after copying this much.
 const ROUND_BYTES: u64 = 8 << 20;
@@ -25,12 +26,26 @@ pub enum Part {
     Header,
     /// A range of a file.
     Bytes(Range<u64>),
+    /// A range of a file that the change frees.
+    Freed(Range<u64>),
     /// A range of a file that may be corrupt. It is saved as lost.
     Suspect(Range<u64>),
     /// An entry of a directory.
     Name(Bytes),
     /// All entries of a directory.
     Listing,
+}
+
+impl Part {
+    /// Returns the part of the reserve that its save may use, unless the caller knows better.
+    pub fn reserve(&self) -> Option<ReserveUse> {
+        match self {
+            Part::Bytes(_) | Part::Freed(_) => None,
+            Part::Header | Part::Suspect(_) | Part::Name(_) | Part::Listing => {
+                Some(ReserveUse::Removal)
+            }
+        }
+    }
 }
 
 /// What must happen before a change.
@@ -67,6 +82,9 @@ impl History<'_> {
                         .filter(|_| is_seen)
                         .map(|it| (it, Part::Name(Bytes::copy_from_slice(name))))
                 }
+                Effect::Writes(gfid, ref range) if frees_its_range(step) => {
+                    Some((gfid, Part::Freed(range.clone())))
+                }
                 Effect::Writes(gfid, ref range) => Some((gfid, Part::Bytes(range.clone()))),
                 Effect::Changes(gfid) | Effect::TouchesVisibleParent(gfid) => {
                     Some((gfid, Part::Header))
@@ -76,6 +94,7 @@ impl History<'_> {
                     matches!(step, Step::Link(_)).then_some((gfid, Part::Header))
                 }
                 Effect::Unlinks(gfid) | Effect::Removes(gfid) => {
+                    self.cache.notes.forget_unnamed(gfid);
                     self.live(gfid)?.filter(|it| !has_last_link(it)).map(|it| {
                         (
                             gfid,
@@ -145,13 +164,20 @@ impl History<'_> {
     }
 
     /// Returns the attributes of `gfid` and the folder for which it is saved, if there is one.
-    fn covered(&self, gfid: Gfid) -> Result<Option<(Object, u32)>> {
+    pub(crate) fn covered(&self, gfid: Gfid) -> Result<Option<(Object, u32)>> {
         let object = if is_included(gfid) {
             self.live(gfid)?
         } else {
             None
         };
-        Ok(object.and_then(|it| Some((it, self.catalog.target(&it, ..)?))))
+        let unnamed_since = object
+            .filter(|it| it.nlink == 0)
+            .and_then(|_| self.cache.notes.unnamed_since(gfid));
+        let target = |it: &Object| match unnamed_since {
+            Some(number) => self.catalog.target(it, ..number),
+            None => self.catalog.target(it, ..),
+        };
+        Ok(object.and_then(|it| Some((it, target(&it)?))))
     }
 
     fn is_saved(&self, gfid: Gfid, part: &Part) -> Result<bool> {
@@ -174,7 +200,7 @@ impl History<'_> {
                         .names(version)?
                         .contains_key(&position(version.name.owner, name))
             }
-            Part::Bytes(range) | Part::Suspect(range) => {
+            Part::Bytes(range) | Part::Freed(range) | Part::Suspect(range) => {
                 let blocks = blocks_of(range, version.object().size);
                 for start in blocks.clone().step_by(WINDOW_BLOCKS as usize) {
                     if self
@@ -189,8 +215,15 @@ impl History<'_> {
         })
     }
 
-    /// Plans one round of saving `part` of the object `gfid`. `cursor` is 0, or the last [`Round::next`].
-    pub fn save(&self, gfid: Gfid, part: &Part, cursor: u64) -> Result<Round> {
+    /// Plans one round of saving `part` of the object `gfid`, which may use the `reserve`. `cursor` is 0, or the
+    /// last [`Round::next`].
+    pub fn save(
+        &self,
+        gfid: Gfid,
+        part: &Part,
+        reserve: Option<ReserveUse>,
+        cursor: u64,
+    ) -> Result<Round> {
         self.lock(gfid, Mode::Change)?;
         let Some((object, target)) = self.covered(gfid)? else {
             return Ok(Round::default());
@@ -198,15 +231,24 @@ impl History<'_> {
         let newest = self.versions(gfid, target..).next_back().transpose()?;
         let is_new = newest.is_none();
         self.cache.mark_saved(gfid);
-        let mut writer = newest.map_or_else(|| self.begin(object, target), |it| self.extend(it))?;
+        let mut writer =
+            newest.map_or_else(|| self.begin(gfid, object, target), |it| self.extend(it))?;
         match part {
             Part::Header => {}
             Part::Name(_) | Part::Listing if self.has(&writer.version, part)? => {}
             Part::Name(name) => self.save_names(&mut writer, Some(name))?,
             Part::Listing => self.save_names(&mut writer, None)?,
-            Part::Bytes(range) | Part::Suspect(range) => {
+            Part::Bytes(range) | Part::Freed(range) | Part::Suspect(range) => {
                 let size = writer.version.object().size;
                 let (blocks, mut is_hole) = (blocks_of(range, size), self.holes_of(gfid));
+                // A save of several rounds does not begin unless all of them fit.
+                if cursor == 0
+                    && reserve.is_none()
+                    && blocks.end - blocks.start > ROUND_BYTES / BLOCK_BYTES
+                    && (self.affordable_from(gfid, range, self.context.space.bytes_left)?).is_some()
+                {
+                    return Err(FsError::NoSpace.into());
+                }
                 let window = window_of(&(blocks.start.max(cursor)..blocks.end));
                 let entries = match is_new {
                     true => window.clone().map(|_| Entry::Unsaved).collect(),
@@ -227,18 +269,23 @@ impl History<'_> {
             }
         }
         let round = writer.commit();
-        match (part, round.space()) {
-            (Part::Bytes(_), space) => self.context.check_space(space.bytes, space.objects)?,
-            (Part::Header | Part::Suspect(_) | Part::Name(_) | Part::Listing, space) => {
-                self.check_reserve(space)?
-            }
+        match (reserve, round.space()) {
+            (None, space) => self.context.check_space(space.bytes, space.objects)?,
+            (Some(work), space) => self.context.check_reserve(work, space)?,
         }
         Ok(round)
     }
 
-    /// Returns the step that must take the place of freeing the orphan `file`, if a snapshot may contain it.
-    pub fn keep(&self, file: Gfid) -> Result<Option<Step>> {
-        let Some((_, target)) = self.covered(file)?.filter(|it| it.0.is_file()) else {
+    /// Returns the steps that must take the place of freeing the orphan `file`. There are none unless a snapshot
+    /// may contain it.
+    pub fn keep(&self, file: Gfid) -> Result<Vec<Step>> {
+        // The limit of the directory was checked when the file lost its name.
+        self.place_to_keep(file)?
+            .map_or(Ok(Vec::new()), |it| self.keep_at(it))
+    }
+
+    fn place_to_keep(&self, file: Gfid) -> Result<Option<(HistoryName, Object, Place)>> {
+        let Some((object, target)) = self.covered(file)?.filter(|it| it.0.is_file()) else {
             return Ok(None);
         };
         // Reads use a kept file after all versions, so its folder need not be the newest of theirs.
@@ -247,14 +294,21 @@ impl History<'_> {
             number: target,
             kind: FileKind::Kept,
         };
-        let step = Step::Keep(KeepStep {
-            gfid: Some(file),
+        Ok(Some((name, object, self.place(name)?)))
+    }
+
+    fn keep_at(&self, (name, file, place): (HistoryName, Object, Place)) -> Result<Vec<Step>> {
+        let mut steps = place.steps;
+        steps.push(Step::Keep(KeepStep {
+            gfid: Some(name.owner),
             kept: Some(name.new_gfid()),
-            folder: Some(name.folder()),
+            folder: Some(place.directory),
             name: name.entry().into(),
-        });
-        self.require(keys_of(&step))?;
-        Ok(Some(step))
+        }));
+        self.require(keys_of_all(&steps, None))?;
+        // The trim waits for the file's key, so it follows these steps.
+        self.cache.trims.add(name, &file);
+        Ok(steps)
     }
 
     /// Makes `steps` orphan the files that they would free although a snapshot may contain them. Returns the steps that must follow.
@@ -277,16 +331,26 @@ impl History<'_> {
             } else {
                 continue;
             };
-            if let Some(file) = file.filter(|it| !*stays && !linked.contains(it))
+            if let Some(file) = file.filter(|it| !linked.contains(it))
                 && self.live(file)?.as_ref().is_some_and(has_last_link)
-                && let Some(keep) = self.keep(file)?
+                && let Some((name, object, place)) = self.place_to_keep(file)?
             {
-                *stays = true;
-                keeps.push(keep);
+                let place = place.checked()?;
+                // An open file is kept when it is closed.
+                if !std::mem::replace(stays, true) {
+                    keeps.extend(self.keep_at((name, object, place))?);
+                }
             }
         }
         Ok(keeps)
     }
+}
+
+/// Returns whether `step` is a truncation or punches a hole.
+fn frees_its_range(step: &Step) -> bool {
+    let punch_hole = libc::FALLOC_FL_PUNCH_HOLE as u32;
+    matches!(step, Step::Setattr(_))
+        || matches!(step, Step::Fallocate(it) if it.mode & punch_hole != 0 && !it.lose)
 }
 
 /// Returns whether removing a name of `object` leads to [`History::keep`], which preserves all of it.

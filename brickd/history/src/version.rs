@@ -202,17 +202,24 @@ impl History<'_> {
         })
     }
 
-    /// Begins a version of `object` in the folder `number`, which has no committed one.
-    pub(crate) fn begin(&self, object: Object, number: u32) -> Result<Writer> {
+    /// Begins a version of `owner` in the folder `number`, which has no committed one. `object` is the owner
+    /// or its kept file.
+    pub(crate) fn begin(&self, owner: Gfid, object: Object, number: u32) -> Result<Writer> {
         let name = HistoryName {
-            owner: object.gfid.unwrap_or_default(),
+            owner,
             number,
             kind: FileKind::Version,
         };
-        let (torn, header) = (
+        let (torn, mut header) = (
             self.file(name)?.and_then(|it| it.gfid),
             self.header_of(object)?,
         );
+        let removed_links = self.cache.notes.removed_links(owner, number);
+        header.object = Some(Object {
+            gfid: Some(owner),
+            nlink: object.nlink.saturating_sub(removed_links),
+            ..object
+        });
         let gfid = torn.unwrap_or(name.new_gfid());
         let mut writer = self.extend(Version {
             name,
@@ -223,20 +230,25 @@ impl History<'_> {
             is_complete: false,
             is_sealed: false,
         })?;
-        writer.round.push(match torn {
+        let first = match torn {
             Some(_) => Step::Setattr(SetAttrStep {
                 gfid: torn,
                 size: Some(0),
                 ..SetAttrStep::default()
             }),
-            None => Step::Create(CreateStep {
-                parent: Some(name.folder()),
-                name: name.entry().into(),
-                gfid: Some(gfid),
-                mode: libc::S_IFREG | UNSEALED_MODE,
-                ..CreateStep::default()
-            }),
-        });
+            None => {
+                let place = self.place(name)?.checked()?;
+                place.steps.into_iter().for_each(|it| writer.round.push(it));
+                Step::Create(CreateStep {
+                    parent: Some(place.directory),
+                    name: name.entry().into(),
+                    gfid: Some(gfid),
+                    mode: libc::S_IFREG | UNSEALED_MODE,
+                    ..CreateStep::default()
+                })
+            }
+        };
+        writer.round.push(first);
         writer.append(&header);
         writer.version.records.start = writer.version.records.end;
         Ok(writer)

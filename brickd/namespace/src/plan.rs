@@ -66,7 +66,7 @@ pub use delegation::{describe_batch, plan_logged};
 pub use project::growth_of;
 pub use read::{READ_BYTES_MAX, keys_to_repeat_under, read};
 pub use reply::{build_reply, error_reply, rebuild_reply, returned_gfid};
-pub use space::{Space, min_statfs, per_set_share, reserve_fits_pointer};
+pub use space::{ReserveUse, Space, min_statfs, per_set_share};
 
 /// The reason why an operation could not be planned or executed.
 #[derive(Debug, thiserror::Error)]

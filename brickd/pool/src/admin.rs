@@ -137,6 +137,8 @@ pub trait Registry: Send + Sync + 'static {
     /// forced `registry recover`. Each recovery starts a new registry generation. These peers must
     /// be probed again to rejoin.
     fn peers_in_other_generation(&self) -> BTreeSet<u64>;
+    /// Returns the lowest pool level among the other peers. An unknown level counts as 0.
+    fn min_peer_level(&self) -> u32;
     /// Returns this host's peer record, or the record it would have if it is not in a pool yet.
     fn local(&self) -> Peer;
     /// Proposes one registry change and waits for the result. If the state machine rejects the

@@ -53,6 +53,10 @@ impl admin::Registry for AdminRegistry {
         self.0.peers_in_other_generations()
     }
 
+    fn min_peer_level(&self) -> u32 {
+        self.0.min_peer_level()
+    }
+
     fn local(&self) -> Peer {
         self.0.local()
     }

@@ -110,6 +110,7 @@ impl Replica {
             free_bytes: disk.blocks_available.saturating_mul(disk.block_size),
             disk: Some(disk),
             for_heal: self.free_space_for_heal(),
+            copies_on_write: self.copies_on_write(),
             failed_reservations: self.space.failed_reservations(),
         })
     }

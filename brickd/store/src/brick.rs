@@ -465,6 +465,20 @@ impl Store for Brick {
         self.inner.ordered_journal && !self.inner.has_journal
     }
 
+    fn copies_on_write(&self) -> bool {
+        preallocation::copies_on_write(&self.inner.root)
+    }
+
+    fn has_shared_blocks(
+        &self,
+        gfid: Gfid,
+        range: std::ops::Range<u64>,
+    ) -> Result<bool, BrickError> {
+        let file = self.inner.file(gfid);
+        file.and_then(|(_, fd)| preallocation::has_shared_blocks(&fd, range))
+            .map_err(|error| self.object_error(error, "reading the extents of", gfid))
+    }
+
     fn supports_acls(&self) -> bool {
         prepare::supports_acls(&self.inner.root)
     }

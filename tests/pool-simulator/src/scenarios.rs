@@ -32,6 +32,7 @@ mod round_trips;
 mod sessions;
 mod silent_sessions;
 mod snapshot_restores;
+mod snapshot_space;
 mod snapshots;
 mod stalled_holders;
 mod synced_mounts;
@@ -146,6 +147,7 @@ pub fn all() -> impl Iterator<Item = &'static Scenario> {
         sessions::ALL,
         silent_sessions::ALL,
         snapshot_restores::ALL,
+        snapshot_space::ALL,
         snapshots::ALL,
         stalled_holders::ALL,
         synced_mounts::ALL,

@@ -7,4 +7,5 @@ mod inherited_permissions;
 mod limits;
 mod power_cut;
 mod preallocation;
+mod snapshot_limits;
 mod without_acls;

@@ -177,6 +177,9 @@ pub fn receive(set: &Distributor, op: &Op) -> Result<(), NotServed> {
         return Ok(());
     };
     let gfid = notice.gfid.unwrap_or_default();
+    if !notice.name.is_empty() {
+        set.save_link_count(gfid);
+    }
     // An older release does not name the originating mount. That mount must not get ESTALE:
     // overlayfs opens files that it has renamed, and does not retry.
     let session_of = |mount| set.sessions(|sessions| sessions.session_of(mount));

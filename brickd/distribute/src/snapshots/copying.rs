@@ -1,13 +1,16 @@
 //! Serves the queries of the jobs that copy snapshots: restores, clones and geo-replication.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use brickd_history::folder_counter;
 use brickd_replica::HistoryFailure;
 use brickd_replica::primary::scrub::{ScrubError, Verifier};
 use mortar_common::history::HistoryName;
 use mortar_common::{FsError, Gfid, ProjectId};
 use mortar_proto::data::snapshot_read::What;
 use mortar_proto::data::{FolderList, Object, SnapshotRead};
+use mortar_proto::registry::Snapshot;
 use mortar_sys::{Mutex, now_ms};
 
 use crate::Distributor;
@@ -18,6 +21,8 @@ use crate::core::recovery::{self, IntentKind};
 const IDLE_VERIFIERS_MAX: usize = 32;
 /// Less than the timeout of a request.
 const UNLINKS_MS_MAX: u64 = 7_000;
+/// Any other snapshot than the copy of a round waits only this long. It corrects the link counts itself.
+const UNLINKS_MS_SHORT: u64 = 1_000;
 const UNLINKS_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Default)]
@@ -68,10 +73,16 @@ impl Distributor {
         is_sound.then_some(()).ok_or(FsError::Io.into())
     }
 
-    /// A round renames a file by a link and an unlink. Its snapshot would count a link whose removal is deferred.
-    pub(super) fn finish_unlinks(&self) {
-        let until_ms = now_ms() + UNLINKS_MS_MAX;
-        while now_ms() < until_ms && !self.sessions(|it| it.deferred_unlinks().is_empty()) {
+    /// Waits for the unlinks that are deferred now, or `snapshot` would keep files that it does not show. A round
+    /// also renames a file by a link and an unlink.
+    pub(super) fn finish_unlinks(&self, snapshot: &Snapshot) {
+        let until_ms = match snapshot.round.is_some_and(|it| it.is_copy) {
+            true => now_ms() + UNLINKS_MS_MAX,
+            false => now_ms() + UNLINKS_MS_SHORT,
+        };
+        let deferred = || self.sessions(|it| it.deferred_unlinks());
+        let awaited = BTreeSet::from_iter(deferred());
+        while now_ms() < until_ms && deferred().iter().any(|it| awaited.contains(it)) {
             if recovery::begin_if_due(self, IntentKind::UnlinkTarget) {
                 self.in_background(|this| recovery::recover(this, IntentKind::UnlinkTarget));
             }
@@ -86,11 +97,8 @@ impl Distributor {
             ..self.folders()?
         };
         for folder in &mut list.folders {
-            folder.counter = self
-                .store()
-                .object(Gfid::folder(folder.number()))
-                .map_err(|_| FsError::Again)?
-                .data_counter;
+            folder.counter =
+                folder_counter(self.store(), folder.number()).map_err(|_| FsError::Again)?;
         }
         list.migrating.extend(self.migrating_history()?);
         Ok(list)

@@ -1,14 +1,13 @@
 //! Lookups and validity checks shared by the planners of all operations.
 
-use brickd_store::brick::SpaceClass;
 use brickd_store::brick::store::{BrickError, Store};
 use mortar_common::name::{PRIVATE_DIR, check_entry_name, is_reserved};
 use mortar_common::placement::name_slot;
 use mortar_common::{FsError, Gfid, SessionId};
-use mortar_proto::data::{Object, Presence, SplitWork};
+use mortar_proto::data::{DiskSpace, Object, Presence, SplitWork};
 
 use super::cross_set::remote::Dentry;
-use super::{Context, PlanError, reserve_fits_pointer};
+use super::{Context, PlanError, ReserveUse};
 use crate::session_state::{SessionStatus, SessionTable};
 
 pub(super) const S_IFMT: u32 = libc::S_IFMT;
@@ -239,12 +238,8 @@ impl Context<'_> {
     /// in another replica set. Pointers may use part of the reserved free space, so that a
     /// directory in a full set can still get new files, stored in other sets.
     pub(super) fn check_space_for_pointer(&self) -> Result<(), PlanError> {
-        self.check_space(METADATA_BYTES, 1).or_else(|full| {
-            let fits = reserve_fits_pointer(self.store.free_space(SpaceClass::Heal)?);
-            (fits && self.space.others_fit_pointer)
-                .then_some(())
-                .ok_or(full)
-        })
+        let (bytes, objects) = (METADATA_BYTES, 1);
+        self.check_reserve(ReserveUse::Pointer, DiskSpace { bytes, objects })
     }
 
     /// Runs `query` on the table of client sessions, open files and locks, and returns its result.

@@ -4,7 +4,7 @@ use mortar_common::FsError;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{CopyRange, CopyRangeStep, result};
 
-use super::context::{bytes_allocated, clear_privileges};
+use super::context::clear_privileges;
 use super::{Context, PlanError, Planned};
 
 /// The maximum number of bytes that one change copies, so that a busy replica is not mistaken for a
@@ -35,7 +35,7 @@ pub(super) fn copy_range(op: &CopyRange, context: &Context<'_>) -> Result<Planne
     if len == 0 {
         return Ok(Planned::nothing(touched).with_result(result::Ok::Count(0)));
     }
-    let bytes = bytes_allocated(&target, op.to_offset, len);
+    let bytes = context.bytes_for_write(&target, op.to_offset, len)?;
     context.check_space(bytes, 0)?;
     let (new_mode, drop_capability) = if op.kill_suidgid {
         clear_privileges(&target, target.mode)

@@ -37,6 +37,7 @@ pub(super) fn fallocate(op: &Fallocate, context: &Context<'_>) -> Result<Planned
         .saturating_sub(object.size);
     let bytes = match bytes_allocated(&object, op.offset, op.len) {
         _ if punches => 0,
+        0 if op.mode & ZERO_RANGE != 0 => context.bytes_for_write(&object, op.offset, op.len)?,
         bytes if op.len > Space::UNRESERVED_BYTES_MAX => bytes.saturating_sub(past_end),
         bytes => bytes,
     };

@@ -1,13 +1,60 @@
 //! Free space across the replicas, as used by the planner and by `statfs`.
 
-use mortar_proto::data::{DiskSpace, StatFs};
+use brickd_store::brick::SpaceClass;
+use mortar_common::FsError;
+use mortar_proto::data::{DiskSpace, Object, StatFs};
 
-/// The part of the reserve that pointers must leave for heals. Pointers may use only the first
-/// quarter of the reserve.
-const KEPT_FOR_HEALS: DiskSpace = DiskSpace {
+use super::context::{bytes_allocated, gfid_of};
+use super::{Context, PlanError};
+
+/// Half of the first quarter of the default reserve.
+const HALF_OF_QUARTER: DiskSpace = DiskSpace {
     bytes: 32 << 20,
     objects: 128,
 };
+/// A disk with few inodes reserves fewer. Half of the first quarter is then its inodes divided by this.
+const HALF_OF_QUARTER_SHARE: u64 = 128;
+
+/// Work that may use the first quarter of the reserve on a full disk. Each kind may take more than the one
+/// before it, so that whatever has filled the disk, the work that frees space can still run.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ReserveUse {
+    /// A directory entry for an object in another replica set.
+    Pointer,
+    /// Saving what a removal, a truncation or a change of attributes destroys.
+    Removal,
+    /// An overwrite that needs no space on the primary, but may on a disk that copies on write.
+    Overwrite,
+    /// The folder of a new snapshot. A schedule deletes its oldest snapshot only after that.
+    Snapshot,
+    /// The folder for a round of geo-replication, which releases the previous round.
+    Round,
+    /// A copy whose original is freed next.
+    Move,
+}
+
+impl ReserveUse {
+    /// Returns how many quarters of [`HALF_OF_QUARTER`] this work must leave.
+    fn quarters_left(self) -> u64 {
+        match self {
+            ReserveUse::Pointer | ReserveUse::Removal => 4,
+            ReserveUse::Overwrite => 3,
+            ReserveUse::Snapshot => 2,
+            ReserveUse::Round => 1,
+            ReserveUse::Move => 0,
+        }
+    }
+
+    /// Returns what this work may take if heals may take `for_heal`, on a disk with `inodes` in all.
+    fn share_of(self, for_heal: DiskSpace, inodes: u64) -> DiskSpace {
+        let objects = HALF_OF_QUARTER.objects.min(inodes / HALF_OF_QUARTER_SHARE);
+        let above = |free: u64, half: u64| free.saturating_sub(half * self.quarters_left() / 4);
+        DiskSpace {
+            bytes: above(for_heal.bytes, HALF_OF_QUARTER.bytes),
+            objects: above(for_heal.objects, objects),
+        }
+    }
+}
 
 /// The free space above the reserve on the fullest in-sync replica, minus in-flight changes.
 #[derive(Clone, Copy, Debug)]
@@ -18,8 +65,10 @@ pub struct Space {
     pub objects_left: u64,
     /// The `statfs` figures of the smallest disk among the other replicas, if any are known.
     pub others: Option<StatFs>,
-    /// Whether every other replica has space for a pointer in its reserve.
-    pub others_fit_pointer: bool,
+    /// The least space that a heal may use on one of the other replicas.
+    pub others_for_heal: DiskSpace,
+    /// Whether an overwrite may need new blocks on some replica.
+    pub copies_on_write: bool,
 }
 
 impl Space {
@@ -27,11 +76,65 @@ impl Space {
     pub const UNRESERVED_BYTES_MAX: u64 = 1 << 20;
 }
 
-/// Returns whether a nearly full replica can still store a directory entry that points to another
-/// replica set. Such entries may use the reserved space, but must leave `KEPT_FOR_HEALS` for
-/// self-heal. `for_heal` is the free bytes and inodes that heals may currently use.
-pub fn reserve_fits_pointer(for_heal: DiskSpace) -> bool {
-    for_heal.bytes > KEPT_FOR_HEALS.bytes && for_heal.objects > KEPT_FOR_HEALS.objects
+impl Context<'_> {
+    /// Returns the space that `work` may take on every in-sync replica, including its part of the reserve.
+    ///
+    /// # Errors
+    /// The failure to measure the local disk.
+    pub fn space_for(&self, work: ReserveUse) -> Result<DiskSpace, PlanError> {
+        let (own, others) = (
+            self.store.free_space(SpaceClass::Heal)?,
+            self.space.others_for_heal,
+        );
+        let for_heal = DiskSpace {
+            bytes: own.bytes.min(others.bytes),
+            objects: own.objects.min(others.objects),
+        };
+        let disks = self.space.others.into_iter().chain([self.store.stat_fs()?]);
+        let inodes = disks.map(|it| it.files).filter(|it| *it != 0).min();
+        let share = work.share_of(for_heal, inodes.unwrap_or(0));
+        Ok(DiskSpace {
+            bytes: share.bytes.max(self.space.bytes_left),
+            objects: share.objects.max(self.space.objects_left),
+        })
+    }
+
+    /// Like [`Context::check_space`], for `work` that may use a part of the reserve.
+    ///
+    /// # Errors
+    /// ENOSPC, or the failure to measure the local disk.
+    pub fn check_reserve(&self, work: ReserveUse, needed: DiskSpace) -> Result<(), PlanError> {
+        if self.check_space(needed.bytes, needed.objects).is_ok() {
+            return Ok(());
+        }
+        let free = self.space_for(work)?;
+        match needed.bytes <= free.bytes && needed.objects <= free.objects {
+            true => Ok(()),
+            false => Err(FsError::NoSpace.into()),
+        }
+    }
+
+    /// Estimates the disk space that a write of `len` bytes at `offset` takes.
+    ///
+    /// An overwrite counts in full where a disk copies on write. On a full volume it is still free if its blocks
+    /// are not shared here. Another replica may share them, so that ends before the reserve is at risk.
+    pub(super) fn bytes_for_write(
+        &self,
+        object: &Object,
+        offset: u64,
+        len: u64,
+    ) -> Result<u64, PlanError> {
+        let bytes = bytes_allocated(object, offset, len);
+        if bytes != 0 || !self.space.copies_on_write {
+            return Ok(bytes);
+        }
+        let is_free = len > self.space.bytes_left
+            && self.space_for(ReserveUse::Overwrite)?.bytes > 0
+            && !self
+                .store
+                .has_shared_blocks(gfid_of(object)?, offset..offset + len)?;
+        Ok(if is_free { 0 } else { len })
+    }
 }
 
 /// Divides a disk's `statfs` figures equally among the replica sets that share the disk, so that
@@ -96,6 +199,22 @@ mod tests {
             files_free,
             ..StatFs::default()
         }
+    }
+
+    #[test]
+    fn work_that_frees_space_may_take_more_of_the_reserve() {
+        use ReserveUse::{Move, Removal, Round, Snapshot};
+        let share = |work: ReserveUse, objects, inodes| {
+            let bytes = 64 << 20;
+            let share = work.share_of(DiskSpace { bytes, objects }, inodes);
+            (share.bytes >> 20, share.objects)
+        };
+        let all = [Removal, Snapshot, Round, Move];
+        assert_eq!(
+            all.map(|it| share(it, 256, 1 << 20)),
+            [(32, 128), (48, 192), (56, 224), (64, 256)]
+        );
+        assert_eq!(all.map(|it| share(it, 32, 2_048).1), [16, 24, 28, 32]);
     }
 
     #[test]

@@ -59,7 +59,8 @@ impl TestSet {
                 ..Limits::default()
             },
             space: Space {
-                others_fit_pointer: false,
+                others_for_heal: Default::default(),
+                copies_on_write: false,
                 bytes_left: 1 << 30,
                 objects_left: 1000,
                 others: None,

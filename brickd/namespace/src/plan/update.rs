@@ -6,7 +6,6 @@ use mortar_proto::data::change::Step;
 use mortar_proto::data::{Extent, SetAttr, Update, WriteStep};
 use mortar_proto::{UPDATE_BYTES_MAX, UPDATE_EXTENTS_MAX};
 
-use super::context::bytes_allocated;
 use super::setattr::setattr;
 use super::{Context, PlanError, Planned, Stamp};
 
@@ -29,7 +28,7 @@ pub(super) fn update(op: &Update, context: &Context<'_>) -> Result<Planned, Plan
         if offset.saturating_add(len) > context.file_bytes_max() {
             return Err(FsError::FileTooLarge.into());
         }
-        bytes += bytes_allocated(&object, offset, len);
+        bytes += context.bytes_for_write(&object, offset, len)?;
         steps.extend(write_steps(gfid, offset, len));
     }
     context.check_space(bytes, 0)?;

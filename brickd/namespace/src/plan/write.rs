@@ -4,7 +4,7 @@ use mortar_common::FsError;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Fsync, FsyncStep, Write, WriteStep, result};
 
-use super::context::{bytes_allocated, clear_privileges};
+use super::context::clear_privileges;
 use super::{Context, PlanError, Planned};
 
 pub(super) fn write(op: &Write, context: &Context<'_>) -> Result<Planned, PlanError> {
@@ -38,7 +38,7 @@ pub(super) fn write(op: &Write, context: &Context<'_>) -> Result<Planned, PlanEr
     if len == 0 {
         return Ok(Planned::nothing(vec![gfid]).with_result(result_of(requested)));
     }
-    let bytes = bytes_allocated(&object, offset, len);
+    let bytes = context.bytes_for_write(&object, offset, len)?;
     context.check_space(bytes, 0)?;
     let (new_mode, drop_capability) = if op.kill_suidgid {
         clear_privileges(&object, object.mode)

@@ -75,6 +75,14 @@ pub fn level_of(command: &Command) -> u32 {
         {
             wire::LEVEL_GEO
         }
+        Some(What::ChangeSnapshots(it))
+            if matches!(
+                &it.what,
+                Some(mortar_proto::registry::change_snapshots::What::Begin(new)) if new.divides_folders
+            ) =>
+        {
+            wire::LEVEL_DIVIDED_FOLDERS
+        }
         Some(What::ChangeSnapshots(_) | What::SetSnapshotSettings(_)) => wire::LEVEL_SNAPSHOTS,
         Some(What::RollForward(_)) => wire::LEVEL_REVISIONS,
         Some(What::ChangeQuotas(ChangeQuotas {

@@ -3,10 +3,11 @@
 mod barrier;
 mod changes;
 mod open_files;
+mod saves;
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use brickd_history::{Cache, Catalog, History, HistoryError, Round};
 use brickd_namespace::keys::{Key, Keys, Mode, keys_of_all};
@@ -26,6 +27,7 @@ use crate::{Replica, Tenure};
 
 pub(super) use barrier::Pass;
 pub(super) use changes::Delay;
+pub(super) use saves::Saves;
 
 /// A local record that says that this brick's folders must be marked as damaged before they are used.
 const DISTRUST_RECORD: &str = "snapshots-damaged";
@@ -38,7 +40,9 @@ const PAGES_PER_BLOCK: u64 = 16;
 #[derive(Default)]
 pub(super) struct HistoryState {
     barrier: barrier::Barrier,
-    cache: Cache,
+    cache: Arc<Cache>,
+    /// The last folder that was reported as full.
+    full_folder: AtomicU32,
 }
 
 /// Why work on the history has failed.
@@ -117,6 +121,28 @@ impl Replica {
         } else {
             1
         }
+    }
+
+    /// Returns what this primary remembers of the history, or `None` in another role.
+    pub fn history_cache(&self) -> Option<Arc<Cache>> {
+        self.tenure().map(|it| Arc::clone(&it.history.cache))
+    }
+
+    /// Returns whether blocks of removed files are about to be freed. A standalone replica frees none.
+    pub(super) fn is_trimming(&self) -> bool {
+        self.history_cache().is_some_and(|it| it.trims.is_busy()) && !self.is_standalone()
+    }
+
+    fn refuse_for_full_folder(&self, number: u32) -> HistoryFailure {
+        let is_new =
+            |it: Arc<Tenure>| it.history.full_folder.swap(number, Ordering::Relaxed) != number;
+        if self.tenure().is_some_and(is_new) {
+            warn!(
+                "{}, so changes of older files fail with ENOSPC: take a new snapshot, or delete this one",
+                HistoryError::FolderFull(number)
+            );
+        }
+        FsError::NoSpace.into()
     }
 
     fn loaded_catalog(&self) -> Option<(Arc<Tenure>, Arc<Catalog>)> {
@@ -317,6 +343,7 @@ impl Replica {
             };
             match error {
                 HistoryError::Plan(error) => return Err(error.into()),
+                HistoryError::FolderFull(number) => return Err(self.refuse_for_full_folder(number)),
                 HistoryError::MoreKeys(more) => keys = keys.union(&more),
                 HistoryError::Unreadable(gfid, range) => {
                     let repair = || Ok(self.read_and_repair(gfid, range.clone())?.is_some());

@@ -17,10 +17,10 @@ mod heal_target;
 mod reservation;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use brickd_namespace::plan::{Planned, Space, min_statfs, per_set_share, reserve_fits_pointer};
+use brickd_namespace::plan::{Planned, Space, min_statfs, per_set_share};
 use brickd_store::brick::free_space_of;
 use mortar_common::BrickId;
 use mortar_common::placement::policy::is_nearly_full;
@@ -39,6 +39,12 @@ const COVERED_BYTES_MIN: u64 = 8 << 20;
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Poll interval while waiting for fresh reports.
 const REFRESH_POLL: Duration = Duration::from_millis(20);
+/// How long such a change waits for the blocks of removed files that no snapshot shows.
+const TRIM_TIMEOUT: Duration = Duration::from_secs(2);
+const UNLIMITED: DiskSpace = DiskSpace {
+    bytes: u64::MAX,
+    objects: u64::MAX,
+};
 
 /// The known free space of all replicas' disks.
 #[derive(Default)]
@@ -46,6 +52,8 @@ pub struct SpaceTracker {
     inner: Mutex<Inner>,
     /// Why this replica fenced itself, if it will restart automatically.
     fence_reason: Mutex<Option<SelfFenceReason>>,
+    /// Whether an overwrite may need new blocks on the local disk.
+    copies_on_write: OnceLock<bool>,
 }
 
 /// A reason for which a replica fences itself and later restarts automatically.
@@ -110,6 +118,7 @@ struct SpaceReport {
     disk: StatFs,
     /// The space available to a heal, or `None` if the replica does not report it.
     for_heal: Option<DiskSpace>,
+    copies_on_write: bool,
     failed_reservations: Vec<u64>,
 }
 
@@ -137,6 +146,7 @@ impl SpaceTracker {
             free: inner.unclaimed(&disk),
             disk,
             for_heal: answer.for_heal,
+            copies_on_write: answer.copies_on_write,
             failed_reservations: answer.failed_reservations.clone(),
         };
         let brick = BrickId(answer.from_brick);
@@ -177,8 +187,10 @@ impl SpaceTracker {
         Space {
             bytes_left: left.bytes,
             objects_left: left.objects,
-            others_fit_pointer: (others.clone())
-                .all(|report| report.for_heal.is_some_and(reserve_fits_pointer)),
+            others_for_heal: (others.clone())
+                .map(|report| report.for_heal.unwrap_or_default())
+                .fold(UNLIMITED, least),
+            copies_on_write: others.clone().any(|report| report.copies_on_write),
             others: others
                 .map(|report| per_set_share(report.disk))
                 .reduce(min_statfs),
@@ -259,7 +271,15 @@ impl Replica {
     /// measurements, minus the changes ordered since.
     pub(crate) fn space_left(&self) -> Space {
         let measure = || self.measure_disk();
-        self.space.min_free(&measure, &self.in_sync_bricks())
+        let mut space = self.space.min_free(&measure, &self.in_sync_bricks());
+        space.copies_on_write |= self.copies_on_write();
+        space
+    }
+
+    /// Returns whether an overwrite may need new blocks on the local disk.
+    pub(crate) fn copies_on_write(&self) -> bool {
+        let known = &self.space.copies_on_write;
+        *known.get_or_init(|| self.store.copies_on_write())
     }
 
     /// Returns whether the disk of any in-sync replica is nearly full.
@@ -284,8 +304,12 @@ impl Replica {
         {
             if settled_ms.is_none() {
                 let frees_soon = self.lock_session_state().frees_soon();
+                let is_trimming = begin.elapsed() < TRIM_TIMEOUT && self.is_trimming();
                 let core = self.lock_core();
-                if !frees_soon && core.complete() >= *ordered.get_or_insert(core.last_number()) {
+                if !frees_soon
+                    && !is_trimming
+                    && core.complete() >= *ordered.get_or_insert(core.last_number())
+                {
                     settled_ms = Some(now_ms());
                 }
             }

@@ -1,6 +1,8 @@
 //! Preallocates space in a file without overrunning the brick's reserve, and finds the space that is
-//! preallocated. SEEK_HOLE reports it as a hole, so a plain copy would lose it.
+//! preallocated. SEEK_HOLE reports it as a hole, so a plain copy would lose it. Also finds the blocks that
+//! files share, whose overwrite takes space.
 
+use std::ops::Range;
 use std::os::fd::{AsRawFd, OwnedFd};
 
 use mortar_proto::data::Extent;
@@ -23,7 +25,12 @@ const BATCH: usize = 64;
 const FS_IOC_FIEMAP: u32 = 0xc020_660b;
 const FS_IOC_FSGETXATTR: u32 = 0x801c_581f;
 const FIEMAP_EXTENT_UNWRITTEN: u32 = 0x800;
+const FIEMAP_EXTENT_SHARED: u32 = 0x2000;
 const FS_XFLAG_PREALLOC: u32 = 2;
+
+// From <linux/magic.h>.
+const EXT4_MAGIC: u32 = 0xef53;
+const TMPFS_MAGIC: u32 = 0x0102_1994;
 
 #[repr(C)]
 struct Fiemap {
@@ -85,6 +92,30 @@ pub(super) fn ranges(fd: &OwnedFd) -> Result<Vec<Extent>, Errno> {
             }
         }
     }
+}
+
+/// Returns whether an overwrite may need new blocks on the file system of `fd`. An unknown one may.
+pub(super) fn copies_on_write(fd: &OwnedFd) -> bool {
+    !rustix::fs::fstatfs(fd).is_ok_and(|it| matches!(it.f_type as u32, EXT4_MAGIC | TMPFS_MAGIC))
+}
+
+/// Returns whether a block in `range` of the file `fd` also belongs to another file. Without FIEMAP, finds none.
+pub(super) fn has_shared_blocks(fd: &OwnedFd, range: Range<u64>) -> Result<bool, Errno> {
+    let mut at = range.start;
+    while at < range.end {
+        let extents = match fiemap(fd, at) {
+            Ok(extents) if !extents.is_empty() => extents,
+            Ok(_) | Err(Errno::OPNOTSUPP | Errno::NOTTY | Errno::FBIG | Errno::INVAL) => break,
+            Err(error) => return Err(error),
+        };
+        for extent in extents {
+            if extent.logical < range.end && extent.flags & FIEMAP_EXTENT_SHARED != 0 {
+                return Ok(true);
+            }
+            at = (extent.logical + extent.length).max(at + 1);
+        }
+    }
+    Ok(false)
 }
 
 /// Preallocates `ranges` in the file `fd` without changing its size or content. Ranges that the

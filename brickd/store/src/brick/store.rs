@@ -295,6 +295,19 @@ pub trait Store: Send + Sync {
         false
     }
 
+    /// Returns whether an overwrite may need new blocks on the brick's file system, as on XFS and btrfs.
+    fn copies_on_write(&self) -> bool {
+        false
+    }
+    /// Returns whether the file `gfid` shares a block in `range` with another file.
+    fn has_shared_blocks(
+        &self,
+        _gfid: Gfid,
+        _range: std::ops::Range<u64>,
+    ) -> Result<bool, BrickError> {
+        Ok(false)
+    }
+
     /// Returns the offset of the next hole (SEEK_HOLE) if `hole` is set, otherwise of the next data
     /// (SEEK_DATA), at or after `offset`. A range whose data this replica has lost counts as data.
     /// Fails with ENXIO if there is no such offset.

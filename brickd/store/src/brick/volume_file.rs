@@ -8,7 +8,8 @@
 //! `trusted.mortar` may be of version 2 ([`super::disk_format`]); 0.1.0 would treat such files as
 //! strays, and therefore rejects the brick. The file is rewritten before the first change of each
 //! incarnation, which upgrades a version 1 brick automatically. Version 3 is written before the first
-//! object gets a quota project, for the same reason, and version 4 before the first snapshot.
+//! object gets a quota project, for the same reason, version 4 before the first snapshot, and
+//! version 5 before the first folder of a snapshot is divided.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
@@ -33,6 +34,8 @@ const VERSION: u32 = 2;
 const VERSION_PROJECTS: u32 = 3;
 /// Format version of a brick that may have snapshots.
 const VERSION_HISTORY: u32 = 4;
+/// Format version of a brick whose snapshots may have divided folders.
+const VERSION_DIVIDED_FOLDERS: u32 = 5;
 /// Maximum number of projects whose usage is saved. A brick with more recounts at every start.
 const SAVED_PROJECTS_MAX: usize = 16_384;
 /// Oldest format version that this release reads.
@@ -115,6 +118,9 @@ pub(super) struct VolumeFile {
     /// Set in version 4.
     #[prost(bool, tag = "24")]
     pub has_history: bool,
+    /// Set in version 5.
+    #[prost(bool, tag = "25")]
+    pub has_divided_folders: bool,
 }
 
 /// A crash window: objects modified on disk within it may have lost their cached metadata.
@@ -222,7 +228,7 @@ impl VolumeFile {
         };
         let sum = u64::from_le_bytes(header.get(16..24)?.try_into().ok()?);
         let whole = header.starts_with(MAGIC)
-            && (VERSION_OLDEST..=VERSION_HISTORY).contains(&number(8)?)
+            && (VERSION_OLDEST..=VERSION_DIVIDED_FOLDERS).contains(&number(8)?)
             && number(12)? as usize == message.len()
             && sum == xxh3_64(message);
         let file = whole.then(|| VolumeFile::decode(message).ok())??;
@@ -231,6 +237,7 @@ impl VolumeFile {
 
     fn version(&self) -> u32 {
         match (self.has_history, &self.usage) {
+            _ if self.has_divided_folders => VERSION_DIVIDED_FOLDERS,
             (true, _) => VERSION_HISTORY,
             (false, Some(_)) => VERSION_PROJECTS,
             (false, None) => VERSION,
@@ -407,6 +414,20 @@ impl StateFile {
                 private,
                 VolumeFile {
                     has_history: true,
+                    ..self.file.clone()
+                },
+            ),
+        }
+    }
+
+    /// Raises the format version, so that releases that would miss the files in a folder's groups reject the brick.
+    pub fn allow_divided_folders(&mut self, private: BorrowedFd<'_>) -> Result<(), Errno> {
+        match self.file.has_divided_folders {
+            true => Ok(()),
+            false => self.replace(
+                private,
+                VolumeFile {
+                    has_divided_folders: true,
                     ..self.file.clone()
                 },
             ),

@@ -5,13 +5,15 @@
 
 use std::collections::BTreeMap;
 
+use brickd_history::files_in;
 use brickd_namespace::keys::Keys;
 use brickd_namespace::plan::{Member, unseen_rename};
+use brickd_store::brick::BrickError;
 use bytes::Bytes;
 use mortar_common::history::HistoryName;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{Object, ReadDir, SnapshotAction, SnapshotOrder};
+use mortar_proto::data::{Object, SnapshotAction, SnapshotOrder};
 
 use super::copy::Copier;
 use super::{BATCH_BYTES_MAX, BATCH_OBJECTS_MAX, Run, SkipReason, Unit, record};
@@ -37,11 +39,8 @@ pub(super) fn owner_of(link: &[u8]) -> Option<Member> {
 pub fn removed_objects(set: &Distributor) -> Result<Vec<Unit>, SkipReason> {
     let mut units = Vec::new();
     for number in set.catalog()?.numbers(..) {
-        for entry in ReadDir::first(Gfid::folder(number)).entries(|page| set.store().read_dir(page))
-        {
-            let owner = HistoryName::from_entry(number, &entry?.name)
-                .map(|it| it.owner)
-                .filter(|it| is_removed(set, *it));
+        for file in files_in(set.store(), number) {
+            let owner = Some(file?.0.owner).filter(|it| is_removed(set, *it));
             let unit = owner
                 .map(|object| Unit {
                     object,
@@ -76,16 +75,35 @@ pub(super) fn release(
         Bytes::from(name.entry()),
         set.store(),
     );
-    Ok(order_planned(set, Some(id), Keys::none(), |_| {
-        // A dead folder may have been removed again.
+    let place = set.place_in_history(name)?;
+    order_planned(set, Some(id), Keys::none(), |_| {
+        // A dead folder may have been removed again, and so may its group.
         store.object(name.folder())?;
         store.lookup(id, &link)?;
-        Ok(vec![match store.lookup(name.folder(), &entry) {
+        if directory_of(set, name).is_ok() {
             // This set was restored from a backup, so its folder is damaged.
-            Ok(_) => record::unlink_step(id, &link, file.gfid.unwrap_or_default(), false),
-            Err(_) => unseen_rename(file, (id, &link), (name.folder(), &entry)),
-        }])
-    })?)
+            let gfid = file.gfid.unwrap_or_default();
+            return Ok(vec![record::unlink_step(id, &link, gfid, false)]);
+        }
+        let mut steps = match store.object(place.directory) {
+            Ok(_) => Vec::new(),
+            Err(_) if !place.steps.is_empty() => place.steps.clone(),
+            Err(missing) => return Err(missing.into()),
+        };
+        steps.push(unseen_rename(file, (id, &link), (place.directory, &entry)));
+        Ok(steps)
+    })?;
+    set.trim_later(name, file);
+    Ok(())
+}
+
+/// Returns the folder or the group that contains the file `name`.
+fn directory_of(set: &Distributor, name: HistoryName) -> Result<Gfid, BrickError> {
+    let find = |directory| {
+        let found = set.store().lookup(directory, name.entry().as_bytes());
+        found.map(|_| directory)
+    };
+    find(name.group()).or_else(|_| find(name.folder()))
 }
 
 impl Run<'_> {
@@ -184,17 +202,14 @@ impl Run<'_> {
         self.copy_history(copier, &files)?;
         for (name, file) in files {
             copier.take_over(self.take_over(file.gfid.unwrap_or_default())?)?;
-            let step = unseen_rename(
-                &file,
-                (name.folder(), &name.entry().into()),
-                (self.record.id, &name.link().into()),
-            );
             let began = self.set.now();
-            self.order(Keys::none(), |it| {
-                Ok(it
-                    .store
-                    .lookup(name.folder(), name.entry().as_bytes())
-                    .map(|_| vec![step.clone()])?)
+            let (set, record) = (self.set, self.record.id);
+            self.order(Keys::none(), |_| {
+                Ok(vec![unseen_rename(
+                    &file,
+                    (directory_of(set, name)?, &name.entry().into()),
+                    (record, &name.link().into()),
+                )])
             })?;
             copier.allow_for_link((self.set.now() - began) * STEPS_PER_FILE);
         }

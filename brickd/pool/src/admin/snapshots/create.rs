@@ -269,6 +269,8 @@ impl AdminService {
             projects,
             outer_projects,
             damaged_sets: Vec::new(),
+            divides_folders: self.registry.min_peer_level()
+                >= mortar_proto::wire::LEVEL_DIVIDED_FOLDERS,
             is_active: wanted.round.is_some()
                 || !self
                     .registry

@@ -358,6 +358,10 @@ impl Registry for FakeRegistry {
         self.apart.lock().clone()
     }
 
+    fn min_peer_level(&self) -> u32 {
+        mortar_proto::wire::LEVEL
+    }
+
     fn local(&self) -> Peer {
         let known = self.state.lock().peers.get(&1).cloned();
         known.unwrap_or_else(|| Peer {

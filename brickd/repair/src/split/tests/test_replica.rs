@@ -131,7 +131,8 @@ impl TestSide {
             session_state: &inner.memory,
             limits: LIMITS,
             space: Space {
-                others_fit_pointer: false,
+                others_for_heal: Default::default(),
+                copies_on_write: false,
                 bytes_left: 1 << 40,
                 objects_left: 1 << 20,
                 others: None,

@@ -2,7 +2,7 @@
 //!
 //! | phase | effect in each set | the failure that it prevents |
 //! |---|---|---|
-//! | quiesce | renames and rmdirs wait; buffered writes and change logs are flushed | a directory has two names; a returned write is missing |
+//! | quiesce | links, unlinks, renames and rmdirs wait; buffered writes and change logs are flushed | a directory has two names; a returned write is missing |
 //! | hold | all changes wait | data goes to a set that is cut, then its commit record to one that is not |
 //! | cut | changes are saved for the new folder, and continue | |
 //! | seal | the bricks are synced, and the folder is marked ready | a power loss changes a ready snapshot |
@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use brickd_history::Catalog;
-use mortar_common::FsError;
+use mortar_common::{FsError, Gfid};
 use mortar_proto::data::FolderState::{FolderCut, FolderPending, FolderReady};
 use mortar_proto::registry::Snapshot;
 use mortar_sys::{Mutex, MutexGuard, Signal, now_ms};
@@ -121,6 +121,10 @@ impl Barrier {
 impl Replica {
     /// Admits an operation that changes two replica sets, one after the other.
     pub fn begin_compound_change(&self) -> Option<impl Sized + use<>> {
+        self.pass_for_compound_change()
+    }
+
+    pub(super) fn pass_for_compound_change(&self) -> Option<Pass> {
         let tenure = self.tenure()?;
         tenure.history.barrier.wait_while(|_| true).running[Phase::Quiesced as usize] += 1;
         Some(Pass(tenure, Phase::Quiesced))
@@ -130,6 +134,27 @@ impl Replica {
     pub(crate) fn is_quiesced(&self) -> bool {
         self.tenure()
             .is_some_and(|it| it.history.barrier.wait_while(|_| false).phase != Phase::Open)
+    }
+
+    /// Notes the open files that have no name, so that they are neither saved nor kept for the snapshot `number`.
+    pub fn note_unnamed_files(&self, number: u32) {
+        let mut files = Vec::from_iter(self.lock_session_state().open_orphans());
+        files.retain(|it| self.store.object(*it).is_ok_and(|it| it.nlink == 0));
+        // A delayed request must not note a file that has lost its name after the cut.
+        let _guard = self.lock_keys(catalog_key());
+        if let Some((tenure, catalog)) = self.loaded_catalog()
+            && catalog.awaits_cut(number)
+        {
+            tenure.history.cache.notes.set_unnamed(number, files);
+        }
+    }
+
+    /// Returns the files with links whose entries another replica set has removed, and the number of those links.
+    fn removed_links(&self) -> Vec<(Gfid, u32)> {
+        let (state, now) = (self.lock_session_state(), now_ms());
+        let files = state.removed_objects(now);
+        let counts = files.map(|it| (it, state.pending_unlink_count(it, now)));
+        counts.filter(|it| it.1 > 0).collect()
     }
 
     /// Begins the attempt to take the snapshot `number`.
@@ -157,7 +182,13 @@ impl Replica {
             (state.phase, state.until_ms) = (Phase::Held, now_ms() + HOLD_MS_MAX);
             tenure.history.barrier.changed.notify_all();
         }
-        tenure.history.barrier.drain(number, Phase::Held).map(drop)
+        drop(tenure.history.barrier.drain(number, Phase::Held)?);
+        let removed_links = self.removed_links();
+        // They count only if no change has passed meanwhile.
+        let _held = tenure.history.barrier.drain(number, Phase::Held)?;
+        let notes = &tenure.history.cache.notes;
+        notes.set_removed_links(number, removed_links);
+        Ok(())
     }
 
     /// Makes this moment the content of `snapshot`, and lets changes continue.

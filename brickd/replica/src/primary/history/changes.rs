@@ -1,10 +1,9 @@
 //! Keeps a change from being ordered until the snapshots have what it destroys.
 
-use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use brickd_history::{History, HistoryError, Need, Part, Round};
+use brickd_history::{History, HistoryError, Need};
 use brickd_namespace::keys::{Keys, keys_of};
 use brickd_namespace::plan::{Context, OtherSets, PlanError, is_internal};
 use brickd_namespace::session_state::SessionTable;
@@ -15,7 +14,7 @@ use mortar_proto::data::FreeStep;
 use mortar_proto::data::change::Step;
 
 use super::barrier::Pass;
-use super::{HistoryFailure, Outcome};
+use super::{HistoryFailure, Outcome, Saves};
 use crate::Replica;
 
 /// Why a change must release its keys, and be planned again.
@@ -24,6 +23,7 @@ pub enum Delay {
     Barrier,
     Keys(Keys),
     Need(Need),
+    FolderFull(u32),
     Failed(PlanError),
 }
 
@@ -32,6 +32,7 @@ impl From<HistoryError> for Delay {
         match error {
             HistoryError::MoreKeys(keys) => Delay::Keys(keys),
             HistoryError::Plan(error) => Delay::Failed(error),
+            HistoryError::FolderFull(number) => Delay::FolderFull(number),
             HistoryError::Unreadable(..)
             | HistoryError::Mismatch(..)
             | HistoryError::Corrupt(_) => Delay::Failed(FsError::Io.into()),
@@ -90,10 +91,12 @@ impl Replica {
         self: &Arc<Self>,
         delay: Delay,
         others: Option<OtherSets<'_>>,
+        saves: &mut Saves,
     ) -> Outcome<Keys> {
         match delay {
             Delay::Keys(keys) => return Ok(keys),
             Delay::Failed(error) => return Err(error.into()),
+            Delay::FolderFull(number) => return Err(self.refuse_for_full_folder(number)),
             Delay::Load => drop(self.catalog()?),
             Delay::Barrier => self
                 .tenure()
@@ -104,12 +107,7 @@ impl Replica {
                 Ok(())
             })?,
             Delay::Need(Need::Save(gfid, part)) => {
-                let save = || self.save(others, gfid, &part);
-                match save() {
-                    Err(HistoryFailure::Refused(FsError::NoSpace)) => {
-                        self.wait_for_fresh_space_reports();
-                        save()?
-                    }
+                match self.save_for_change(others, (gfid, &part), saves) {
                     // The object has migrated. The next plan says so, if that concerns the client.
                     Err(HistoryFailure::Refused(FsError::Stale)) => {}
                     other => other?,
@@ -117,29 +115,6 @@ impl Replica {
             }
         }
         Ok(Keys::none())
-    }
-
-    /// A new snapshot makes a long save start over. It then holds off further snapshots, or it might never end.
-    fn save(
-        self: &Arc<Self>,
-        others: Option<OtherSets<'_>>,
-        gfid: Gfid,
-        part: &Part,
-    ) -> Outcome<()> {
-        let (newest, was_overtaken) = (self.catalog()?.newest(..), Cell::new(false));
-        self.run_rounds(others, |it, cursor| {
-            was_overtaken.set(cursor > 0 && it.catalog.newest(..) > newest);
-            if was_overtaken.get() {
-                Ok(Round::default())
-            } else {
-                it.save(gfid, part, cursor)
-            }
-        })?;
-        if was_overtaken.get() {
-            let _pass = self.begin_compound_change();
-            self.run_rounds(others, |it, cursor| it.save(gfid, part, cursor))?;
-        }
-        Ok(())
     }
 
     /// Frees the orphan `file` if it `may_free` it, or keeps it for a snapshot.
@@ -152,14 +127,18 @@ impl Replica {
         let plan = |history: &History<'_>| {
             history.require(keys_of(&free))?;
             // The marker of a file that has a name again is only removed.
-            Ok(match history.keep(file)? {
-                Some(keep) if self.store.object(file)?.nlink == 0 => keep,
-                Some(_) | None => free.clone(),
+            let mut steps = history.keep(file)?;
+            Ok(match steps.pop() {
+                Some(keep) if self.store.object(file)?.nlink == 0 => (steps, keep),
+                Some(_) | None => (Vec::new(), free.clone()),
             })
         };
-        self.with_history((None, ProjectId::NONE), plan, |_, step| {
+        self.with_history((None, ProjectId::NONE), plan, |_, (preparations, step)| {
             if !may_free(&self.lock_session_state(), file) {
                 return Ok(());
+            }
+            for preparation in preparations {
+                self.order_internal(preparation)?;
             }
             // Under the order lock, this does not depend on the conflict keys.
             let mut step_at = |_| {

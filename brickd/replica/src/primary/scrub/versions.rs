@@ -42,7 +42,9 @@ pub fn save_backup_version(
         let part = brickd_history::Part::Suspect(range.clone());
         scrubber
             .replica()
-            .run_rounds(None, |it, cursor| it.save(gfid, &part, cursor))
+            .run_rounds(None, |it, cursor| {
+                it.save(gfid, &part, part.reserve(), cursor)
+            })
             .map_err(|_| ScrubError::NoVersions)?;
     }
     let brick = scrubber.others().first().copied().unwrap_or(BrickId(0));

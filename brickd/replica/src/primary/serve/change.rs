@@ -23,7 +23,7 @@ use super::{NotServed, READY_TIMEOUT, brick_failed};
 use crate::Replica;
 use crate::core::WaitFor;
 use crate::primary::conflict_scheduler::KeyGuard;
-use crate::primary::history::{Delay, HistoryFailure, Pass};
+use crate::primary::history::{Delay, HistoryFailure, Pass, Saves};
 use crate::primary::leases::{Recalled, author_of};
 use crate::primary::order::ChangeError;
 use crate::primary::quota::{Admission, OtherUsage, Verdict};
@@ -111,6 +111,21 @@ impl Replica {
         others: Option<OtherSets<'_>>,
         usage: &dyn OtherUsage,
     ) -> Result<Attempt, NotServed> {
+        let mut saves = Saves::default();
+        let attempt = self.attempt_with_saves(operation, others, usage, &mut saves)?;
+        if matches!(attempt, Attempt::Refused(_)) {
+            self.take_back(saves, others);
+        }
+        Ok(attempt)
+    }
+
+    fn attempt_with_saves(
+        self: &Arc<Self>,
+        operation: &Operation<'_>,
+        others: Option<OtherSets<'_>>,
+        usage: &dyn OtherUsage,
+        saves: &mut Saves,
+    ) -> Result<Attempt, NotServed> {
         let mut keys = operation.keys();
         let mut retries = Retries::new(operation);
         let mut admission = Admission::new(self, usage);
@@ -147,11 +162,17 @@ impl Replica {
                     .map_err(unexecuted)?;
                 continue;
             }
+            if let Next::Order(planned) = &next
+                && let Some(piece) = saves.take_piece(planned, &context)
+            {
+                next = Next::Prepare(vec![piece]);
+                recalled.push(self.recall_for(&next, operation));
+            }
             let pass = match self.admit_next(&mut next, &context) {
                 Ok(pass) => pass,
                 Err(delay) => {
                     drop((recalled, guard));
-                    match self.resolve_delay(delay, others) {
+                    match self.resolve_delay(delay, others, saves) {
                         Ok(more) => keys = keys.union(&more),
                         Err(HistoryFailure::Refused(error)) => return Ok(Attempt::Refused(error)),
                         Err(HistoryFailure::NotServed(status)) => return Err(unexecuted(status)),

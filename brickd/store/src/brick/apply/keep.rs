@@ -22,7 +22,7 @@ use crate::brick::xattr::{self, XattrTarget};
 const PREFIX: &str = "keep ";
 
 impl Inner {
-    /// Makes releases without snapshots reject the brick, if `step` writes what they would misread.
+    /// Makes older releases reject the brick, if `step` writes history that they would misread.
     pub(super) fn raise_format_for(&self, step: &Step) -> Result<(), Errno> {
         let of_healed = |step: &HealObjectStep| step.object.map(|it| (it.gfid, it.born));
         let written = if let Step::Create(step) = step {
@@ -41,6 +41,13 @@ impl Inner {
                 self.state.lock().allow_history(self.private.as_fd())
             })?;
             self.allows_history.get_or_init(|| ());
+        }
+        if written.is_some_and(|(gfid, _)| gfid.is_some_and(Gfid::is_folder_group)) {
+            self.retry_with_ballast(BallastUse::Metadata, || {
+                self.state
+                    .lock()
+                    .allow_divided_folders(self.private.as_fd())
+            })?;
         }
         Ok(())
     }

@@ -2,6 +2,7 @@
 
 use std::os::fd::OwnedFd;
 
+use mortar_common::Gfid;
 use mortar_proto::data::{CopyRangeStep, Extent, FallocateStep, WriteStep};
 use mortar_sys::DiskAccess;
 use rustix::fs::FallocateFlags;
@@ -11,6 +12,7 @@ use super::{ChangeStamp, required_gfid};
 use crate::brick::inner::{Inner, is_full};
 use crate::brick::inode_cache::{CachedInode, Touch};
 use crate::brick::lost_ranges::FileLosses;
+use crate::brick::prepare::is_xfs;
 use crate::brick::{SpaceClass, durable};
 use crate::steps::BLOCK_BYTES;
 
@@ -142,6 +144,11 @@ fn copy(from: &OwnedFd, to: &OwnedFd, step: &CopyRangeStep) -> Result<(), Errno>
     let (mut from_offset, mut to_offset) = (step.from_offset, step.to_offset);
     DiskAccess::Read.begin(from, from_offset, step.len)?;
     DiskAccess::Write.begin(to, to_offset, step.len)?;
+    // XFS would share a block that is saved for a snapshot. The space that was checked for the copy would
+    // then be taken by some later overwrite, when it may be gone.
+    if step.to.is_some_and(Gfid::is_pointer) && is_xfs(to)? {
+        return emulate_copy_range(from, from_offset, to, to_offset, step.len);
+    }
     let mut left = step.len;
     while left > 0 {
         let len = usize::try_from(left).unwrap_or(usize::MAX);

@@ -1,0 +1,85 @@
+//! Frees the blocks of kept files that no snapshot shows, in the background.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use brickd_history::{History, TrimQueue, files_in};
+use brickd_replica::HistoryFailure;
+use mortar_common::FsError;
+use mortar_common::history::HistoryName;
+use mortar_sys::now_ms;
+
+use super::RETRY_MS;
+use crate::Distributor;
+use crate::core::migration;
+
+/// The state of that work. It has its own thread, so that it does not wait for the deletion of a snapshot.
+#[derive(Default)]
+pub struct Trimmer {
+    is_running: AtomicBool,
+    retry_at_ms: AtomicU64,
+}
+
+impl Distributor {
+    /// Starts a pass if files are waiting, or if it is time to retry those that have failed.
+    pub(super) fn trim_if_due(&self) {
+        let (trimmer, cache) = (&self.reclaimer.trimmer, self.replica.history_cache());
+        let is_retry_due = now_ms() >= trimmer.retry_at_ms.load(Ordering::Relaxed);
+        let Some(cache) = cache.filter(|it| is_retry_due || it.trims.is_busy()) else {
+            return;
+        };
+        if !self.may_change_history() || trimmer.is_running.swap(true, Ordering::AcqRel) {
+            return;
+        }
+        self.in_background(move |this| {
+            let (trimmer, queue) = (&this.reclaimer.trimmer, &cache.trims);
+            if is_retry_due
+                && queue.retry()
+                && let Err(failure) = this.trim_all_folders(queue)
+            {
+                tracing::debug!(?failure, "cannot list the kept files now; will retry");
+                queue.search_again();
+            }
+            this.trim_waiting(queue);
+            if is_retry_due {
+                let retry_at_ms = now_ms() + RETRY_MS;
+                trimmer.retry_at_ms.store(retry_at_ms, Ordering::Relaxed);
+            }
+            trimmer.is_running.store(false, Ordering::Release);
+        });
+    }
+
+    fn trim_all_folders(&self, queue: &TrimQueue) -> Result<(), HistoryFailure> {
+        for number in self.replica.catalog()?.numbers(..) {
+            for file in files_in(self.store(), number) {
+                let (name, file) = file?;
+                if !self.is_current() {
+                    return Err(FsError::Again.into());
+                }
+                queue.add(name, &file);
+                self.trim_waiting(queue);
+            }
+        }
+        Ok(())
+    }
+
+    fn trim_waiting(&self, queue: &TrimQueue) {
+        while let Some(name) = queue.take() {
+            if let Err(failure) = self.trim(name) {
+                tracing::debug!(?failure, file = %name.owner, "cannot trim a kept file now; will retry");
+                queue.postpone(name);
+            }
+        }
+    }
+
+    fn trim(&self, name: HistoryName) -> Result<(), HistoryFailure> {
+        if !self.is_current() {
+            return Err(FsError::Again.into());
+        }
+        migration::load_table(self)?;
+        let plan = |history: &History<'_>, cursor| {
+            self.check_history_is_idle(name.owner)?;
+            history.trim(name, self.store(), cursor)
+        };
+        self.with_other_sets(|others| self.replica.run_rounds(others, plan))
+    }
+}

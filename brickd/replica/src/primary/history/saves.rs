@@ -1,0 +1,155 @@
+//! Saves old states for one change, and leaves no copies behind if the change is refused.
+//!
+//! A truncation or a hole frees as much as it must save. If there is no space for the whole copy, it proceeds in
+//! *pieces*, from the end: each is saved into the reserve, and then cut off. Readers may see the file between two
+//! pieces, but a snapshot cannot.
+
+use std::cell::Cell;
+use std::ops::Range;
+use std::sync::Arc;
+
+use brickd_history::{Part, Round};
+use brickd_namespace::plan::{Context, OtherSets, Planned, ReserveUse};
+use mortar_common::{FsError, Gfid, ProjectId};
+use mortar_proto::data::change::Step;
+use mortar_proto::data::{FallocateStep, SetAttrStep};
+use tracing::debug;
+
+use super::{HistoryFailure, Outcome, Pass};
+use crate::Replica;
+
+/// What one attempt of a change has saved.
+#[derive(Default)]
+pub(in crate::primary) struct Saves {
+    /// The ranges that it has begun to copy. There is one for each step.
+    ranges: Vec<(Gfid, Range<u64>)>,
+    pieces: Option<Pieces>,
+}
+
+/// The state of a change that proceeds in pieces.
+struct Pieces {
+    file: Gfid,
+    /// The offset from which on the file has just been saved, and can be freed.
+    saved_from: Option<u64>,
+    _holds_off_snapshots: Option<Pass>,
+}
+
+impl Saves {
+    /// Returns the step that must be ordered instead of `planned` to free the piece that has just been saved.
+    pub fn take_piece(&mut self, planned: &Planned, context: &Context<'_>) -> Option<Step> {
+        let pieces = self.pieces.as_mut()?;
+        let (gfid, start) = (Some(pieces.file), pieces.saved_from.take()?);
+        // Another change may have shortened the file. A piece must not extend it again.
+        let size = context.store.object(pieces.file).ok()?.size;
+        let step = planned.step().filter(|_| start < size)?;
+        if let Step::Setattr(whole) = step
+            && whole.gfid == gfid
+            && whole.size.is_some_and(|it| it < start)
+        {
+            Some(Step::Setattr(SetAttrStep {
+                gfid,
+                size: Some(start),
+                mode: whole.mode,
+                drop_capability: whole.drop_capability,
+                ..SetAttrStep::default()
+            }))
+        } else if let Step::Fallocate(whole) = step
+            && whole.gfid == gfid
+            && (whole.offset..whole.offset + whole.len).contains(&start)
+        {
+            Some(Step::Fallocate(FallocateStep {
+                offset: start,
+                len: whole.offset + whole.len - start,
+                ..*whole
+            }))
+        } else {
+            None
+        }
+    }
+}
+
+impl Replica {
+    /// Saves `part` of the object `gfid`, or its next piece.
+    pub(super) fn save_for_change(
+        self: &Arc<Self>,
+        others: Option<OtherSets<'_>>,
+        (gfid, part): (Gfid, &Part),
+        saves: &mut Saves,
+    ) -> Outcome<()> {
+        if let Part::Bytes(range) | Part::Freed(range) = part
+            && !saves.ranges.contains(&(gfid, range.clone()))
+        {
+            saves.ranges.push((gfid, range.clone()));
+        }
+        let save_whole = || self.with_fresh_space(|| self.save(others, gfid, part, part.reserve()));
+        let Part::Freed(range) = part else {
+            return save_whole();
+        };
+        if saves.pieces.as_ref().is_none_or(|it| it.file != gfid) {
+            match save_whole() {
+                Err(HistoryFailure::Refused(FsError::NoSpace)) => {}
+                other => return other,
+            }
+            self.read_history(others, ProjectId::NONE, |it| it.check_movable(gfid, range))?;
+            saves.pieces = None;
+        }
+        let pieces = saves.pieces.get_or_insert_with(|| Pieces {
+            file: gfid,
+            saved_from: None,
+            _holds_off_snapshots: self.pass_for_compound_change(),
+        });
+        let start = self.read_history(others, ProjectId::NONE, |it| it.last_piece(gfid, range))?;
+        let piece = Part::Freed(start.unwrap_or(range.start)..range.end);
+        self.with_fresh_space(|| self.save(others, gfid, &piece, Some(ReserveUse::Move)))?;
+        pieces.saved_from = start;
+        Ok(())
+    }
+
+    /// Runs `work`, and once more with up-to-date figures if it finds no space.
+    fn with_fresh_space(self: &Arc<Self>, work: impl Fn() -> Outcome<()>) -> Outcome<()> {
+        match work() {
+            Err(HistoryFailure::Refused(FsError::NoSpace)) => {
+                self.wait_for_fresh_space_reports();
+                work()
+            }
+            other => other,
+        }
+    }
+
+    /// A new snapshot makes a long save start over. It then holds off further snapshots, or it might never end.
+    fn save(
+        self: &Arc<Self>,
+        others: Option<OtherSets<'_>>,
+        gfid: Gfid,
+        part: &Part,
+        reserve: Option<ReserveUse>,
+    ) -> Outcome<()> {
+        let (newest, was_overtaken) = (self.catalog()?.newest(..), Cell::new(false));
+        self.run_rounds(others, |it, cursor| {
+            was_overtaken.set(cursor > 0 && it.catalog.newest(..) > newest);
+            if was_overtaken.get() {
+                Ok(Round::default())
+            } else {
+                it.save(gfid, part, reserve, cursor)
+            }
+        })?;
+        if was_overtaken.get() {
+            let _pass = self.begin_compound_change();
+            self.run_rounds(others, |it, cursor| it.save(gfid, part, reserve, cursor))?;
+        }
+        Ok(())
+    }
+
+    /// Frees the copies in `saves`, whose change has been refused. The caller must hold no conflict key.
+    pub(in crate::primary) fn take_back(
+        self: &Arc<Self>,
+        saves: Saves,
+        others: Option<OtherSets<'_>>,
+    ) {
+        for (file, range) in saves.ranges {
+            if let Err(failure) = self.run_rounds(others, |it, at| it.unsave(file, &range, at)) {
+                debug!(%file, ?failure, "the blocks that were saved for a refused change stay with the snapshot");
+            }
+        }
+    }
+}

@@ -5,6 +5,7 @@
 
 mod content;
 mod listing;
+mod privileges;
 mod secondary;
 
 use std::sync::Arc;
@@ -343,10 +344,15 @@ impl Fs {
         caller: Caller,
         inode: SnapshotInode,
         mut cached: Cached,
-        entry_timeout: Duration,
+        mut entry_timeout: Duration,
     ) -> FsResult<Entry> {
         let node = NodeId(inode.node);
-        let attrs = attrs_of(&*self.load_header(caller, &inode, &mut cached)?, node.0)?;
+        let header = self.load_header(caller, &inode, &mut cached)?;
+        if privileges::is_guarded_device(&inode, &header) {
+            privileges::check_lookup(caller, &header)?;
+            entry_timeout = Duration::ZERO;
+        }
+        let attrs = attrs_of(&header, node.0)?;
         let mut all = self.snapshot_inodes.0.lock();
         let (known, _) = all.entry(node).or_insert_with(|| {
             (

@@ -13,6 +13,56 @@ pub const DESCRIBE: &str = "find . -printf '%p %y %m %U %T@ %l\\n' | sort; \
     find . -type f -printf '%p %s %n\\n' -size -9M -exec cksum {} + | sort";
 
 #[test]
+fn files_in_a_snapshot_grant_no_privileges() {
+    let cluster = Cluster::new(&PEERS);
+    cluster.bootstrap_sets(&PEERS, 1, 2);
+    let mount = cluster.mount("gfs03", "gfs01:/v01", "");
+    let shell = |script: &str| run(cluster.host("gfs03").script(mount.path(), script), WITHIN);
+    shell(
+        "for name in plain user group capable; do cp /usr/bin/id $name; done; \
+         chmod u+s user; chmod g+s group; mknod -m 666 null c 1 3; mknod -m 666 device c 240 0",
+    )
+    .ok();
+    // Revision 2 with the effective flag, and CAP_NET_RAW permitted.
+    let capability = [0x0200_0001_u32, 1 << 13, 0, 0, 0].map(u32::to_le_bytes);
+    let (name, flags) = ("security.capability", rustix::fs::XattrFlags::empty());
+    rustix::fs::setxattr(
+        mount.join("capable"),
+        name,
+        capability.as_flattened(),
+        flags,
+    )
+    .unwrap();
+    cluster
+        .mortar("gfs01", "snapshot create s v01 no-timestamp force")
+        .ok();
+    wait_until(WITHIN, "the mount shows it", || {
+        mount.join(".snaps/s").exists()
+    });
+    let frozen = cluster.mount("gfs03", "gfs01:/snaps/s/v01", "");
+    let as_nobody = |directory: &str, command: &str| {
+        let nobody = "setpriv --reuid 65534 --regid 65534 --clear-groups";
+        shell(&format!(
+            "cd {directory}; ls -l >/dev/null; {nobody} env {command} 2>&1 || :"
+        ))
+        .ok()
+    };
+    for directory in [".snaps/s", frozen.path().to_str().unwrap()] {
+        assert_eq!(as_nobody(directory, "./plain -u"), "65534\n");
+        assert_eq!(as_nobody(directory, "cat null"), "");
+        for command in ["./user", "./group", "./capable", "stat device"] {
+            let output = as_nobody(directory, command);
+            assert!(output.contains("Permission denied"), "{command}: {output}");
+        }
+    }
+    frozen.unmount();
+    let restore =
+        ".snaps/s/user -u; mkdir copy; cp -a .snaps/s/* copy; stat -c %a copy/user copy/device";
+    assert_eq!(shell(restore).ok(), "0\n4755\n666\n");
+    assert_eq!(as_nobody("copy", "./user -u"), "0\n");
+}
+
+#[test]
 fn users_get_their_files_back_with_the_old_permissions() {
     let cluster = Cluster::new(&PEERS);
     cluster.bootstrap_sets(&PEERS, 2, 2);

@@ -15,6 +15,7 @@ use mortar_proto::mount::SnapshotInode;
 use mortar_proto::registry::FolderId;
 use prost::Message;
 
+use super::privileges::is_guarded_device;
 use super::{Cached, TIMEOUT, child_of, read_of, root_of};
 use crate::cache::NodeId;
 use crate::fs::{AddOutcome, DirSink, Fs, FsResult, ListedEntry, ListingDetail};
@@ -64,7 +65,8 @@ impl Fs {
         {
             let counted = cached
                 .header
-                .is_some()
+                .as_ref()
+                .is_some_and(|it| !is_guarded_device(&inode, it))
                 .then(|| self.count_snapshot_lookup(caller, inode, cached, TIMEOUT));
             let plus = counted.and_then(Result::ok).map(|it| (it.node, it.attrs));
             if sink.add(ListedEntry {

@@ -52,9 +52,11 @@ impl Handler {
             Operation::Open(how)
                 if how.flags & (libc::O_ACCMODE | libc::O_TRUNC) == libc::O_RDONLY =>
             {
-                or_error(fs.getattr(caller, node), |_| Reply::Opened {
-                    handle: HANDLE,
-                    pages: PageCacheMode::Keep,
+                or_error(fs.check_open_in_snapshots(caller, node, how.flags), |()| {
+                    Reply::Opened {
+                        handle: HANDLE,
+                        pages: PageCacheMode::Keep,
+                    }
                 })
             }
             Operation::OpenDir => Reply::DirOpened { handle: node.0 },

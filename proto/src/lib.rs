@@ -3,6 +3,7 @@
 //!
 //! The messages also serve as the domain types; no other crate duplicates them.
 
+pub mod claims;
 mod client;
 pub mod delegation;
 pub mod frame;

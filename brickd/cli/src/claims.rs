@@ -6,10 +6,12 @@ mod descendants;
 mod renewal;
 mod service;
 mod supervisor;
+mod writeback;
 
 use std::process::ExitCode;
 use std::time::Duration;
 
+use mortar_proto::data::ClaimRef;
 use mortar_proto::registry::{Claim, ClaimKind};
 use serde_json::{Value, json};
 use tokio::task::LocalSet;
@@ -19,7 +21,7 @@ use super::grammar::{Cli, Command, Global, Holder, Lock, MemberCommand};
 use super::{Failure, Report, print_status};
 use child::{ChildCommand, Signals};
 use renewal::{ClaimRenewer, GrantedClaim, PoolClient};
-use service::{Service, ServiceExit};
+use service::{STOP_PERCENT, Service, ServiceExit};
 
 pub use child::kill_on_parent_exit;
 
@@ -91,18 +93,48 @@ async fn run_with_lock(lock: &Lock, global: &Global) -> Result<ExitCode, Failure
                 return Ok(child::signal_exit_code(signal));
             }
         };
-        let service = match Service::start(&lock.holder.command, lock.holder.ttl) {
+        let id = taken.id;
+        let mut renewer = ClaimRenewer::start(pool.clone(), taken, lock.holder.ttl);
+        let takeover = tokio::select! {
+            takeover = take_over(&pool, lock, id, &renewer) => takeover,
+            signal = signals.next() => {
+                renewer.release().await;
+                return Ok(child::signal_exit_code(signal));
+            }
+        };
+        let claim = match takeover {
+            Takeover::Complete(claim) => claim,
+            Takeover::Failed(why) => {
+                renewer.release().await;
+                if lock.wait.is_some() && !has_run {
+                    return Err(Failure(format!("lock: failed: {why}")));
+                }
+                print_status(&format!("{}: waiting: {why}", lock.name));
+                continue;
+            }
+        };
+        let service = match Service::start(&lock.holder.command, lock.holder.ttl, claim) {
             Ok(service) => service,
             Err(error) => {
-                pool.release(taken.id).await;
+                renewer.release().await;
                 return Err(Failure(format!(
                     "cannot start the supervisor process for the command: {error}"
                 )));
             }
         };
         has_run = true;
-        let mut renewer = ClaimRenewer::start(pool.clone(), taken, lock.holder.ttl);
-        match service.run(&mut signals, &mut renewer).await {
+        let exit = service.run(&mut signals, &mut renewer).await;
+        if let Some(claim) = claim {
+            for mount in writeback::wait(claim, &renewer).await {
+                print_status(&format!(
+                    "{}: a file that the command has opened on {} is still open; writes to it \
+                     fail once the lock is released",
+                    lock.name,
+                    mount.display()
+                ));
+            }
+        }
+        match exit {
             ServiceExit::Exited(status) => {
                 renewer.release().await;
                 return Ok(status);
@@ -116,6 +148,59 @@ async fn run_with_lock(lock: &Lock, global: &Global) -> Result<ExitCode, Failure
                 renewer.release().await;
             }
         }
+    }
+}
+
+/// The outcome of fencing the former holders of a lock.
+enum Takeover {
+    /// The command may start. Its own changes are tied to this claim, if the pool supports that.
+    Complete(Option<ClaimRef>),
+    /// It must not start, for this reason.
+    Failed(String),
+}
+
+/// Waits until no change of a former holder of `lock` can arrive. This process has taken the lock with
+/// the claim `id`, which `renewer` renews.
+async fn take_over(pool: &PoolClient, lock: &Lock, id: u64, renewer: &ClaimRenewer) -> Takeover {
+    let deadline = lock.wait.map(|wait| Instant::now() + wait);
+    let warn = |hosts: &str| {
+        print_status(&format!(
+            "{}: warning: late writes of a former holder are not refused until Mortar is upgraded on {hosts}",
+            lock.name
+        ));
+    };
+    let mut last_reported = String::new();
+    loop {
+        let reply = pool.fence_former_holders(&lock.name, id).await;
+        if renewer.ttl_elapsed_percent() >= STOP_PERCENT {
+            return Takeover::Failed("the lock could not be renewed before the start".to_owned());
+        }
+        let why = match reply {
+            Ok(None) => {
+                warn("all peers");
+                return Takeover::Complete(None);
+            }
+            Ok(Some(reply)) if reply.busy_hosts.is_empty() => {
+                if !reply.old_hosts.is_empty() {
+                    warn(&reply.old_hosts.join(", "));
+                }
+                let pool = reply.pool;
+                return Takeover::Complete(Some(ClaimRef { pool, id }));
+            }
+            Ok(Some(reply)) => format!(
+                "a change of the former holder is still in progress on {}",
+                reply.busy_hosts.join(", ")
+            ),
+            Err(failure) => failure.0,
+        };
+        if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+            return Takeover::Failed(why);
+        }
+        if last_reported != why {
+            print_status(&format!("{}: waiting: {why}", lock.name));
+            last_reported = why;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

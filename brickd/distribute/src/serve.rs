@@ -8,6 +8,8 @@ use bytes::Bytes;
 use mortar_common::name::PATHINFO_XATTR;
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{FsError, Gfid};
+use mortar_proto::OpClass;
+use mortar_proto::claims::ClaimStanding;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, Hello, Request, Role};
 use mortar_proto::wire::{LEVEL_MIGRATIONS, LEVEL_SETS};
@@ -77,7 +79,8 @@ impl RequestHandler for Distributor {
         let mut pipeline = Pipeline::new(&self.replica);
         let execute = move |operation: &Operation<'_>| match operation.logged() {
             Some(_) => self.execute_logged(operation, &mut pipeline),
-            None => self.execute(operation, output),
+            None if request.claims.is_empty() => self.execute(operation, output),
+            None => self.execute_for_service(operation, output),
         };
         self.replica
             .run_request(request, input, execute, |results| {
@@ -95,6 +98,40 @@ impl RequestHandler for Distributor {
 }
 
 impl Distributor {
+    /// Executes an operation of a process under `mortar lock`. A change fails with EIO if one of its locks has
+    /// ended, and otherwise holds up their next holders. See `pool/src/registry/claims/fences.rs`.
+    fn execute_for_service(
+        &self,
+        operation: &Operation<'_>,
+        output: &mut Vec<u8>,
+    ) -> Result<Executed, NotServed> {
+        let is_change = operation.op.op.as_ref().map(OpClass::of) == Some(OpClass::Change);
+        if !is_change || self.was_executed(operation) {
+            return self.execute(operation, output);
+        }
+        let mut passes = Vec::new();
+        for claim in &operation.request.claims {
+            match self.replica.standing_of(*claim) {
+                ClaimStanding::Held(pass) => passes.push(pass),
+                ClaimStanding::Foreign => {}
+                ClaimStanding::Ended => {
+                    tracing::debug!("refusing a change: its service lock has ended");
+                    return Ok(Executed::unconfirmed(plan::error_reply(FsError::Io)));
+                }
+                ClaimStanding::Unknown(why) => {
+                    let why = format!("cannot confirm the service lock of the caller: {why}");
+                    return Err(NotServed::not_ready(why).without_effect());
+                }
+            }
+        }
+        let confirmed = Operation {
+            passes: &passes,
+            payload: operation.payload.clone(),
+            ..*operation
+        };
+        self.execute(&confirmed, output)
+    }
+
     fn execute(
         &self,
         operation: &Operation<'_>,

@@ -139,6 +139,7 @@ pub(crate) struct Inner {
     /// Serializes the leader's changes to the Raft membership.
     membership_lock: tokio::sync::Mutex<()>,
     catch_up: catch_up::CatchUp,
+    confirmations: Mutex<claims::Confirmations>,
     stopping: watch::Sender<bool>,
     /// Signals the view streams, which subscribe to it, that this peer's view may be stale.
     isolated: watch::Sender<()>,
@@ -376,6 +377,7 @@ impl Inner {
             pool_lock: tokio::sync::Mutex::new(()),
             membership_lock: tokio::sync::Mutex::new(()),
             catch_up: catch_up::CatchUp::default(),
+            confirmations: Mutex::default(),
             stopping: watch::Sender::new(false),
             isolated: watch::Sender::new(()),
         });

@@ -13,6 +13,7 @@ use brickd_replica::{Ports, ReplicaSettings};
 use mortar_common::placement::SetIndex;
 use mortar_common::{BrickId, Gfid, PeerId, StillWanted, VolumeId};
 use mortar_net::Socket;
+use mortar_proto::claims::ClaimStanding;
 use mortar_proto::data::{self, EpochRef, Hello, Op, link_message};
 use mortar_proto::frame::FrameError;
 use mortar_proto::registry::command::What;
@@ -163,6 +164,13 @@ impl Ports for SetPorts {
     fn min_peer_level(&self) -> u32 {
         let host = self.host.upgrade();
         host.map_or(0, |host| host.registry.min_peer_level())
+    }
+
+    fn standing_of(&self, claim: data::ClaimRef) -> ClaimStanding {
+        match self.host.upgrade() {
+            Some(host) => host.registry.standing_of(claim),
+            None => ClaimStanding::Unknown("brickd is shutting down".to_owned()),
+        }
     }
 
     fn wall_clocks_of_peers(&self) -> Option<Vec<SystemTime>> {

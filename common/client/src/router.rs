@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -25,6 +25,9 @@ const PER_SET_OPEN_TIMEOUT: Duration = Duration::from_secs(6);
 /// later lookups refill it.
 const MIGRATED_MAX: usize = 1 << 16;
 
+/// How often changes look for sessions that are in doubt, while there are none.
+const DOUBT_CHECK_MS: u64 = 100;
+
 /// Holds a client's sessions, one per replica set, and maps objects to them.
 #[derive(Debug)]
 pub struct Router {
@@ -38,6 +41,8 @@ pub struct Router {
     migrated: RwLock<HashMap<Gfid, SetIndex>>,
     /// Whether `migrated` has ever had an entry. Lets readers skip the lock.
     has_migrated: AtomicBool,
+    /// No session counts as in doubt before this time.
+    undoubted_until_ms: AtomicU64,
 }
 
 struct OnSession(Box<SessionCallback>);
@@ -63,6 +68,7 @@ impl Router {
             closed: AtomicBool::new(false),
             migrated: RwLock::default(),
             has_migrated: AtomicBool::new(false),
+            undoubted_until_ms: AtomicU64::new(0),
         }
     }
 
@@ -298,6 +304,30 @@ impl Router {
         existing
             .iter()
             .try_for_each(|session| (callback.0)(session))
+    }
+
+    /// Returns the holders of the locks whose sessions are in doubt. See [`Session::is_in_doubt`].
+    pub fn lock_holders_in_doubt(&self) -> Vec<mortar_proto::mount::Holder> {
+        let now_ms = mortar_sys::now_ms();
+        if now_ms < self.undoubted_until_ms.load(Ordering::Acquire) {
+            return Vec::new();
+        }
+        let sessions = self.sessions();
+        let sets = Vec::from_iter(
+            sessions
+                .iter()
+                .filter(|it| it.is_in_doubt())
+                .map(|it| it.set()),
+        );
+        let holders = match sets.is_empty() {
+            true => Vec::new(),
+            false => self.mount.open_table.lock_holders_in(&sets),
+        };
+        if holders.is_empty() {
+            self.undoubted_until_ms
+                .store(now_ms + DOUBT_CHECK_MS, Ordering::Release);
+        }
+        holders
     }
 
     /// Returns all sessions created so far.

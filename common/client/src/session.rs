@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 use mortar_common::latency::Latencies;
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid};
-use mortar_proto::data::{Caller, Op};
+use mortar_proto::data::{Caller, Op, SessionClose, StatFsOp, op};
 use mortar_sys::{Mutex, MutexGuard};
 
 use crate::connection::Connection;
@@ -45,7 +45,7 @@ pub use incarnation::IncarnationNumber;
 pub use journal::Journal;
 pub use leases::{Caching, LocalOpen};
 pub use mortar_proto::Requester;
-pub use request::{Call, CallReply, Idempotency, Precondition};
+pub use request::{Call, CallReply, Idempotency, Precondition, RECHECK_AFTER_MS};
 pub use restart::Lineage;
 pub use wait_policy::{WaitPolicy, caller_is_dying, has_pending_signal, is_unmounting};
 
@@ -53,6 +53,8 @@ pub use wait_policy::{WaitPolicy, caller_is_dying, has_pending_signal, is_unmoun
 pub const INITIAL_OPEN_TIMEOUT: Duration = Duration::from_secs(20);
 /// A replica set is considered down when its primary has not replied for this long.
 const DOWN_AFTER: Duration = Duration::from_secs(5);
+/// After this time without a reply, the session could time out before a change that is sent now arrives.
+const DOUBT_AFTER_MS: u64 = 2_500;
 /// Polling interval while waiting for the session to open.
 const OPEN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout of one background attempt to open the session.
@@ -293,6 +295,28 @@ impl Session {
             && self.liveness().is_overdue(mortar_sys::now_ms())
     }
 
+    /// Returns whether a renewal of the session is so late that its locks may soon be given away, or
+    /// have been. The mount would not learn of that until the replica set is reachable again.
+    pub fn is_in_doubt(&self) -> bool {
+        self.route.primary_and_silence().1 >= DOUBT_AFTER_MS
+            && self.liveness().is_overdue(mortar_sys::now_ms())
+    }
+
+    /// Keeps the changes whose callers have given up from taking effect later, unless the replica set is
+    /// down. Their connections have been reset, but a primary may have read them before.
+    pub fn cancel_abandoned(&self) {
+        if self.incarnation().to_cancel().is_empty() {
+            return;
+        }
+        // Any request with a slot carries the cancellations.
+        let ops = vec![op::Op::Statfs(StatFsOp {}).into()];
+        let call = Call::new(Caller::default(), ops, Idempotency::Repeatable);
+        let waiting = WaitPolicy::until(mortar_sys::now() + DOWN_AFTER).unless_set_down();
+        if let Err(error) = self.call_with_policy(call, &waiting) {
+            tracing::debug!(%error, "cannot cancel the abandoned requests yet");
+        }
+    }
+
     /// Registers a callback that receives the files whose locks were lost when the session expired
     /// or the bricks lost it. The callback runs before the session is reopened, so it must not wait
     /// for a reply on this session. Only the first registered callback is used.
@@ -370,7 +394,7 @@ impl Session {
     }
 
     /// Closes the session, which releases its locks and open files. Waits up to `CLOSE_TIMEOUT` for
-    /// the primary to confirm; otherwise the session is left to expire. Pending and later calls
+    /// the primary to confirm; otherwise the session goes silent. Pending and later calls
     /// then fail with ENOTCONN. Concurrent callers all block until the close has finished.
     pub fn close(&self) {
         let mut closed = self.closed.lock();
@@ -387,8 +411,8 @@ impl Session {
         let waiting = WaitPolicy::until(mortar_sys::now() + CLOSE_TIMEOUT);
         if let Err(error) = self.call_with_policy(call, &waiting) {
             tracing::info!(
-                "the primary did not confirm the session close; the session will expire instead: \
-                 {error}"
+                "the primary did not confirm the session close; the session will go silent \
+                 instead: {error}"
             );
         }
         self.closing.store(true, Ordering::Release);
@@ -448,7 +472,6 @@ impl Session {
 }
 
 fn session_close() -> Op {
-    use mortar_proto::data::{SessionClose, op};
     Op {
         op: Some(op::Op::SessionClose(SessionClose {})),
     }

@@ -34,6 +34,8 @@ pub trait Simulator: Sync {
     ) -> rustix::io::Result<()>;
     /// Implements [`crate::status_of_thread`].
     fn status_of_thread(&self, thread: u32) -> io::Result<String>;
+    /// Implements [`crate::title_of_process`].
+    fn title_of_process(&self, process: u32) -> io::Result<String>;
     /// Implements [`crate::net::listen`].
     fn listen(&self, address: SocketAddr) -> io::Result<Box<dyn Listener>>;
     /// Implements [`crate::net::TcpStream::connect`].

@@ -59,6 +59,21 @@ pub fn runtime(name: &str, workers: usize) -> io::Result<Runtime> {
 pub fn status_of_thread(thread: u32) -> io::Result<String> {
     match simulator() {
         Some(simulator) => simulator.status_of_thread(thread),
-        None => std::fs::read_to_string(format!("/proc/{thread}/status")),
+        // The name of a process may contain any byte.
+        None => std::fs::read(format!("/proc/{thread}/status"))
+            .map(|it| String::from_utf8_lossy(&it).into_owned()),
     }
+}
+
+/// Returns the first word of the command line of `process`.
+///
+/// # Errors
+/// Fails if `/proc` does not show the process.
+pub fn title_of_process(process: u32) -> io::Result<String> {
+    if let Some(simulator) = simulator() {
+        return simulator.title_of_process(process);
+    }
+    let line = std::fs::read(format!("/proc/{process}/cmdline"))?;
+    let title = line.split(|it| *it == 0).next().unwrap_or_default();
+    Ok(String::from_utf8_lossy(title).into_owned())
 }

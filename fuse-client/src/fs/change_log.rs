@@ -194,7 +194,10 @@ impl Fs {
             return log.send_in_order(call, send);
         }
         self.flush_buffers_of(call.caller, session)?;
-        if let [data::Op { op: Some(op) }] = &call.ops[..] {
+        if let [data::Op { op: Some(op) }] = &call.ops[..]
+            // A primary may refuse the change of a service, which would lose the log of all programs.
+            && call.precondition.is_none_or(|it| it.claims().is_empty())
+        {
             for _ in 0..ATTEMPTS_MAX {
                 call.precondition.map_or(Ok(()), |it| it.check())?;
                 match self.try_log(&log, op, &call) {

@@ -23,7 +23,7 @@ use fuse_client::fs::{AddOutcome, DirSink, Entry, Interrupt, ListedEntry, Recall
 use fuse_client::kernel::{Operation, Reply, Request, Responder};
 use fuse_client::options::{CommandLine, MountOptions};
 use mortar_common::FsError;
-use mortar_proto::data::Caller;
+use mortar_proto::data::{Caller, ClaimRef};
 use mortar_sys::Mutex;
 
 use crate::os::Host;
@@ -133,6 +133,13 @@ impl App {
     /// Starts another application on the same mount.
     pub fn fork(&self) -> App {
         App::new(&self.mount)
+    }
+
+    /// Starts another application on the same mount, as `mortar lock` does under `claim`.
+    pub fn fork_service(&self, claim: ClaimRef) -> App {
+        let (supervisor, service) = (self.fork(), self.fork());
+        crate::os::supervise(service.pid, supervisor.pid, claim.to_title());
+        service
     }
 
     /// Makes the system call in progress give up as soon as the client notices.

@@ -10,6 +10,7 @@ mod client_restarts;
 mod crashes;
 mod disasters;
 mod failovers;
+mod former_holders;
 mod geo;
 mod links;
 mod losses;
@@ -125,6 +126,7 @@ pub fn all() -> impl Iterator<Item = &'static Scenario> {
         crashes::ALL,
         disasters::ALL,
         failovers::ALL,
+        former_holders::ALL,
         geo::ALL,
         links::ALL,
         losses::ALL,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mortar_proto::control::claims_client::ClaimsClient;
-use mortar_proto::control::{ClaimId, ClaimList, ClaimReply, Empty};
+use mortar_proto::control::{ClaimId, ClaimList, ClaimReply, Empty, FenceReply};
 use mortar_proto::registry::Claim;
 use tokio::sync::watch;
 use tonic::transport::Channel;
@@ -20,6 +20,8 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(4);
 /// Timeout for the reply to a renewal. A peer needs one second to detect that no other peer
 /// responds.
 const RENEWAL_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Timeout for fencing the former holders of a lock. The peer waits almost 5 s for one that is silent.
+const FENCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before retrying a failed renewal.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Number of renewals per TTL.
@@ -86,6 +88,35 @@ impl PoolClient {
             ClaimReply { is_taken: true, .. } => Ok(Err(reply.why)),
             ClaimReply { .. } => Err(Failure(reply.why)),
         }
+    }
+
+    /// Makes the primaries refuse the changes of earlier holders of the lock `name`, which this process
+    /// has taken with the claim `id`. Returns `None` if the peer's release cannot do that.
+    pub async fn fence_former_holders(
+        &self,
+        name: &str,
+        id: u64,
+    ) -> Result<Option<FenceReply>, Failure> {
+        let claim = Claim {
+            id,
+            name: name.to_owned(),
+            ..Claim::default()
+        };
+        let fence = async |client: &mut ClaimsClient<Channel>| {
+            match client.fence_former_holders(claim.clone()).await {
+                Ok(reply) => Ok(reply.map(Some)),
+                // In a secured pool, an older release denies the methods that it does not know.
+                Err(it) if matches!(it.code(), Code::Unimplemented | Code::PermissionDenied) => {
+                    Ok(Response::new(None))
+                }
+                Err(status) => Err(status),
+            }
+        };
+        let mut patient = PoolClient {
+            timeout: FENCE_TIMEOUT,
+            ..self.clone()
+        };
+        patient.call_with_failover(fence).await
     }
 
     /// Releases the lease requested by the last `acquire` call, if that call was cancelled or

@@ -7,6 +7,7 @@ use std::os::fd::AsRawFd;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use mortar_proto::data::ClaimRef;
 use rustix::io::{FdFlags, fcntl_setfd, ioctl_fionbio};
 use rustix::process::{Signal, WaitOptions, getpid, set_child_subreaper, wait};
 use tokio::process::{Child, Command};
@@ -21,7 +22,7 @@ const TICK: Duration = Duration::from_millis(100);
 /// The supervisor kills the service after the TTL divided by this value passes without a heartbeat.
 const HEARTBEAT_TIMEOUT_DIVISOR: u32 = 4;
 /// Percentage of the TTL without a renewal at which the service gets SIGTERM.
-const STOP_PERCENT: u128 = 60;
+pub const STOP_PERCENT: u128 = 60;
 /// Percentage of the TTL without a renewal at which the service gets SIGKILL.
 const KILL_PERCENT: u128 = 85;
 
@@ -45,7 +46,9 @@ impl Service {
     /// Starts the command `argv` of `mortar lock` under a supervisor process. The supervisor kills
     /// the command if this process sends no heartbeat for a quarter of the lock's `ttl`. Also makes
     /// this process a subreaper, so that it adopts the command if the supervisor dies.
-    pub fn start(argv: &[OsString], ttl: Duration) -> io::Result<Self> {
+    ///
+    /// The supervisor's title shows `claim`, so that mounts tie the command's changes to it.
+    pub fn start(argv: &[OsString], ttl: Duration, claim: Option<ClaimRef>) -> io::Result<Self> {
         // If the supervisor is killed, this process inherits its children.
         set_child_subreaper(Some(getpid()))?;
         let before = Descendants::find()?;
@@ -55,6 +58,9 @@ impl Service {
         ioctl_fionbio(&pipe, true)?;
         fcntl_setfd(&reader, FdFlags::empty())?;
         let mut command = Command::new("/proc/self/exe");
+        if let Some(claim) = claim {
+            command.arg0(claim.to_title());
+        }
         command.arg(supervisor::COMMAND);
         command.arg(reader.as_raw_fd().to_string());
         command.arg((ttl / HEARTBEAT_TIMEOUT_DIVISOR).as_millis().to_string());

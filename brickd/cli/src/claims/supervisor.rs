@@ -3,6 +3,9 @@
 //! The supervisor is a subreaper: it adopts the command's orphans and exits only after the last
 //! descendant. `mortar lock` sends it heartbeats and signals through a pipe. When the heartbeats
 //! stop, it kills all descendants before the lock can expire.
+//!
+//! It therefore stays an ancestor of all these processes. By its name and title, a mount knows under
+//! which claim they run.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -13,6 +16,7 @@ use std::os::unix::process::CommandExt;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use mortar_proto::claims::SUPERVISOR_NAME;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{Errno, FdFlags, fcntl_setfd};
 use rustix::process::{Pid, Signal, WaitOptions, getpid, set_child_subreaper, wait};
@@ -99,6 +103,7 @@ fn prepare(pipe: RawFd) -> io::Result<(OwnedFd, UnixStream)> {
     let pipe = unsafe { OwnedFd::from_raw_fd(pipe) };
     fcntl_setfd(&pipe, FdFlags::CLOEXEC)?;
     set_child_subreaper(Some(getpid()))?;
+    std::fs::write("/proc/self/comm", SUPERVISOR_NAME)?;
     Descendants::find()?;
     let (wakeups, wake) = UnixStream::pair()?;
     wakeups.set_nonblocking(true)?;

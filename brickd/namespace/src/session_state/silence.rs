@@ -1,6 +1,6 @@
 //! Silent sessions. A session that times out keeps its file locks, opens and reply cache, until its
 //! client resumes it or somebody needs what it holds. It then ends as a whole, because its client
-//! would not learn of the loss of a single lock.
+//! would not learn of the loss of a single lock. Only the lock of a fenced service ends alone.
 //!
 //! Each request carries the number of silences that its client knows of. So a request that was
 //! delayed in the network stays refused after the resume.
@@ -122,14 +122,13 @@ impl SessionTable {
             .collect()
     }
 
-    /// Returns a silent session that has a lock on `file` which conflicts with `lock`.
-    pub fn silent_rival(&self, file: Gfid, lock: &Lock) -> Option<SessionId> {
+    /// Returns a lock of a silent session on `file` that conflicts with `lock`.
+    pub fn silent_rival(&self, file: Gfid, lock: &Lock) -> Option<Lock> {
         self.locks
             .on(file)
             .iter()
-            .filter(|held| conflict(held, lock))
-            .map(|held| SessionId(held.session))
-            .find(|it| self.is_silent(*it))
+            .find(|held| conflict(held, lock) && self.is_silent(SessionId(held.session)))
+            .copied()
     }
 
     /// Returns the unlinked files that only silent sessions have open, those of the oldest session first.

@@ -42,7 +42,9 @@ impl Requirement {
             | ("Clients", "KeepAlive")
             | ("Security", "Enroll")
             | ("Claims", "List") => Requirement::Client,
-            ("Claims", "Take" | "Renew" | "Release") => Requirement::AnyVolume(Right::ReadWrite),
+            ("Claims", "Take" | "Renew" | "Release" | "FenceFormerHolders" | "FenceOnPeer") => {
+                Requirement::AnyVolume(Right::ReadWrite)
+            }
             ("Admin", "GetView") => Requirement::AnyVolume(Right::Admin),
             // The other commands choose directories on the peers, or delete the volume.
             (

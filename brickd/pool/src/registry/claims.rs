@@ -13,7 +13,11 @@
 //! With two voters, neither can end a claim without the other. While one is down, the other
 //! therefore confirms renewals from its local state, so a service survives the loss of the other
 //! host. No lock changes hands until both are up.
+//!
+//! Stopping a former holder does not stop what it has written already. `claims/fences.rs` does.
 
+mod confirmations;
+mod fences;
 mod renewals;
 mod serve;
 
@@ -23,7 +27,7 @@ use std::time::Duration;
 use mortar_common::ids::random_id;
 use mortar_proto::control::claims_client::ClaimsClient;
 use mortar_proto::control::{ClaimId, ClaimReply};
-use mortar_proto::registry::{Command, EndClaim, command::What};
+use mortar_proto::registry::{Claim, Command, EndClaim, command::What};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::Inner;
@@ -32,6 +36,7 @@ use super::generations::GenerationStatus;
 use super::node::Node;
 use super::propose::{LEADER_POLL_MS, confirm_leadership, forwarded_request};
 use super::types::Change;
+pub use confirmations::Confirmations;
 pub use renewals::RenewalTracker;
 pub use serve::ClaimsService;
 
@@ -174,6 +179,24 @@ impl Inner {
         self: &Arc<Self>,
         id: u64,
     ) -> Result<ClaimReply, RegistryError> {
+        let claims = self.claims_without_quorum().await?;
+        if !claims.iter().any(|claim| claim.id == id) {
+            return Err(RegistryError::NoQuorum {
+                reachable: 1,
+                voters: 2,
+            });
+        }
+        Ok(ClaimReply {
+            held: true,
+            why: "the other peer is unreachable; this lock or group membership cannot pass to \
+                  another holder until that peer is back"
+                .to_owned(),
+            is_taken: false,
+        })
+    }
+
+    /// Returns the claims in the local Raft log, if the pool has two voters and the other is unreachable.
+    async fn claims_without_quorum(self: &Arc<Self>) -> Result<Vec<Claim>, RegistryError> {
         let (reachable, voters) = self.count_voters().await;
         let generation_status = self.node().map(|node| node.generation_tracker.get());
         if let Some(GenerationStatus::Superseded(newer)) = generation_status {
@@ -181,16 +204,10 @@ impl Inner {
         }
         let newest = self.node().map(|node| {
             let state = node.state_with_uncommitted(&self.instance().applied);
-            state.view.claims.iter().any(|claim| claim.id == id)
+            state.view.claims.clone()
         });
         match (reachable, voters, newest) {
-            (1, 2, Some(true)) => Ok(ClaimReply {
-                held: true,
-                why: "the other peer is unreachable; this lock or group membership cannot pass to \
-                     another holder until that peer is back"
-                    .to_owned(),
-                is_taken: false,
-            }),
+            (1, 2, Some(claims)) => Ok(claims),
             _ if 2 * reachable > voters => Err(RegistryError::NoLeader { reachable, voters }),
             _ => Err(RegistryError::NoQuorum { reachable, voters }),
         }

@@ -505,10 +505,18 @@ impl Replica {
     }
 
     /// Returns whether an operation may reach its file through a stale dentry, because another
-    /// session has just unlinked or renamed that file.
+    /// session has just unlinked or renamed that file. Older renames are forgotten, so an overdue
+    /// truncation by name is always suspect.
     fn may_use_stale_dentry(&self, operation: &Operation<'_>) -> bool {
-        self.invalidated_dentries
-            .may_be_stale(operation.op, operation.requester(), now_ms())
+        let truncates_by_name = || {
+            let op = operation.op.op.as_ref();
+            matches!(op, Some(OpKind::Open(it)) if it.truncate && !it.unnamed)
+                || matches!(op, Some(OpKind::Setattr(it)) if it.size.is_some() && it.by_name)
+        };
+        operation.request.is_overdue && truncates_by_name()
+            || self
+                .invalidated_dentries
+                .may_be_stale(operation.op, operation.requester(), now_ms())
     }
 
     /// Calls `plan` with the planner's inputs for an operation that has no client and holds the

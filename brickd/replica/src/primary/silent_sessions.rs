@@ -6,13 +6,16 @@ use std::sync::atomic::Ordering;
 
 use brickd_namespace::plan::{self, Context};
 use brickd_namespace::session_state::{Need, SessionTable};
-use mortar_common::SessionId;
+use mortar_common::{Gfid, SessionId};
+use mortar_proto::claims::ClaimStanding;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op;
-use mortar_proto::data::{GetLock, Object, Request, SetLock, SilenceStep};
+use mortar_proto::data::{
+    ClaimRef, GetLock, Lock, LockStep, LockType, Object, Request, SetLock, SilenceStep,
+};
 use mortar_proto::quota::Resource;
 use mortar_proto::registry::Quotas;
-use mortar_proto::wire::LEVEL_SILENT_SESSIONS;
+use mortar_proto::wire::{LEVEL_CLAIM_FENCES, LEVEL_SILENT_SESSIONS};
 use mortar_sys::now_ms;
 use tracing::{debug, info};
 
@@ -111,11 +114,6 @@ impl Replica {
         self: &Arc<Self>,
         operation: &Operation<'_>,
     ) -> Result<(), NotServed> {
-        let end_all = |need, next: &dyn Fn(&SessionTable) -> Option<SessionId>| {
-            std::iter::from_fn(|| next(&self.lock_session_state()))
-                .try_for_each(|it| self.end_silent_session(it, need))
-                .map_err(NotServed::without_effect)
-        };
         if let Some(
             Op::Setlock(SetLock {
                 gfid: Some(file),
@@ -128,15 +126,46 @@ impl Replica {
             }),
         ) = &operation.op.op
         {
-            end_all(Need::Lock, &|it| it.silent_rival(*file, lock))?;
+            std::iter::from_fn(|| self.lock_session_state().silent_rival(*file, lock))
+                .try_for_each(|held| self.break_silent_lock(*file, held))
+                .map_err(NotServed::without_effect)?;
         }
         if let Some(Op::SessionOpen(_)) = &operation.op.op {
-            end_all(Need::Table, &|it| {
-                it.silent_sessions()
-                    .first()
-                    .copied()
-                    .filter(|_| !it.can_add_session())
-            })?;
+            let oldest_if_full = |table: &SessionTable| {
+                let oldest = table.silent_sessions().first().copied();
+                oldest.filter(|_| !table.can_add_session())
+            };
+            std::iter::from_fn(|| oldest_if_full(&self.lock_session_state()))
+                .try_for_each(|it| self.end_silent_session(it, Need::Table))
+                .map_err(NotServed::without_effect)?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the service lock `claim` is still held. May wait for the registry.
+    pub fn standing_of(&self, claim: ClaimRef) -> ClaimStanding {
+        self.ports.standing_of(claim)
+    }
+
+    /// Removes the lock `held` of a silent session from `file`. As a rule that ends the session, so that its
+    /// client fences the holder. But all primaries fence a service whose claim has ended, so its mount
+    /// keeps the locks and data of other programs.
+    fn break_silent_lock(self: &Arc<Self>, file: Gfid, held: Lock) -> Result<(), NotServed> {
+        let session = SessionId(held.session);
+        let is_fenced = |claim| matches!(self.standing_of(claim), ClaimStanding::Ended);
+        if self.min_peer_level() < LEVEL_CLAIM_FENCES || !held.claim.is_some_and(is_fenced) {
+            return self.end_silent_session(session, Need::Lock);
+        }
+        let unlock = Step::Lock(LockStep {
+            gfid: Some(file),
+            lock: Some(Lock {
+                r#type: LockType::LockUnlock.into(),
+                ..held
+            }),
+            ..LockStep::default()
+        });
+        if self.run_internal_step(&unlock, |it| it.is_silent(session))? {
+            info!(%session, %file, "releasing a file lock of a service that has lost its service lock");
         }
         Ok(())
     }

@@ -13,7 +13,7 @@ use mortar_sys::now_ms;
 
 use super::incarnation::{SessionIncarnation, SlotGuard};
 use super::route::BrickSearch;
-use super::{Call, CallReply, Idempotency, Journal, Precondition};
+use super::{Call, CallReply, Idempotency, Journal, Precondition, RECHECK_AFTER_MS};
 use super::{IdleConnection, OPEN_POLL_INTERVAL, Session, WaitPolicy};
 use crate::connection::{Connection, ConnectionError};
 use crate::view::{BrickAddress, SetView, Volume};
@@ -103,9 +103,13 @@ impl Session {
                 Requester::Mirror(token) => token,
                 Requester::Client | Requester::ReplicaSet => 0,
             },
+            claims: call
+                .precondition
+                .filter(|_| call.idempotency.is_change())
+                .map_or_else(Vec::new, Precondition::claims),
             ..Default::default()
         };
-        let mut attempts = Attempts::of(call.idempotency);
+        let mut attempts = Attempts::of(call.idempotency, call.precondition);
         if slot.is_some() {
             assign_session_and_slot(&mut request, &incarnation, slot.as_ref());
             (request.again, attempts.outcome_unknown) = (true, true);
@@ -118,7 +122,7 @@ impl Session {
                 }
                 // Read first, so that the check is at least as new as the last resume.
                 request.silences = incarnation.silences();
-                call.precondition.map_or(Ok(()), Precondition::check)?;
+                attempts.check_precondition()?;
                 if slot.is_none() {
                     slot = take_slot(&incarnation, call.idempotency, waiting)?;
                     assign_session_and_slot(&mut request, &incarnation, slot.as_ref());
@@ -144,7 +148,9 @@ impl Session {
                 self.lease_cache().reset(now_ms());
             }
             match outcome {
-                Ok(SendOutcome::Silent(silences)) => silent = Some(silences),
+                Ok(SendOutcome::Silent(silences)) => {
+                    (silent, request.is_overdue) = (Some(silences), true);
+                }
                 Ok(SendOutcome::Replied(answer)) => {
                     match call.journal {
                         Some(journal) if answer.is_refusal() => journal.clear(),
@@ -181,7 +187,8 @@ impl Session {
                         return Err(FsError::Io);
                     }
                     incarnation = self.incarnation();
-                    attempts = Attempts::of(call.idempotency);
+                    request.is_overdue |= matches!(outcome, SendOutcome::Expired);
+                    attempts = Attempts::of(call.idempotency, call.precondition);
                 }
                 Err(FsError::NotConnected) if self.view.is_retired(self.set) => {
                     return match attempts.may_apply_twice() {
@@ -218,7 +225,7 @@ impl Session {
         incarnation: &SessionIncarnation,
         request: &mut Request,
         payload: &[u8],
-        (attempts, search): (&mut Attempts, &mut BrickSearch),
+        (attempts, search): (&mut Attempts<'_>, &mut BrickSearch),
         waiting: &WaitPolicy,
     ) -> Result<SendOutcome, FsError> {
         loop {
@@ -249,7 +256,7 @@ impl Session {
                     && self.check_wait(waiting).is_ok()
             };
             let message = (&mut *request, payload);
-            match self.exchange(&set, &brick, incarnation, message, attempts, &keep_waiting) {
+            match self.exchange(&set, &brick, incarnation, message, attempts, &keep_waiting)? {
                 Ok((reply, payload)) => match reply.status() {
                     ReplyStatus::ReplyOk => {
                         self.callbacks.record_use();
@@ -343,35 +350,38 @@ impl Session {
     /// If the reused connection is broken, resends the request on a new connection, flagged as a
     /// retransmission, and records in `attempts` that the brick may already have executed the
     /// request. A `SessionOpen` request is not resent.
+    ///
+    /// The outer error is that of the request's precondition.
     fn exchange(
         &self,
         set: &SetView,
         brick: &BrickAddress,
         incarnation: &SessionIncarnation,
         (request, payload): (&mut Request, &[u8]),
-        attempts: &mut Attempts,
+        attempts: &mut Attempts<'_>,
         keep_waiting: &dyn Fn() -> bool,
-    ) -> Result<(Reply, Bytes), ConnectionError> {
+    ) -> Result<Result<(Reply, Bytes), ConnectionError>, FsError> {
         let should_cancel = || !keep_waiting();
         request.layout_version = set.layout_version;
         while let Some(mut idle) = self.take_idle(brick, incarnation.id()) {
+            attempts.recheck_if_late()?;
             let outcome = attempts.send(&mut idle.connection, (request, payload), &should_cancel);
             request.again = true;
             match outcome {
                 Ok(answer) => {
                     self.keep_idle(idle);
-                    return Ok(answer);
+                    return Ok(Ok(answer));
                 }
                 Err(lost @ ConnectionError::Cancelled { .. }) => {
                     if idle.connection.is_relayed() {
                         // The other idle connections use the same relay.
                         self.drop_idle(brick);
                     }
-                    return Err(lost);
+                    return Ok(Err(lost));
                 }
                 Err(lost) if opens_session(request) => {
                     self.drop_idle(brick);
-                    return Err(lost);
+                    return Ok(Err(lost));
                 }
                 // The brick went down, possibly after executing the request. Its other idle
                 // connections are dead too.
@@ -382,10 +392,16 @@ impl Session {
                 }
             }
         }
-        let mut connection = self.connect(set, brick, incarnation.id(), &should_cancel)?;
+        let mut connection = match self.connect(set, brick, incarnation.id(), &should_cancel) {
+            Ok(connection) => connection,
+            Err(lost) => return Ok(Err(lost)),
+        };
+        attempts.recheck_if_late()?;
         let outcome = attempts.send(&mut connection, (request, payload), &should_cancel);
         request.again = true;
-        let answer = outcome?;
+        let Ok(answer) = outcome else {
+            return Ok(outcome);
+        };
         if answer.0.status() == ReplyStatus::ReplyOk {
             self.caches.record_served(connection.page_caches());
         }
@@ -395,7 +411,7 @@ impl Session {
             session: incarnation.id(),
             used_at: mortar_sys::now(),
         });
-        Ok(answer)
+        Ok(Ok(answer))
     }
 
     fn record_redirect(&self, brick: &BrickAddress, reply: &Reply, search: &mut BrickSearch) {
@@ -452,7 +468,7 @@ impl EndReason {
 
 /// The retry state of a request in the current incarnation of the session.
 #[derive(Default)]
-pub(super) struct Attempts {
+pub(super) struct Attempts<'a> {
     /// Whether an attempt was sent whose outcome is unknown.
     outcome_unknown: bool,
     /// The kind of request; `None` while the session is set up.
@@ -461,13 +477,35 @@ pub(super) struct Attempts {
     denied_since: Option<Instant>,
     /// The number of relayed attempts that got no reply in time.
     relay_timeouts: u32,
+    precondition: Option<&'a dyn Precondition>,
+    /// When the precondition last held.
+    checked_ms: u64,
 }
 
-impl Attempts {
-    fn of(idempotency: Idempotency) -> Self {
+impl<'a> Attempts<'a> {
+    fn of(idempotency: Idempotency, precondition: Option<&'a dyn Precondition>) -> Self {
         Attempts {
             effect: Some(idempotency),
+            precondition,
             ..Attempts::default()
+        }
+    }
+
+    fn check_precondition(&mut self) -> Result<(), FsError> {
+        if let Some(precondition) = self.precondition {
+            precondition.check()?;
+            self.checked_ms = now_ms();
+        }
+        Ok(())
+    }
+
+    /// While a change is blocked, another replica set may give away the lock that protects it.
+    fn recheck_if_late(&mut self) -> Result<(), FsError> {
+        let is_late = self.effect.is_some_and(Idempotency::is_change)
+            && now_ms() >= self.checked_ms + RECHECK_AFTER_MS;
+        match is_late {
+            true => self.check_precondition(),
+            false => Ok(()),
         }
     }
 

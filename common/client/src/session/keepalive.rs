@@ -16,7 +16,7 @@ use super::{Session, WaitPolicy};
 use crate::connection::Connection;
 use crate::view::{BrickAddress, SetView};
 
-/// Keepalive interval. A session expires after about 8 s of silence, so seven keepalives may be
+/// Keepalive interval. A session goes silent after about 8 s without one, so seven keepalives may be
 /// lost.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Keepalive interval while no primary replies, to discover the new one quickly.

@@ -356,6 +356,13 @@ impl OpenState {
         held.is_some_and(|held| held.locks.iter().any(|lock| lock.is_of(owner, kind)))
     }
 
+    /// Returns whether a lock on `gfid` was taken through `handle`.
+    pub fn holds_lock_through(&self, gfid: Gfid, handle: u64) -> bool {
+        let state = self.lock();
+        let held = state.held.get(&gfid);
+        held.is_some_and(|held| held.locks.iter().any(|it| it.holder.handle == handle))
+    }
+
     /// Removes and returns the records of the locks of type `kind` that `owner` holds on `gfid`.
     pub fn take_locks_of(&self, gfid: Gfid, owner: u64, kind: LockKind) -> Vec<HeldLock> {
         self.take_locks(gfid, |lock| lock.is_of(owner, kind))
@@ -479,6 +486,13 @@ impl OpenTable {
             .filter(|it| is_selected(it.set))
             .flat_map(|it| &it.locks)
             .for_each(|lock| self.suspects.add(lock));
+    }
+
+    /// Returns the holders of the locks in the replica sets `sets`.
+    pub fn lock_holders_in(&self, sets: &[SetIndex]) -> Vec<mount::Holder> {
+        let state = self.lock();
+        let files = state.held.values().filter(|it| sets.contains(&it.set));
+        files.flat_map(|it| &it.locks).map(|it| it.holder).collect()
     }
 
     /// Records the quota of `gfid`, whose open the primary has lost.

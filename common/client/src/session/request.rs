@@ -6,7 +6,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use mortar_common::FsError;
 use mortar_common::placement::SetIndex;
-use mortar_proto::data::{Caller, Logged, Op, Result as OpResult, SplitWork};
+use mortar_proto::data::{Caller, ClaimRef, Logged, Op, Result as OpResult, SplitWork};
 
 use super::{IncarnationNumber, Journal, Requester};
 
@@ -26,8 +26,23 @@ pub enum Idempotency {
     NonIdempotent,
 }
 
+impl Idempotency {
+    /// Returns whether other clients can see the effect of the request.
+    pub fn is_change(self) -> bool {
+        match self {
+            Idempotency::Read | Idempotency::Repeatable => false,
+            Idempotency::Overwrites | Idempotency::NonIdempotent => true,
+        }
+    }
+}
+
+/// A [`Precondition`] is checked again before a transmission that is this much later. The sum of this,
+/// the time after which a session is in doubt, and the time for which TCP retransmits, must not exceed
+/// the session timeout.
+pub const RECHECK_AFTER_MS: u64 = 400;
+
 /// A condition that is checked before a call is first sent, and again before it is retried in a new
-/// or resumed session.
+/// or resumed session, or after a delay.
 pub trait Precondition: fmt::Debug + Sync {
     /// Checks that the call may be sent. Runs with no mutex held, but possibly with a request
     /// slot, so it should send only reads.
@@ -35,6 +50,9 @@ pub trait Precondition: fmt::Debug + Sync {
     /// # Errors
     /// The error with which the call fails.
     fn check(&self) -> Result<(), FsError>;
+
+    /// Returns the service locks under which the call makes its change. The primary checks those.
+    fn claims(&self) -> Vec<ClaimRef>;
 }
 
 /// A request to send: a list of operations and the data of its writes.

@@ -3,11 +3,12 @@
 
 use mortar_client::records::Kept;
 use mortar_client::session::LossCount;
-use mortar_common::FsError;
 use mortar_common::placement::SetIndex;
+use mortar_common::{FsError, ProjectId};
 use mortar_proto::mount;
 use mortar_sys::Mutex;
 
+use crate::fs::locking::service_locks::Origin;
 use crate::fs::{FsResult, InFlight};
 
 /// The stored state of one handle.
@@ -20,15 +21,15 @@ impl HandleRecord {
     }
 
     pub(super) fn get(&self) -> mount::Handle {
-        **self.0.lock()
+        mount::Handle::clone(&self.0.lock())
     }
 
-    pub(super) fn in_era(self, era: u32, project: mortar_common::ProjectId) -> Self {
-        if (era, project.0) != (0, 0) {
-            self.0
-                .lock()
-                .update(|it| (it.open_era, it.project) = (era, project.0));
-        }
+    /// Records who has opened a file, and its era and quota at that time.
+    pub(super) fn opened_by(self, opener: Origin, era: u32, project: ProjectId) -> Self {
+        self.0.lock().update(|it| {
+            (it.opener, it.claims) = (Some(opener.process), opener.claims);
+            (it.open_era, it.project) = (era, project.0);
+        });
         self
     }
 

@@ -8,11 +8,11 @@
 //! - A request that was in flight is not retried in the next session (`lock_fence.rs`). A grant that
 //!   arrives late is lost too.
 //! - The process that took the lock cannot change any other file or directory entry until it closes
-//!   the handle (`lock_fence.rs`).
+//!   the handle (`lock_fence.rs`). Its dirty pages in other files are discarded (`lost_mappings.rs`).
 //! - The file's cached pages are invalidated. Access to a mapping raises SIGBUS.
 
 use std::collections::hash_map::Entry;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -31,6 +31,7 @@ use crate::fs::page_cache::range_changes::RangeChanges;
 use crate::fs::{FsResult, PageCacheMode};
 use mortar_client::records::{Kept, Store};
 use mortar_client::session::open_state::LostLocks;
+use mortar_proto::data::ClaimRef;
 use mortar_proto::mount;
 
 /// The state of an open file handle.
@@ -57,7 +58,12 @@ pub struct File {
     pub open_era: u32,
     /// The quota of the file at the open.
     pub project: mortar_common::ProjectId,
-
+    /// The process that has opened the file; if it is read-only, the thread. An older client has not recorded it.
+    pub opener: Option<u32>,
+    /// The service locks of that process, if the file is writable. Every change through the handle needs them.
+    pub claims: Vec<ClaimRef>,
+    /// The number of invalidations in progress that must discard the file's dirty pages.
+    pub discards: AtomicU32,
     /// Set if the file was opened without a request.
     pub local_open: OnceLock<LocalOpen>,
     /// The start of the file, prefetched by the open.
@@ -108,15 +114,16 @@ pub struct PrefetchedData {
 impl File {
     /// Creates the state of a file handle. `head` is the start of the file, if the open prefetched it.
     pub fn new(record: HandleRecord, head: Option<PrefetchedData>) -> Self {
-        let (gfid, flags) = (
-            record.get().object.unwrap_or_default(),
-            record.get().flags(),
-        );
+        let stored = record.get();
+        let (gfid, flags) = (stored.object.unwrap_or_default(), stored.flags());
         File {
             gfid,
             locks_lost: Arc::default(),
-            open_era: record.get().open_era,
-            project: mortar_common::ProjectId(record.get().project),
+            open_era: stored.open_era,
+            project: mortar_common::ProjectId(stored.project),
+            opener: stored.opener,
+            claims: stored.claims,
+            discards: AtomicU32::new(0),
             pages: match flags & libc::O_DIRECT {
                 0 => PageCacheMode::Keep,
                 _ => PageCacheMode::Direct,
@@ -306,7 +313,7 @@ impl Handles {
 
     /// Restores a predecessor's handle of `node`, and returns it if that is a file.
     pub fn inherit(&self, kept: Kept<mount::Handle>, node: NodeId) -> Option<Arc<File>> {
-        let (handle, record) = (*kept, HandleRecord::new(kept));
+        let (handle, record) = (mount::Handle::clone(&kept), HandleRecord::new(kept));
         if handle.flags.is_none() {
             self.add_dir(record, node, DirCursor::default());
             return None;
@@ -357,6 +364,11 @@ impl Handles {
         let files = self.files.read();
         let inode = files.by_object.get(&gfid);
         inode.map_or_else(Vec::new, |it| it.files.clone())
+    }
+
+    /// Returns all open file handles.
+    pub fn all_files(&self) -> Vec<Arc<File>> {
+        self.files.read().by_handle.values().cloned().collect()
     }
 
     /// Discards the data that the opens of `gfid` have prefetched.

@@ -13,6 +13,7 @@ use super::handles::{File, PrefetchedData};
 use crate::cache::{Attrs, NodeId, PageCacheState};
 use crate::fs::coherence::syscall_retries::Cause;
 use crate::fs::locking::lock_fence::NeededLocks;
+use crate::fs::locking::service_locks::Origin;
 use crate::fs::{
     Fs, FsResult, KillSetId, is_unprivileged, may_have_been_applied, target_object, uninterruptible,
 };
@@ -114,7 +115,7 @@ impl Fs {
             && let Some((open, object)) = session.open_locally(gfid)
             && let Some(attrs) = self.inodes.update_attrs(&object, asked_at)
         {
-            let opened = self.finish_open(&session, (node, gfid), &attrs, flags, None);
+            let opened = self.finish_open(caller, &session, (node, gfid), &attrs, flags, None);
             self.handles
                 .file(opened.handle)?
                 .local_open
@@ -128,7 +129,7 @@ impl Fs {
             && let Some(attrs) =
                 logged_file(&session, gfid).and_then(|it| self.inodes.update_attrs(&it, asked_at))
         {
-            return Ok(self.finish_open(&session, (node, gfid), &attrs, flags, None));
+            return Ok(self.finish_open(caller, &session, (node, gfid), &attrs, flags, None));
         }
         let (first, effect) = if truncate || registration == Registration::Needed {
             let kill_suidgid = truncate && kill.resolve(|| is_unprivileged(&caller));
@@ -189,7 +190,7 @@ impl Fs {
             .update_attrs(&object, reply.sent_at)
             .ok_or(FsError::Io)?;
         let prefetched = prefetched_data(&reply, &attrs);
-        Ok(self.finish_open(&session, (node, gfid), &attrs, flags, prefetched))
+        Ok(self.finish_open(caller, &session, (node, gfid), &attrs, flags, prefetched))
     }
 
     /// Repeats the open of `gfid` on the primary if the first one may have been lost with its
@@ -252,6 +253,7 @@ impl Fs {
     /// page cache and what must be invalidated before the reply.
     pub(in crate::fs) fn finish_open(
         &self,
+        caller: Caller,
         session: &Session,
         (node, gfid): (NodeId, Gfid),
         attrs: &Attrs,
@@ -292,10 +294,17 @@ impl Fs {
         };
         let prefetched = prefetched.filter(|_| !direct);
         let flags = flags | if direct { libc::O_DIRECT } else { 0 };
+        let opener = match flags & libc::O_ACCMODE {
+            libc::O_RDONLY => Origin {
+                process: caller.pid,
+                claims: Vec::new(),
+            },
+            _ => self.origin_of(caller),
+        };
         let file = File::new(
             self.handles
                 .new_record(gfid, Some(flags), session.loss_count())
-                .in_era(self.router.open_era(), attrs.project),
+                .opened_by(opener, self.router.open_era(), attrs.project),
             prefetched,
         );
         let handle = self.handles.add_file(file, attrs.size);
@@ -321,6 +330,12 @@ impl Fs {
         let file = self.handles.file(handle)?;
         let session = self.session_of(file.gfid)?;
         let opens = session.open_state();
+        if opens.holds_lock(file.gfid, owner, LockKind::LockPosix) {
+            self.prepare_unlock(uninterruptible(caller), &session)?;
+        }
+        if file.check_locks().is_err() {
+            self.discard_pages_of_holders(caller, handle);
+        }
         let incarnation = session.incarnation_number();
         // Remove the local records before the locks are released; see `Fs::unlock`.
         let taken = opens.take_locks_of(file.gfid, owner, LockKind::LockPosix);
@@ -357,21 +372,26 @@ impl Fs {
         }
     }
 
-    /// Returns whether [`Fs::release`] may have to send an unlock.
+    /// Returns whether [`Fs::release`] may have to send an unlock, or to wait for the kernel.
     pub fn release_may_unlock(&self, handle: u64) -> bool {
         // The record of each lock shares this flag, also while a failing unlock has taken it.
         let file = self.handles.file(handle);
-        file.is_ok_and(|it| std::sync::Arc::strong_count(&it.locks_lost) > 1)
+        file.is_ok_and(|it| {
+            std::sync::Arc::strong_count(&it.locks_lost) > 1 || it.locks_lost.is_set()
+        })
     }
 
     /// Closes a file handle after its last descriptor is closed, and releases all locks taken
     /// through it. If the unlock fails, returns the error and queues a retry; the handle is closed
     /// anyway. The primary is told of the close in the background.
     pub fn release(&self, caller: Caller, handle: u64) -> FsResult<()> {
+        let mut outcome = match self.release_may_unlock(handle) {
+            true => self.prepare_release(caller, handle),
+            false => Ok(()),
+        };
         let file = self.handles.remove_file(handle).ok_or(FsError::BadHandle)?;
         let session = self.session_of(file.gfid)?;
         let opens = session.open_state();
-        let mut outcome = Ok(());
         let locks = opens.take_locks_through(file.gfid, handle);
         if !locks.is_empty() {
             let release = ReleaseOwner {
@@ -380,7 +400,7 @@ impl Fs {
                 whole_handle: true,
                 ..Default::default()
             };
-            outcome = self.release_locks(caller, release);
+            outcome = outcome.and_then(|()| self.release_locks(caller, release));
             if outcome.is_err() {
                 self.failed_unlocks
                     .push(self.owed_unlock(file.gfid, op::Op::ReleaseOwner(release)));
@@ -389,6 +409,25 @@ impl Fs {
         }
         file.record.erase();
         opens.close(file.gfid);
+        outcome
+    }
+
+    /// Completes the changes that the locks of `handle` protect, while the fence can still find the handle.
+    fn prepare_release(&self, caller: Caller, handle: u64) -> FsResult<()> {
+        let file = self.handles.file(handle)?;
+        let session = self.session_of(file.gfid)?;
+        let mut outcome = Ok(());
+        if session.open_state().holds_lock_through(file.gfid, handle) {
+            outcome = self.prepare_unlock(uninterruptible(caller), &session);
+        }
+        // Nothing will confirm these locks for the buffers that remain. A single replica set needs no
+        // confirmation, because it refuses the buffers of a session that has lost its locks.
+        if outcome.is_err() && self.router.sets().len() > 1 {
+            self.router.open_table().suspects().record_loss();
+        }
+        if file.check_locks().is_err() {
+            self.discard_pages_of_holders(caller, handle);
+        }
         outcome
     }
 

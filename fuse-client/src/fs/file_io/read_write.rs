@@ -313,6 +313,8 @@ impl Fs {
             || self.router.has_quotas() && offset > self.buffered_size(node, file.gfid);
         if is_plain
             && !may_exceed_quota()
+            && file.claims.is_empty()
+            && !self.is_under_service_lock(caller)
             && self.buffer(caller, file.gfid, Change::Write(offset, bytes))?
         {
             return Ok(true);
@@ -425,7 +427,7 @@ impl Fs {
         through.push(file);
         let needs = match flags.from_page_cache {
             // Writeback has no calling process, and any process may have dirtied the page.
-            true => NeededLocks::OfHandles(&through),
+            true => NeededLocks::ForPages(&through),
             false => NeededLocks::OfProcess(&through),
         };
         let mut reply = self.send_ops_fenced(needs, caller, ops, bytes, effect)?;

@@ -249,7 +249,11 @@ impl Fs {
                 .flatten()
                 .all(|it| explicit_time(it).is_some());
         let is_dirty = || self.write_behind.lock().files.contains_key(&gfid);
-        if !is_plain || !is_dirty() || !self.buffer(caller, gfid, Change::Attributes(set))? {
+        if !is_plain
+            || !is_dirty()
+            || self.is_under_service_lock(caller)
+            || !self.buffer(caller, gfid, Change::Attributes(set))?
+        {
             return Ok(None);
         }
         // A batch updates the inode table before it leaves the buffer.

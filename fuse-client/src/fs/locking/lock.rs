@@ -10,9 +10,11 @@ use std::time::{Duration, Instant};
 
 use mortar_client::lease::OpenFilter;
 use mortar_client::session::open_state::HeldLock;
-use mortar_client::session::{Idempotency, has_pending_signal};
+use mortar_client::session::{Idempotency, Session, has_pending_signal};
 use mortar_common::{FsError, Gfid};
-use mortar_proto::data::{Caller, GetLock, Lock, LockKind, LockType, SetLock, op, result};
+use mortar_proto::data::{
+    Caller, ClaimRef, GetLock, Lock, LockKind, LockType, ReleaseOwner, SetLock, op, result,
+};
 
 use crate::cache::{NodeId, PageCacheState};
 use crate::fs::coherence::invalidations::{Completion, Invalidation};
@@ -254,6 +256,7 @@ impl Fs {
             owner: request.owner,
             process: request.pid,
             requested_ms: mortar_sys::now_ms(),
+            is_flock: request.kind == LockKind::LockFlock,
         };
         let held = HeldLock::new(
             self.store(),
@@ -263,7 +266,8 @@ impl Fs {
             file.locks_lost.clone(),
         );
         let incarnation = session.incarnation_number();
-        let ops = vec![set_lock_op(file.gfid, request, wait)];
+        let claim = self.claim_of_lock(caller, &file);
+        let ops = vec![set_lock_op(file.gfid, request, claim, wait)];
         let outcome = self.send_ops_for_files(&[&file], caller, ops, &[], Idempotency::Repeatable);
         if outcome
             .as_ref()
@@ -306,6 +310,7 @@ impl Fs {
         if !opens.holds_lock(file.gfid, request.owner, request.kind) {
             return Ok(LockOutcome::PagesValid);
         }
+        self.prepare_unlock(caller, &session)?;
         let whole = LockRange {
             start: 0,
             end: OFFSET_MAX,
@@ -315,13 +320,26 @@ impl Fs {
             true => opens.take_locks_of(file.gfid, request.owner, request.kind),
             false => Vec::new(),
         };
-        let ops = vec![set_lock_op(file.gfid, request, Duration::ZERO)];
+        let ops = vec![set_lock_op(file.gfid, request, None, Duration::ZERO)];
         let reply = self.send_ops_for_files(&[file], caller, ops, &[], Idempotency::Repeatable);
         let outcome = reply.and_then(|mut reply| reply.take(0));
         if outcome.is_err() {
             opens.restore_locks(file.gfid, taken, incarnation);
         }
         outcome.map(|_| LockOutcome::PagesValid)
+    }
+
+    /// Completes or cancels the changes that must not follow an unlock in `session`.
+    ///
+    /// The lock must still be in the open table. If it is lost during this wait, only its record there
+    /// makes the buffered writes fail.
+    pub(in crate::fs) fn prepare_unlock(&self, caller: Caller, session: &Session) -> FsResult<()> {
+        self.flush_before(caller, &op::Op::ReleaseOwner(ReleaseOwner::default()))?;
+        // The unlock itself cancels the abandoned requests of its replica set.
+        let sessions = self.router.sessions();
+        let others = sessions.iter().filter(|it| it.set() != session.set());
+        others.for_each(|it| it.cancel_abandoned());
+        Ok(())
     }
 
     /// Completes a lock request by passing `outcome` to the callback. A grant is a cache validation
@@ -357,10 +375,18 @@ enum LockOutcome {
     PagesStale { data_counter: u64 },
 }
 
-fn set_lock_op(gfid: Gfid, request: &LockRequest, wait: Duration) -> op::Op {
+fn set_lock_op(
+    gfid: Gfid,
+    request: &LockRequest,
+    claim: Option<ClaimRef>,
+    wait: Duration,
+) -> op::Op {
     op::Op::Setlock(SetLock {
         gfid: Some(gfid),
-        lock: Some(lock_of(request)),
+        lock: Some(Lock {
+            claim,
+            ..lock_of(request)
+        }),
         wait_ms: wait.as_millis() as u32,
     })
 }
@@ -405,5 +431,6 @@ fn lock_of(request: &LockRequest) -> Lock {
         handle: request.handle,
         session: 0,
         may_be_flock: request.may_be_flock,
+        claim: None,
     }
 }

@@ -3,16 +3,19 @@
 //! A lock often protects more than its own file. SQLite, for example, writes and unlinks its journal under the
 //! database's lock. After an eviction that journal may belong to another client's transaction.
 //!
-//! The fence is a [`Precondition`] of the request, so it is checked again before a retry in a new session. Until
-//! the mount loses a session in which a lock is held, the check is one atomic load.
+//! The fence is a [`Precondition`] of the request, so it is checked again before a late retry. The lock may be in
+//! another replica set than the change, and that set cannot tell the mount of an eviction during a partition. So
+//! a holder's changes also wait while the session of its lock is in doubt. Otherwise the check is two atomic loads.
 
 use std::time::Duration;
 
-use mortar_client::session::{Idempotency, Precondition};
+use mortar_client::session::{Idempotency, Precondition, RECHECK_AFTER_MS};
 use mortar_common::FsError;
-use mortar_proto::data::{Caller, op};
+use mortar_proto::data::{Caller, ClaimRef, op};
+use mortar_proto::mount::Holder;
 
-use crate::fs::file_io::handles::File;
+use super::processes::{has_descriptor_of, is_thread_of, lineage_of, started_after};
+use crate::fs::file_io::handles::{File, OpenPurpose};
 use crate::fs::{Fs, FsResult};
 
 /// The locks that a request depends on.
@@ -22,8 +25,11 @@ pub(in crate::fs) enum NeededLocks<'a> {
     OfHandles(&'a [&'a File]),
     /// The locks taken through these handles, and all locks of the calling process.
     OfProcess(&'a [&'a File]),
+    /// For the writeback of a file with these handles: their locks, and those of every process that
+    /// may have mapped the file. The kernel does not tell which one has dirtied a page.
+    ForPages(&'a [&'a File]),
     /// For writes to this file that were buffered at this time. Their process may be gone, so they
-    /// need all locks of the mount, if the session has been resumed since.
+    /// need all locks of the mount, if they are late.
     ForBuffer(mortar_common::Gfid, u64),
 }
 
@@ -42,11 +48,19 @@ impl<'a> NeededLocks<'a> {
 
     /// Fails with EIO if a file lock taken through any of the request's open file handles was lost.
     pub(in crate::fs) fn check_handles(self, fs: &Fs) -> FsResult<()> {
-        let (NeededLocks::OfHandles(files) | NeededLocks::OfProcess(files)) = self else {
-            return Ok(());
-        };
-        files.iter().try_for_each(|file| fs.check_handle(file))
+        match self {
+            NeededLocks::OfHandles(files)
+            | NeededLocks::OfProcess(files)
+            | NeededLocks::ForPages(files) => files.iter().try_for_each(|it| fs.check_handle(it)),
+            NeededLocks::ForBuffer(..) => Ok(()),
+        }
     }
+}
+
+/// Selects the handles through which a mapping may have dirtied pages.
+fn mappable<'a>(files: &'a [&'a File]) -> impl Iterator<Item = &'a File> {
+    let files = files.iter().copied();
+    files.filter(|it| it.purpose == OpenPurpose::ReadWrite)
 }
 
 /// A request precondition that fails if a lock that the request depends on is lost.
@@ -63,12 +77,31 @@ impl Precondition for Fence<'_> {
         match self.needs {
             NeededLocks::OfHandles(_) => Ok(()),
             NeededLocks::ForBuffer(file, since_ms) => self.fs.check_buffer_locks(file, since_ms),
-            NeededLocks::OfProcess(_) => self
-                .fs
-                .change_logs
-                .check()
-                .and_then(|()| self.fs.check_process_locks(self.caller)),
+            NeededLocks::ForPages(files) => {
+                mappable(files).try_for_each(|it| self.fs.check_mapping(self.caller, it))
+            }
+            NeededLocks::OfProcess(_) => {
+                self.fs.change_logs.check()?;
+                self.fs.check_process_locks(self.caller, self.caller.pid)
+            }
         }
+    }
+
+    fn claims(&self) -> Vec<ClaimRef> {
+        let of_handles =
+            |files: &[&File]| Vec::from_iter(files.iter().flat_map(|it| it.claims.clone()));
+        let mut claims = match self.needs {
+            NeededLocks::OfHandles(files) => of_handles(files),
+            NeededLocks::OfProcess(files) => {
+                [of_handles(files), self.fs.origin_of(self.caller).claims].concat()
+            }
+            NeededLocks::ForPages(files) => of_handles(&Vec::from_iter(mappable(files))),
+            // No change under a service lock is buffered or logged.
+            NeededLocks::ForBuffer(..) => Vec::new(),
+        };
+        claims.sort_unstable_by_key(|it| it.id);
+        claims.dedup();
+        claims
     }
 }
 
@@ -84,52 +117,84 @@ impl Fs {
     }
 
     fn check_buffer_locks(&self, file: mortar_common::Gfid, since_ms: u64) -> FsResult<()> {
-        if !self.session_of(file)?.has_resumed_since(since_ms) {
+        let has_resumed = self.session_of(file)?.has_resumed_since(since_ms);
+        if !has_resumed && mortar_sys::now_ms() < since_ms + RECHECK_AFTER_MS {
             return Ok(());
         }
         let suspects = self.router.open_table().suspects();
-        let locked = suspects
-            .all()
-            .into_iter()
-            .flat_map(|it| self.handles.file(it.holder.handle));
+        let mut holders = self.router.lock_holders_in_doubt();
+        if has_resumed {
+            holders.extend(suspects.all().into_iter().map(|it| it.holder));
+        }
+        let locked = holders.iter().flat_map(|it| self.handles.file(it.handle));
         for file in locked.filter(|it| it.check_locks().is_ok()) {
             // `confirm_locks` could wait for this very buffer.
-            let mut reply =
-                self.session_of(file.gfid)?
-                    .call(crate::fs::distribution::homes::probe(
-                        Caller::default(),
-                        file.gfid,
-                    ))?;
-            reply.take(0).map_err(|_| FsError::Io)?;
+            let probe = crate::fs::distribution::homes::probe(Caller::default(), file.gfid);
+            let mut reply = self.session_of(file.gfid)?.call(probe)?;
+            // Any reply ends a doubt. But during a silence, the file may have left without its locks.
+            if has_resumed {
+                reply.take(0).map_err(|_| FsError::Io)?;
+            }
         }
         (!suspects.has_loss_since(since_ms))
             .then_some(())
             .ok_or(FsError::Io)
     }
 
-    fn check_process_locks(&self, caller: Caller) -> FsResult<()> {
+    /// Fails if the process of `thread` has lost a lock. `caller` waits for the locks that are in doubt.
+    pub(super) fn check_process_locks(&self, caller: Caller, thread: u32) -> FsResult<()> {
+        // A lock that is lost meanwhile moves from the first list to the second.
+        for holder in self.router.lock_holders_in_doubt() {
+            if let Ok(file) = self.handles.file(holder.handle)
+                && (has_taken(thread, &holder) || self.has_inherited(thread, &holder, &file))
+            {
+                self.confirm_unless_closed(caller, &holder, &file)?;
+            }
+        }
         let suspects = self.router.open_table().suspects();
         for suspect in suspects.all() {
             if let Ok(file) = self.handles.file(suspect.holder.handle) {
-                if !is_thread_of(caller.pid, suspect.holder.process)
-                    || started_after(
-                        suspect.holder.process,
-                        Duration::from_millis(suspect.holder.requested_ms),
-                    )
-                {
+                // The search for a descriptor is too slow for an entry that may stay for long.
+                let is_holder = has_taken(thread, &suspect.holder)
+                    || file.check_locks().is_err()
+                        && self.has_inherited(thread, &suspect.holder, &file);
+                if !is_holder {
                     continue;
                 }
-                if let Err(error) = self.confirm_locks(caller, &file) {
-                    // close(2) returns before its RELEASE is processed.
-                    self.pending_releases.wait();
-                    if self.handles.file(suspect.holder.handle).is_ok() {
-                        return Err(error);
-                    }
-                }
+                self.confirm_unless_closed(caller, &suspect.holder, &file)?;
             }
             suspects.clear(suspect);
         }
         Ok(())
+    }
+
+    fn confirm_unless_closed(&self, caller: Caller, holder: &Holder, file: &File) -> FsResult<()> {
+        self.confirm_locks(caller, file).or_else(|error| {
+            // close(2) returns before its RELEASE is processed.
+            self.pending_releases.wait();
+            self.handles
+                .file(holder.handle)
+                .map_or(Ok(()), |_| Err(error))
+        })
+    }
+
+    /// Returns whether `thread` shares the flock of `holder` on `file`, as a command under flock(1) does.
+    ///
+    /// `/proc` shows to which file a descriptor refers, but not to which of its handles. So only the handles of
+    /// the nearest ancestor that has opened the file count, and a process that may have another one is spared.
+    fn has_inherited(&self, thread: u32, holder: &Holder, file: &File) -> bool {
+        if !holder.is_flock || !self.callers.are_visible() {
+            return false;
+        }
+        let all = self.handles.files_of(file.gfid);
+        let opened_by = |process: u32| {
+            let mut own = all.clone();
+            own.retain(|it| it.opener.is_some_and(|it| is_thread_of(it, process)));
+            (!own.is_empty()).then_some(own)
+        };
+        let nearest = lineage_of(thread).find_map(opened_by);
+        matches!(&nearest.unwrap_or(all)[..], [only] if std::ptr::eq(&**only, file))
+            && has_descriptor_of(thread, file.gfid.ino())
     }
 
     /// Fails if a lock taken through `file` is lost. If no loss is known, sends a GETATTR to verify
@@ -152,72 +217,8 @@ impl Fs {
     }
 }
 
-/// Returns whether `thread` is in the thread group `process`.
-///
-/// The kernel reports 0 for every task outside the mount's PID namespace, so those count as one
-/// process. tgkill(2) is used because `/proc` may hide other users or belong to another namespace.
-fn is_thread_of(thread: u32, process: u32) -> bool {
-    if thread == process {
-        return true;
-    }
-    let (Ok(thread @ 1..), Ok(process @ 1..)) = (i32::try_from(thread), i32::try_from(process))
-    else {
-        return false;
-    };
-    let (thread, process) = (libc::c_long::from(thread), libc::c_long::from(process));
-    let no_signal: libc::c_long = 0;
-    // SAFETY: the arguments are plain integers, and signal 0 is never delivered.
-    let result = unsafe { libc::syscall(libc::SYS_tgkill, process, thread, no_signal) };
-    // Membership is checked before permission, so only ESRCH rules it out.
-    result == 0 || std::io::Error::last_os_error().raw_os_error() != Some(libc::ESRCH)
-}
-
-/// Returns whether `process` started after `time` (measured since boot), to detect that a lock
-/// holder's PID has been reused. Returns `false` if `/proc` does not show the process.
-fn started_after(process: u32, time: Duration) -> bool {
-    /// `starttime` of proc_pid_stat(5), counted from the field after the command name.
-    const START_TIME_FIELD: usize = 19;
-    /// `USER_HZ` is 100.
-    const TICK_MS: u64 = 10;
-    let start = || {
-        let stat = std::fs::read(format!("/proc/{process}/stat")).ok()?;
-        let stat = String::from_utf8_lossy(&stat);
-        let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
-        let ticks: u64 = fields.nth(START_TIME_FIELD)?.parse().ok()?;
-        Some(Duration::from_millis(ticks.saturating_mul(TICK_MS)))
-    };
-    start().is_some_and(|start| start > time)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn threads_match_only_their_own_process() {
-        let process = std::process::id();
-        let parent = std::os::unix::process::parent_id();
-        let in_thread = std::thread::spawn(move || {
-            let thread = rustix::thread::gettid().as_raw_nonzero().get() as u32;
-            assert!(is_thread_of(thread, process));
-            assert!(!is_thread_of(thread, parent));
-        });
-        in_thread.join().unwrap();
-        assert!(is_thread_of(process, process));
-    }
-
-    #[test]
-    fn a_process_that_started_after_a_lock_was_taken_is_not_its_holder() {
-        let process = std::process::id();
-        assert!(started_after(process, Duration::ZERO));
-        assert!(!started_after(process, mortar_sys::since_boot()));
-        assert!(!started_after(0, Duration::ZERO));
-    }
-
-    #[test]
-    fn tasks_outside_the_pid_namespace_count_as_one_process() {
-        assert!(is_thread_of(0, 0));
-        assert!(!is_thread_of(0, std::process::id()));
-        assert!(!is_thread_of(std::process::id(), 0));
-    }
+/// Returns whether `thread` belongs to the process that has requested the lock of `holder`.
+pub(super) fn has_taken(thread: u32, holder: &Holder) -> bool {
+    is_thread_of(thread, holder.process)
+        && !started_after(holder.process, Duration::from_millis(holder.requested_ms))
 }

@@ -198,7 +198,8 @@ impl Fs {
         let session = self.register_open(gfid)?;
         self.reopen_if_evicted(caller, gfid, session_losses)
             .inspect_err(|_| session.open_state().close(gfid))?;
-        Ok(self.finish_open(&session, (entry.node, gfid), &entry.attrs, how.flags, None))
+        let file = (entry.node, gfid);
+        Ok(self.finish_open(caller, &session, file, &entry.attrs, how.flags, None))
     }
 
     /// Creates a hard link to `node` as `name` in `parent`; `node` may be an O_TMPFILE file. Fails

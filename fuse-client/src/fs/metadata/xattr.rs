@@ -6,7 +6,7 @@ use mortar_common::name::PATHINFO_XATTR;
 use mortar_common::placement::policy::PlacementPolicy;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{
-    Caller, GetXattr, ListXattr, Presence, RemoveXattr, SetXattr, op, result,
+    Caller, ClaimRef, GetXattr, ListXattr, Presence, RemoveXattr, SetXattr, op, result,
 };
 use tracing::info;
 
@@ -62,6 +62,10 @@ impl Fs {
         let gfid = self.inodes.gfid(node)?;
         if name == PATHINFO_XATTR {
             return fit_to_buffer(self.path_info(caller, gfid)?, buffer_size);
+        }
+        if let Some(claim) = ClaimRef::from_xattr(name) {
+            let value = self.may_have_pages_of(claim).then(Bytes::new);
+            return fit_to_buffer(value.ok_or(FsError::NoAttribute)?, buffer_size);
         }
         let kind = presence_of(name)?;
         let attrs = self.cached_attrs(node, gfid).map(|(attrs, _)| attrs);

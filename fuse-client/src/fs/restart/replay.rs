@@ -228,7 +228,7 @@ impl Replay {
         }
         let files = Vec::from_iter(files.iter().map(|it| &**it));
         let needs = match is_writeback {
-            true => NeededLocks::OfHandles(&files),
+            true => NeededLocks::ForPages(&files),
             false => NeededLocks::OfProcess(&files),
         };
         let effect = match self.call.overwrites {

@@ -324,13 +324,22 @@ impl File {
 
     /// Waits for a POSIX lock on the whole file, or releases it.
     pub fn lock(&self, lock_type: LockType) -> Result<(), Failed> {
+        self.lock_as(LockKind::LockPosix, lock_type)
+    }
+
+    /// Like [`File::lock`], for a lock of any kind.
+    pub fn lock_as(&self, kind: LockKind, lock_type: LockType) -> Result<(), Failed> {
+        let owner = match kind {
+            LockKind::LockPosix => self.app.pid.into(),
+            LockKind::LockFlock => !self.handle,
+        };
         self.syscall(&format!("{lock_type:?}"), |inode| {
             let lock_request = LockRequest {
                 node: inode.node,
                 handle: self.handle,
-                owner: self.app.pid.into(),
+                owner,
                 pid: self.app.pid,
-                kind: LockKind::LockPosix,
+                kind,
                 may_be_flock: false,
                 range: LockRange {
                     start: 0,

@@ -192,7 +192,12 @@ impl Inode {
             };
             drop(state);
             let _locked = self.lock_pages(index..index + 1);
-            self.write_back(index, Duration::ZERO);
+            // Only a fence refuses a page.
+            let outcome = self.write_back(index, Duration::ZERO);
+            assert!(
+                matches!(outcome, Ok(()) | Err(mortar_common::FsError::Io)),
+                "{outcome:?}"
+            );
             self.state().pages.remove(&index);
         }
     }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use fuse_client::fs::WriteFlags;
 use fuse_client::kernel::Operation;
+use mortar_common::FsError;
 
 use super::inode::{Inode, PAGE_BYTES};
 use super::{Failed, File};
@@ -33,8 +34,7 @@ impl File {
         self.syscall(&format!("write back {offset}"), |inode| {
             let index = offset / PAGE_BYTES;
             drop(inode.lock_pages(index..index + 1));
-            inode.write_back(index, delay);
-            Ok(())
+            inode.write_back(index, delay)
         })
     }
 }
@@ -42,12 +42,12 @@ impl File {
 impl Inode {
     /// Writes back the page `index` if it is dirty. As in Linux 6.17, the cached page is first zeroed
     /// beyond the size, and the request is then cut to the size at that later time.
-    pub(super) fn write_back(&self, index: u64, delay: Duration) {
+    pub(super) fn write_back(&self, index: u64, delay: Duration) -> Result<(), FsError> {
         let offset = index * PAGE_BYTES;
         let len_of = |size: u64| size.saturating_sub(offset).min(PAGE_BYTES) as usize;
         let mut state = self.state();
         let Some((app, handle)) = state.dirty.remove(&index) else {
-            return;
+            return Ok(());
         };
         let len = len_of(state.attrs.size);
         let page = state.pages.get_mut(&index).expect("a dirty page is cached");
@@ -65,7 +65,8 @@ impl Inode {
                 ..WriteFlags::default()
             },
         };
-        app.request(self.node, op).expect("the writeback failed");
+        let outcome = app.request(self.node, op).map(drop);
         self.end_writeback();
+        outcome
     }
 }

@@ -148,6 +148,47 @@ fn lock_is_held_until_the_last_descendant_exits() {
     assert_eq!(runs(&dir), ["first", "second", "third", "fourth"]);
 }
 
+/// Stores its first argument through a mapping that it never syncs. Then waits as long as its second.
+const MAPPING_SERVICE: &str = "
+import mmap, os, sys, time
+state = mmap.mmap(os.open(sys.argv[3], os.O_RDWR), 3)
+state[:] = sys.argv[1].encode()
+open('log', 'a', 1).write(sys.argv[1] + '\\n')
+time.sleep(int(sys.argv[2]))
+";
+
+#[test]
+fn a_mapped_page_is_stored_after_an_exit_but_not_after_a_takeover() {
+    let cluster = Cluster::one_host();
+    let dir = cluster.scratch_dir("service");
+    let mounts = ["client", "gfs01"].map(|host| cluster.mount(host, "gfs01:/v01", ""));
+    let states = [0, 1].map(|it| mounts[it].join("state"));
+    fs::write(&states[0], "---").unwrap();
+    let serve = |value: &str, secs: &str, state: &Path| {
+        // With this TTL, the holder does not learn of the takeover.
+        let lock = [
+            "lock", "job", "--ttl", "1h", "--", "setsid", "python3", "-c",
+        ];
+        let service = [MAPPING_SERVICE, value, secs, state.to_str().unwrap()];
+        RunningCommand::start(mortar(
+            &cluster,
+            "gfs01",
+            &dir,
+            &[&lock[..], &service].concat(),
+        ))
+    };
+    let former = serve("old", "600", &states[0]);
+    wait_for_runs(&dir, &["old"]);
+    cluster.mortar("gfs01", "lock job --free").ok();
+    serve("new", "0", &states[1]).finish(WITHIN).ok();
+    assert_eq!(fs::read(&states[1]).unwrap(), b"new");
+    signal_process(former.pid(), Signal::TERM);
+    former.finish(WITHIN);
+    for state in &states {
+        assert_eq!(fs::read(state).unwrap(), b"new");
+    }
+}
+
 #[test]
 fn a_lock_under_nohup_ignores_a_hangup() {
     let cluster = Cluster::one_host();

@@ -8,7 +8,7 @@ use rustix::fs::{
     ftruncate, seek,
 };
 use rustix::io::{Errno, pread, pwrite};
-use tests::cluster::{Cluster, wait_until};
+use tests::cluster::{Cluster, RunningCommand, wait_until};
 use tests::mapping::{Access, Mapping};
 
 const CONTENT: [u8; 4096] = [b'a'; 4096];
@@ -59,4 +59,26 @@ fn all_io_fails_on_a_descriptor_whose_lock_is_lost() {
     });
     drop((file, mapping));
     pwrite(&other, b"goes on", 0).unwrap();
+}
+
+#[test]
+fn a_command_that_has_inherited_a_lost_flock_is_fenced() {
+    let cluster = Cluster::one_host();
+    let mount = cluster.mount("client", "gfs01:/v01", "");
+    let go = cluster.scratch_dir("signals").join("go");
+    let script = format!(
+        "flock lock sh -c 'touch ready; until [ -e {} ]; do sleep 0.05; done; \
+         mkdir late 2>&1' || :",
+        go.display()
+    );
+    let command = RunningCommand::start(cluster.host("gfs01").script(mount.path(), &script));
+    wait_until(WITHIN, "it has the lock", || mount.join("ready").exists());
+    cluster.host("gfs01").kill_brickd();
+    cluster.host("gfs01").start_brickd();
+    // This request starts the new session.
+    fs::create_dir(mount.join("unrelated")).unwrap();
+    fs::write(go, "").unwrap();
+    let output = command.finish(WITHIN).combined_output();
+    assert!(output.contains("Input/output error"), "{output}");
+    assert!(!mount.join("late").exists());
 }

@@ -1,7 +1,7 @@
 //! The `Claims` gRPC service: acquire, renew, release and list claims.
 
 use mortar_proto::control::claims_server::{Claims, ClaimsServer};
-use mortar_proto::control::{ClaimId, ClaimList, ClaimReply, Empty};
+use mortar_proto::control::{ClaimId, ClaimList, ClaimReply, Empty, FenceReply};
 use mortar_proto::registry::{Claim, Command, EndClaim, TakeClaim, command::What};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
@@ -79,6 +79,25 @@ impl Claims for ClaimsService {
             .await?;
         reply.get_mut().held = false;
         Ok(reply)
+    }
+
+    async fn fence_former_holders(
+        &self,
+        request: Request<Claim>,
+    ) -> Result<Response<FenceReply>, Status> {
+        let successor = request.into_inner();
+        let fenced = self
+            .registry
+            .run(move |inner| async move { Ok(inner.fence_former_holders(&successor).await) });
+        fenced.await.map(Response::new).map_err(status)
+    }
+
+    async fn fence_on_peer(&self, request: Request<Claim>) -> Result<Response<FenceReply>, Status> {
+        let successor = request.into_inner();
+        let fenced = self
+            .registry
+            .run(move |inner| async move { Ok(inner.fence_on_this_peer(&successor).await) });
+        fenced.await.map(Response::new).map_err(status)
     }
 
     async fn list(&self, _request: Request<Empty>) -> Result<Response<ClaimList>, Status> {

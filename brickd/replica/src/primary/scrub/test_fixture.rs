@@ -12,6 +12,7 @@ use mortar_common::ids::GfidGenerator;
 use mortar_common::placement::name_slot;
 use mortar_common::{BrickId, Gfid, Incarnation, StillWanted, VolumeId};
 use mortar_net::Socket;
+use mortar_proto::claims::ClaimStanding;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{
     self, Change, CreateStep, EpochRef, Hello, Request, Role as HelloRole, SetAttrStep, Time,
@@ -101,6 +102,9 @@ impl Ports for FakePorts {
     }
     fn min_peer_level(&self) -> u32 {
         mortar_proto::wire::LEVEL
+    }
+    fn standing_of(&self, _: mortar_proto::data::ClaimRef) -> ClaimStanding {
+        ClaimStanding::Foreign
     }
     fn siblings(&self) -> Siblings {
         Siblings::None

@@ -182,6 +182,10 @@ impl Replica {
             };
             match next {
                 Next::Order(planned) => {
+                    // A change that has begun in another set is completed.
+                    if others.is_none_or(|it| it.replies.is_empty()) {
+                        operation.check_passes()?;
+                    }
                     match self.check_quota(&mut admission, &planned, operation, &context) {
                         Ok(Verdict::Admitted) => return self.order_plan(planned, operation, guard),
                         Ok(Verdict::Refused) => return Ok(Attempt::Refused(FsError::Quota)),

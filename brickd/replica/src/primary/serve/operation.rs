@@ -5,6 +5,7 @@ use brickd_namespace::keys::{Keys, keys_of_logged, keys_of_op};
 use brickd_namespace::plan::{self, PlanError};
 use bytes::Bytes;
 use mortar_common::{FsError, Gfid, SessionId};
+use mortar_proto::claims::ClaimPass;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, Caller, Op, ReplyStatus, Request};
 
@@ -24,6 +25,8 @@ pub struct Operation<'a> {
     pub previous: Option<Gfid>,
     /// The data of a write.
     pub payload: Bytes,
+    /// The confirmations of the service locks under which the change is made.
+    pub passes: &'a [ClaimPass],
 }
 
 impl<'a> Operation<'a> {
@@ -50,12 +53,26 @@ impl<'a> Operation<'a> {
             caller: Caller::default(),
             previous: None,
             payload: Bytes::new(),
+            passes: &[],
         }
     }
 
     /// Returns the details of an entry of a change log.
     pub fn logged(&self) -> Option<&'a data::Logged> {
         self.request.logged.get(self.origin.index as usize)
+    }
+
+    /// Makes the client repeat the request if a service lock may have ended while the change waited.
+    pub(super) fn check_passes(&self) -> Result<(), NotServed> {
+        if self
+            .passes
+            .iter()
+            .all(|it| it.is_valid(mortar_sys::now_ms()))
+        {
+            return Ok(());
+        }
+        let reason = "the service lock of the caller must be confirmed again";
+        Err(NotServed::not_ready(reason).without_effect())
     }
 
     /// Returns the conflict keys that are known before planning.

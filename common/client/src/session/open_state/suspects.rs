@@ -57,12 +57,17 @@ impl Suspects {
     /// Fences the holder of `lock`, which is lost.
     pub(super) fn lose(&self, lock: &HeldLock) {
         self.add(lock);
-        self.last_loss_ms
-            .fetch_max(mortar_sys::now_ms(), Ordering::AcqRel);
+        self.record_loss();
         // The flag may be set already.
         let _ = lock.lost.0.set(self.store.insert(&mount::LostLocks {
             handle: lock.holder.handle,
         }));
+    }
+
+    /// Records that a lock is lost, or can no longer be confirmed.
+    pub fn record_loss(&self) {
+        self.last_loss_ms
+            .fetch_max(mortar_sys::now_ms(), Ordering::AcqRel);
     }
 
     /// Returns whether any lock has been lost since the time `since_ms`.

@@ -1,0 +1,142 @@
+//! Finds the service locks under which a caller runs. See `proto/src/claims.rs`.
+//!
+//! The supervisor of `mortar lock` stays an ancestor of every process of its command. That also holds across
+//! mount namespaces and nested PID namespaces, and needs no message to the mount.
+
+use std::sync::OnceLock;
+
+use mortar_proto::claims::SUPERVISOR_NAME;
+use mortar_proto::data::{Caller, ClaimRef};
+use mortar_sys::{HashMap, Mutex, now_ms};
+
+use super::processes::{DEPTH_MAX, Status, is_proc_ours};
+use crate::fs::Fs;
+use crate::fs::file_io::handles::{File, OpenPurpose};
+
+/// How long a thread id is taken for the same thread. The kernel reuses one only after all others.
+const CACHE_MS: u64 = 1_000;
+/// The cache is emptied at this size.
+const CACHED_MAX: usize = 4_096;
+/// How often a search starts again because an ancestor has exited. Its children then have a new parent.
+const SEARCHES_MAX: usize = 4;
+
+/// The process of a caller, and its service locks.
+#[derive(Clone, Debug, Default)]
+pub(in crate::fs) struct Origin {
+    pub process: u32,
+    pub claims: Vec<ClaimRef>,
+}
+
+/// The origins of the recent callers and of their ancestors, by thread, each with the time of its search.
+#[derive(Debug, Default)]
+pub(in crate::fs) struct Callers {
+    cache: Mutex<HashMap<u32, (Origin, u64)>>,
+    are_visible: OnceLock<bool>,
+}
+
+impl Callers {
+    /// Returns whether `/proc` can describe a caller.
+    pub(super) fn are_visible(&self) -> bool {
+        *self.are_visible.get_or_init(is_proc_ours)
+    }
+
+    fn cached(&self, thread: u32) -> Option<Origin> {
+        let (now_ms, cache) = (now_ms(), self.cache.lock());
+        let (origin, found_ms) = cache.get(&thread)?;
+        (now_ms < found_ms + CACHE_MS).then(|| origin.clone())
+    }
+
+    fn store(&self, thread: u32, origin: Origin) {
+        let (now_ms, mut cache) = (now_ms(), self.cache.lock());
+        if cache.len() >= CACHED_MAX {
+            cache.clear();
+        }
+        cache.insert(thread, (origin, now_ms));
+    }
+
+    fn search(&self, thread: u32) -> Option<Origin> {
+        let mut lineage = Vec::new();
+        let mut claims = Vec::new();
+        let mut next = thread;
+        while next != 0 && lineage.len() < DEPTH_MAX {
+            if let Some(ancestor) = self.cached(next).filter(|_| next != thread) {
+                claims = ancestor.claims;
+                break;
+            }
+            let Some(status) = Status::of(next) else {
+                // With `hidepid`, the ancestors of other users are invisible.
+                let (child, _) = lineage.last()?;
+                (Status::of(*child)?.parent == next).then_some(())?;
+                break;
+            };
+            let id = std::mem::replace(&mut next, status.parent);
+            lineage.push((id, status));
+        }
+        let mut origin = Origin::default();
+        for (id, status) in lineage.into_iter().rev() {
+            if status.name == SUPERVISOR_NAME {
+                claims.extend(ClaimRef::from_title(
+                    &mortar_sys::title_of_process(id).ok()?,
+                ));
+            }
+            origin = Origin {
+                process: status.process,
+                claims: claims.clone(),
+            };
+            self.store(id, origin.clone());
+        }
+        Some(origin)
+    }
+}
+
+impl Fs {
+    /// Returns the origin of `caller`. One that `/proc` does not show has no service locks.
+    pub(in crate::fs) fn origin_of(&self, caller: Caller) -> Origin {
+        let (callers, thread) = (&self.callers, caller.pid);
+        let unknown = || Origin {
+            process: thread,
+            claims: Vec::new(),
+        };
+        if thread == 0 || !callers.are_visible() {
+            return unknown();
+        }
+        callers.cached(thread).unwrap_or_else(|| {
+            let found = (0..SEARCHES_MAX).find_map(|_| callers.search(thread));
+            found.unwrap_or_else(|| {
+                callers.store(thread, unknown());
+                unknown()
+            })
+        })
+    }
+
+    /// Returns whether a primary may refuse a change of `caller` because a service lock has ended. Such a
+    /// change must not be acknowledged before it is sent.
+    pub(in crate::fs) fn is_under_service_lock(&self, caller: Caller) -> bool {
+        !self.origin_of(caller).claims.is_empty()
+    }
+
+    /// Returns the innermost service lock that fences all holders of a lock that `caller` takes through `file`.
+    /// A descriptor that was opened outside the service may be shared with other programs.
+    pub(super) fn claim_of_lock(&self, caller: Caller, file: &File) -> Option<ClaimRef> {
+        let claim = self.origin_of(caller).claims.pop()?;
+        let of_opener = match file.is_writable {
+            true => file.claims.clone(),
+            false => {
+                self.origin_of(Caller {
+                    pid: file.opener?,
+                    ..caller
+                })
+                .claims
+            }
+        };
+        of_opener.contains(&claim).then_some(claim)
+    }
+
+    /// Returns whether the kernel may still write back pages that were dirtied under `claim`.
+    pub(in crate::fs) fn may_have_pages_of(&self, claim: ClaimRef) -> bool {
+        let files = self.handles.all_files();
+        files
+            .iter()
+            .any(|it| it.purpose == OpenPurpose::ReadWrite && it.claims.contains(&claim))
+    }
+}

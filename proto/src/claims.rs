@@ -1,0 +1,86 @@
+//! Ties the changes of a service to the lock under which `mortar lock` runs it.
+//!
+//! The supervisor of the service shows its claim in its process title. A mount finds it among the
+//! ancestors of a caller, and sends it with each change. A primary executes the change only while the
+//! claim exists.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use crate::data::ClaimRef;
+
+/// The process name of a supervisor.
+pub const SUPERVISOR_NAME: &str = "mortar-lock";
+
+/// The prefix of the names of [`ClaimRef::to_xattr`]. The kernel checks no permission for `system.*`.
+const XATTR_PREFIX: &str = "system.";
+
+impl ClaimRef {
+    /// Returns the name of an xattr that a mount has while it may still get mapped pages of this claim's
+    /// service. Before Linux 6.16, a process can exit before their writeback has ended.
+    pub fn to_xattr(self) -> String {
+        format!("{XATTR_PREFIX}{}", self.to_title())
+    }
+
+    /// Reverses [`ClaimRef::to_xattr`].
+    pub fn from_xattr(name: &[u8]) -> Option<ClaimRef> {
+        let title = name.strip_prefix(XATTR_PREFIX.as_bytes())?;
+        ClaimRef::from_title(str::from_utf8(title).ok()?)
+    }
+
+    /// Returns the first word of the command line of this claim's supervisor.
+    pub fn to_title(self) -> String {
+        format!("{SUPERVISOR_NAME}:{:016x}:{:016x}", self.pool, self.id)
+    }
+
+    /// Reverses [`ClaimRef::to_title`].
+    pub fn from_title(title: &str) -> Option<ClaimRef> {
+        let numbers = title.strip_prefix(SUPERVISOR_NAME)?.strip_prefix(':')?;
+        let (pool, id) = numbers.split_once(':')?;
+        Some(ClaimRef {
+            pool: u64::from_str_radix(pool, 16).ok()?,
+            id: u64::from_str_radix(id, 16).ok()?,
+        })
+    }
+}
+
+/// Whether a primary may execute a change that is made under a claim.
+#[derive(Debug)]
+pub enum ClaimStanding {
+    /// It may. The next holder of the lock does not start before this pass is dropped.
+    Held(ClaimPass),
+    /// It may, because the lock is of another pool. This pool cannot know when it ends.
+    Foreign,
+    /// The claim has expired, or was released.
+    Ended,
+    /// The registry cannot tell now, for this reason.
+    Unknown(String),
+}
+
+/// The registry's confirmation of a claim. Each clone stands for a change in progress.
+#[derive(Clone, Debug, Default)]
+pub struct ClaimPass {
+    valid_until_ms: Arc<AtomicU64>,
+}
+
+impl ClaimPass {
+    /// Returns whether the claim counts as held at `now_ms`.
+    pub fn is_valid(&self, now_ms: u64) -> bool {
+        now_ms < self.valid_until_ms.load(Ordering::SeqCst)
+    }
+
+    /// Makes this pass and its clones valid until at least `until_ms`.
+    pub fn extend(&self, until_ms: u64) {
+        self.valid_until_ms.fetch_max(until_ms, Ordering::SeqCst);
+    }
+
+    /// Makes this pass and its clones invalid.
+    pub fn revoke(&self) {
+        self.valid_until_ms.store(0, Ordering::SeqCst);
+    }
+
+    /// Returns whether a clone of this pass exists.
+    pub fn is_in_use(&self) -> bool {
+        Arc::strong_count(&self.valid_until_ms) > 1
+    }
+}

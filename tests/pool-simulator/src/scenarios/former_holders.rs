@@ -1,0 +1,316 @@
+//! Nothing of the former holder of a file lock or a service lock arrives after another has taken over.
+
+use std::path::Path;
+use std::time::Duration;
+
+use libc::{O_CREAT, O_RDWR};
+use mortar_admin::BrickdAddress;
+use mortar_common::FsError;
+use mortar_proto::control::ClaimId;
+use mortar_proto::control::claims_client::ClaimsClient;
+use mortar_proto::data::{ClaimRef, LockKind, LockType};
+use mortar_proto::registry::Claim;
+
+use super::sessions::during;
+use super::{BUFFERING, SPREAD, assert_fails, scenarios};
+use crate::faults::{both_ways, isolate};
+use crate::kernel::{App, File};
+use crate::os::Host;
+use crate::os::network::{address_of, slow_down_link};
+use crate::os::scheduler::{Process, now, sleep};
+use crate::plan::{CLIENTS, FULL, PEERS, Part, WRITE_BEHIND};
+use crate::pool::{KEY_DIR, eventually};
+use crate::random::Random;
+use crate::world::World;
+
+scenarios! {
+    a_buffered_write_does_not_follow_its_unlock { sets: 2, parts: &[SPREAD, Part::VolumeOption(WRITE_BEHIND)] }
+    a_holder_that_cannot_reach_its_lock_changes_no_other_set { sets: 2, replicas: 1, parts: &[SPREAD] }
+    a_blocked_write_is_not_repeated_after_a_takeover_in_another_set { sets: 2, replicas: 1, parts: &[SPREAD] }
+    a_mapped_page_of_another_file_ends_with_the_lock {}
+    a_blocked_truncation_spares_the_file_that_has_been_renamed {}
+    a_former_service_changes_nothing_and_its_neighbours_continue {}
+    a_former_service_changes_nothing_and_its_neighbours_continue as logged { parts: BUFFERING, mount_options: FULL }
+    a_change_in_the_network_ends_with_its_service_lock { replicas: 1 }
+    a_primary_without_the_registry_stores_nothing_of_a_former_service { replicas: 1 }
+    a_service_survives_the_loss_of_any_peer {}
+    a_service_survives_the_loss_of_any_peer as two_peers { peers: 2 }
+}
+
+const SECOND: Duration = Duration::from_secs(1);
+const OUTAGE: Duration = Duration::from_secs(15);
+
+fn open(app: &App, path: &str) -> File {
+    app.open(path, O_CREAT | O_RDWR).unwrap()
+}
+
+fn lock(app: &App, path: &str, kind: LockKind) -> File {
+    let file = open(app, path);
+    file.lock_as(kind, LockType::LockWrite).unwrap();
+    file
+}
+
+/// Returns a lock file in replica set 0, and a file in set 1 that contains `old`.
+fn files_in_two_sets(world: &World) -> (String, String) {
+    let paths = (
+        world.store_in(0, "/top/lock", b""),
+        world.store_in(1, "/top/data", b"old"),
+    );
+    sleep(5 * SECOND);
+    paths
+}
+
+fn a_buffered_write_does_not_follow_its_unlock(world: &World, _: &mut Random) {
+    let ([app, rival, _], (lock_path, path)) = (world.apps(), files_in_two_sets(world));
+    let releases: [fn(File, LockKind); 2] = [
+        |file, kind| drop(file.lock_as(kind, LockType::LockUnlock)),
+        |file, _| drop(file.close()),
+    ];
+    for kind in [LockKind::LockPosix, LockKind::LockFlock] {
+        for release in releases {
+            let (locked, data) = (lock(&app, &lock_path, kind), open(&app, &path));
+            (0..3).for_each(|_| data.write(0, b"old").and_then(|()| data.fsync()).unwrap());
+            let (cut, began) = (isolate(CLIENTS[0]), now());
+            data.write(0, b"new").unwrap();
+            assert!(now() - began < SECOND, "the write is not buffered");
+            std::thread::scope(|scope| {
+                scope.spawn(move || release(locked, kind));
+                let _locked = lock(&rival, &lock_path, kind);
+                assert_eq!(rival.load(&path).unwrap(), b"old");
+                sleep(OUTAGE);
+                drop(cut);
+                sleep(OUTAGE);
+                assert_eq!(rival.load(&path).unwrap(), b"old", "{kind:?}");
+            });
+            assert_fails(data.fsync(), FsError::Io);
+            drop(data);
+            sleep(OUTAGE);
+        }
+    }
+}
+
+fn a_holder_that_cannot_reach_its_lock_changes_no_other_set(world: &World, _: &mut Random) {
+    let ([app, rival, _], (lock_path, path)) = (world.apps(), files_in_two_sets(world));
+    let (_locked, data) = (
+        lock(&app, &lock_path, LockKind::LockPosix),
+        open(&app, &path),
+    );
+    let neighbour = open(&app.fork(), &path);
+    let cut = both_ways(CLIENTS[0], &[world.pool.primary_of(0)]);
+    let _successor = lock(&rival, &lock_path, LockKind::LockPosix);
+    neighbour.write(0, b"O").unwrap();
+    assert_fails(during(|| data.write(0, b"new"), || drop(cut)), FsError::Io);
+    assert_eq!(rival.load(&path).unwrap(), b"Old");
+}
+
+/// The data's primary cannot serve, so it does not count the time, and the session there never goes silent.
+fn a_blocked_write_is_not_repeated_after_a_takeover_in_another_set(world: &World, _: &mut Random) {
+    let ([app, rival, _], (lock_path, path)) = (world.apps(), files_in_two_sets(world));
+    let (_locked, data) = (
+        lock(&app, &lock_path, LockKind::LockPosix),
+        open(&app, &path),
+    );
+    let [of_lock, of_data] = [0, 1].map(|it| world.pool.primary_of(it));
+    let cuts = [of_lock, of_data].map(|it| both_ways(CLIENTS[0], &[it]));
+    let write = during(
+        || data.write(0, b"new"),
+        || {
+            let [longer, cut] = cuts;
+            world.pool.process(of_data).stop();
+            drop(lock(&rival, &lock_path, LockKind::LockPosix));
+            world.pool.process(of_data).resume();
+            drop(cut);
+            sleep(OUTAGE);
+            drop(longer);
+        },
+    );
+    assert_fails(write, FsError::Io);
+    assert_eq!(rival.load(&path).unwrap(), b"old");
+}
+
+fn a_mapped_page_of_another_file_ends_with_the_lock(world: &World, _: &mut Random) {
+    let [app, rival, _] = world.apps();
+    let paths = ["/top/early", "/top/late", "/top/neighbour"];
+    for kind in [LockKind::LockPosix, LockKind::LockFlock] {
+        paths.iter().for_each(|it| rival.store(it, b"old").unwrap());
+        let locked = lock(&app, "/top/lock", kind);
+        let [early, late] = [0, 1].map(|it| open(&app, paths[it]));
+        let neighbour = open(&app.fork(), paths[2]);
+        for file in [&early, &late, &neighbour] {
+            file.store(0, b'O').unwrap();
+        }
+        let cut = isolate(CLIENTS[0]);
+        let _successor = lock(&rival, "/top/lock", kind);
+        drop(cut);
+        assert_fails(early.write_back(0, Duration::ZERO), FsError::Io);
+        assert_fails(locked.close(), FsError::Io);
+        sleep(SECOND);
+        for file in [&late, &neighbour] {
+            file.write_back(0, Duration::ZERO).unwrap();
+        }
+        assert_eq!(
+            paths.map(|it| rival.load(it).unwrap()),
+            [b"old", b"old", b"Old"]
+        );
+        late.store(1, b'L').unwrap();
+        late.write_back(0, Duration::ZERO).unwrap();
+        assert_eq!(rival.load(paths[1]).unwrap(), b"oLd");
+    }
+}
+
+fn a_blocked_truncation_spares_the_file_that_has_been_renamed(world: &World, _: &mut Random) {
+    let [app, other, _] = world.apps();
+    app.store("/top/log", b"old").unwrap();
+    app.load("/top/log").unwrap();
+    let cut = isolate(CLIENTS[0]);
+    let truncated = during(
+        || app.open("/top/log", O_RDWR | libc::O_TRUNC),
+        || {
+            sleep(OUTAGE);
+            other.rename("/top/log", "/top/archive").unwrap();
+            other.store("/top/log", b"new").unwrap();
+            sleep(OUTAGE);
+            drop(cut);
+        },
+    );
+    truncated.unwrap();
+    assert_eq!(other.load("/top/archive").unwrap(), b"old");
+    assert_eq!(other.load("/top/log").unwrap(), b"");
+}
+
+/// Does what `mortar lock` does on `peer` before it starts its command. First breaks the lock, whose holder
+/// has the number before `holder`.
+fn take_service_lock(peer: Host, holder: u64) -> ClaimRef {
+    let claim = Claim {
+        id: holder,
+        name: "service".to_owned(),
+        holder: holder.to_string(),
+        ttl_ms: 3_600_000,
+        ..Claim::default()
+    };
+    let take = async || -> Result<ClaimRef, Box<dyn std::error::Error>> {
+        let address = BrickdAddress::Host(address_of(peer).to_string());
+        let mut client = ClaimsClient::new(address.connect(Path::new(KEY_DIR), SECOND).await?);
+        client.release(ClaimId { id: holder - 1 }).await?;
+        assert!(client.take(claim.clone()).await?.get_ref().held);
+        let reply = client
+            .fence_former_holders(claim.clone())
+            .await?
+            .into_inner();
+        match reply.busy_hosts.is_empty() {
+            true => Ok(ClaimRef {
+                pool: reply.pool,
+                id: holder,
+            }),
+            false => Err("a change is in progress".into()),
+        }
+    };
+    eventually("the lock is taken", || {
+        Process::new(peer).run(|| mortar_sys::runtime("cli", 0).unwrap().block_on(take()))
+    })
+}
+
+fn a_former_service_changes_nothing_and_its_neighbours_continue(world: &World, _: &mut Random) {
+    let [app, other, _] = world.apps();
+    app.mount.allow_kills();
+    let service = app.fork_service(take_service_lock(PEERS[0], 1));
+    service.mkdir("/top/service").unwrap();
+    let paths = ["/top/service/mapped", "/top/service/written"];
+    paths
+        .iter()
+        .for_each(|it| service.store(it, b"old").unwrap());
+    let [mapped, written] = paths.map(|it| open(&service, it));
+    mapped.lock(LockType::LockWrite).unwrap();
+    mapped.store(0, b'O').unwrap();
+    app.store("/top/neighbour", b"old").unwrap();
+    let neighbour = lock(&app, "/top/neighbour", LockKind::LockPosix);
+    neighbour.store(0, b'O').unwrap();
+    assert!(app.mount.drain_buffers());
+    app.mount.kill_client();
+    app.mount.restart_client();
+    (0..3).for_each(|_| written.write(0, b"old").unwrap());
+
+    let cut = isolate(CLIENTS[0]);
+    let blocked = during(
+        || written.write(0, b"OLD"),
+        || {
+            sleep(OUTAGE);
+            let successor = other.fork_service(take_service_lock(PEERS[1], 2));
+            let state = lock(&successor, paths[0], LockKind::LockPosix);
+            state.write(0, b"new").unwrap();
+            drop(cut);
+        },
+    );
+    assert_fails(blocked, FsError::Io);
+    assert_fails(mapped.write_back(0, Duration::ZERO), FsError::Io);
+    app.mkdir("/top/own").unwrap();
+    app.store("/top/own/first", b"kept").unwrap();
+    assert_fails(service.remove("/top/own/first"), FsError::Io);
+    assert_fails(service.rename(paths[1], paths[0]), FsError::Io);
+    app.store("/top/own/second", b"kept").unwrap();
+    app.fsync_dir("/top/own").unwrap();
+    neighbour.write_back(0, Duration::ZERO).unwrap();
+    assert_eq!(paths.map(|it| other.load(it).unwrap()), [b"new", b"old"]);
+    assert_eq!(other.load("/top/neighbour").unwrap(), b"Old");
+    assert_eq!(other.list("/top/own").unwrap().len(), 2);
+}
+
+/// Starts a service on the first mount, and lets it write `old` to the file that this returns.
+fn start_service(world: &World) -> File {
+    let service = world.apps()[0].fork_service(take_service_lock(PEERS[0], 1));
+    let file = open(&service, "/top/state");
+    file.write(0, b"old").unwrap();
+    file
+}
+
+fn a_change_in_the_network_ends_with_its_service_lock(world: &World, _: &mut Random) {
+    let (file, link) = (start_service(world), [CLIENTS[0], world.pool.primary_of(0)]);
+    slow_down_link(link, 2 * SECOND);
+    let write = during(
+        || file.write(0, b"OLD"),
+        || {
+            let began = now();
+            take_service_lock(PEERS[1], 2);
+            assert!(now() - began < SECOND, "the takeover has waited for a peer");
+        },
+    );
+    slow_down_link(link, Duration::ZERO);
+    assert_fails(write, FsError::Io);
+    assert_eq!(world.apps()[1].load("/top/state").unwrap(), b"old");
+}
+
+fn a_primary_without_the_registry_stores_nothing_of_a_former_service(
+    world: &World,
+    _: &mut Random,
+) {
+    let (file, other) = (start_service(world), &world.apps()[1]);
+    let cut = both_ways(world.pool.primary_of(0), &PEERS);
+    take_service_lock(PEERS[1], 2);
+    let write = during(
+        || file.write(0, b"OLD"),
+        || {
+            open(other, "/top/state").write(0, b"new").unwrap();
+            sleep(OUTAGE);
+            drop(cut);
+        },
+    );
+    assert_fails(write, FsError::Io);
+    assert_eq!(other.load("/top/state").unwrap(), b"new");
+}
+
+fn a_service_survives_the_loss_of_any_peer(world: &World, _: &mut Random) {
+    let file = start_service(world);
+    for peer in &PEERS[..world.plan.peers] {
+        world.pool.while_killed(&[*peer], || {
+            for _ in 0..20 {
+                let began = now();
+                file.write(0, b"new").unwrap();
+                assert!(now() - began < 5 * SECOND);
+                sleep(SECOND / 2);
+            }
+        });
+        world.pool.wait_healed();
+    }
+    let foreign = file.app.fork_service(ClaimRef { pool: 1, id: 7 });
+    foreign.store("/top/foreign", b"kept").unwrap();
+}

@@ -7,6 +7,7 @@ mod editing;
 pub mod mirror;
 mod patches;
 pub mod round;
+mod search;
 pub mod snapshot;
 mod tagging;
 
@@ -17,7 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mortar_common::ids::{GfidGenerator, random_id};
 use mortar_common::name::{QUARANTINE_DIR, SPLIT_DIR};
-use mortar_common::placement::{Layout, SetIndex, name_slot};
+use mortar_common::placement::{Layout, SetIndex, Slot, name_slot};
 use mortar_common::{FsError, Gfid, VolumeId};
 use mortar_proto::Client;
 use mortar_proto::data::op::Op;
@@ -274,12 +275,23 @@ impl Tree {
         name: &str,
         permissions: u32,
     ) -> Result<Node, FsError> {
+        self.ensure_directory_near(parent, name, permissions, None)
+    }
+
+    /// Like [`Tree::ensure_directory`], if possible in the replica set of `near`.
+    pub fn ensure_directory_near(
+        &self,
+        parent: Node,
+        name: &str,
+        permissions: u32,
+        near: Option<Node>,
+    ) -> Result<Node, FsError> {
         let create = Create {
             name: name.to_owned().into(),
             mode: libc::S_IFDIR | permissions,
             ..Create::default()
         };
-        match self.create(parent, create, None) {
+        match self.create(parent, create, near.map(|it| it.gfid.slot())) {
             Ok(_) | Err(FsError::Exists) => self
                 .fsync(parent)
                 .and_then(|()| self.subdirectory(parent, name)),
@@ -287,13 +299,13 @@ impl Tree {
         }
     }
 
-    /// Creates an object, if possible in the replica set of `near`.
-    fn create(&self, parent: Node, wanted: Create, near: Option<Gfid>) -> Result<Object, FsError> {
+    /// Creates an object, if possible in the replica set of `slot`.
+    fn create(&self, parent: Node, wanted: Create, slot: Option<Slot>) -> Result<Object, FsError> {
         let (gfids, by_name) = (
             GfidGenerator::default(),
             name_slot(parent.gfid, &wanted.name),
         );
-        let (mut slot, mut attempts) = (near.map_or(by_name, Gfid::slot), 1..PLACEMENTS_MAX);
+        let (mut slot, mut attempts) = (slot.unwrap_or(by_name), 1..PLACEMENTS_MAX);
         loop {
             let is_distributed = self.with_volume(Volume::is_distributed)?;
             let gfid = match is_distributed {

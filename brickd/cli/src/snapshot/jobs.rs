@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mortar_common::ids::random_id;
 use mortar_proto::control::volume_snapshot_request::What;
-use mortar_proto::control::{MirrorRequest, SnapshotCloneRequest};
+use mortar_proto::control::{MirrorRequest, SnapshotCloneRequest, VolumeName};
 use mortar_proto::registry::{
     AbortMirror, Mirror, MirrorKind, MirrorState, View, Volume, VolumeStatus,
 };
@@ -86,7 +86,7 @@ fn note_of(volume: &Volume, job: &Mirror) -> String {
     }
     match (job.kind(), state_of(job)) {
         (MirrorKind::MirrorBeside, "completed") => notes.push(format!(
-            "what was there, if anything, is now {}.{kept}",
+            "what was there, if anything, is now in {}.{kept}",
             job.path
         )),
         (MirrorKind::MirrorClone, "failed" | "aborted") if job.is_aborted => notes.push(format!(
@@ -173,9 +173,16 @@ async fn follow(
         if stall.is_empty() {
             advanced_at = mortar_sys::now();
         } else if advanced_at.elapsed() > STALL_MAX {
+            if stall.contains("mortar snapshot abort") {
+                return Err(Failure(format!("{stall}. {CONTINUES}")));
+            }
             return Err(Failure(format!(
                 "{stall}. {CONTINUES}, or run 'mortar snapshot abort {name}{}'",
-                if job.is_aborted { " force" } else { "" }
+                if job.is_aborted || job.state() == MirrorState::MirrorEnding {
+                    " force"
+                } else {
+                    ""
+                }
             )));
         }
         let is_lasting = advanced_at.elapsed() > STALL_SHOWN_AFTER;
@@ -285,6 +292,19 @@ pub async fn clone(
         return Err(Failure(done.message));
     }
     let last = follow(&clone, job, wait, session).await?;
+    // A job that has given up has removed all that it had copied.
+    if state_of(&last.1) == "failed" && last.1.is_aborted {
+        let deletion = async {
+            let volume = clone.clone();
+            let mut client = session.client().await?;
+            session
+                .call(client.volume_delete(VolumeName { volume }))
+                .await
+        };
+        if deletion.await.is_ok_and(|it| !it.failed) {
+            return Err(Failure(escape_controls(&last.1.refusal).to_string()));
+        }
+    }
     let report = conclude(
         &last,
         &format!("snapshot clone: success: Clone {clone} created successfully"),

@@ -23,6 +23,7 @@ use prost::Message;
 
 pub use self::create::check_name;
 pub(super) use self::mirror::explain;
+pub use self::restore::{HAS_OTHER_CONTENT, IS_DAMAGED};
 use super::{AdminService, ProposeError, Refusal};
 
 /// The reply of each replica set, with its index.

@@ -9,11 +9,15 @@ use mortar_proto::data::op::Op;
 use mortar_proto::data::set_time::When;
 use mortar_proto::data::{
     HealObjectStep, Link, ListXattr, Object, RemoveXattr, Rename, RmDir, SetAttr, SetTime,
-    SetXattr, Time, Unlink,
+    SetXattr, Time, Unlink, Xattr,
 };
 
 use super::tagging::unless_removed;
 use super::{Node, Tree};
+
+/// A replica set with this much free space refuses no xattr for the lack of it.
+const AMPLE_BYTES: u64 = 1 << 20;
+const AMPLE_OBJECTS: u64 = 16;
 
 /// Returns whether an xattr is not one of Mortar's own, such as the mark of a claim.
 pub(super) fn is_user_xattr(name: &[u8]) -> bool {
@@ -111,6 +115,45 @@ impl Tree {
         .map(|()| aside)
     }
 
+    /// Returns the attributes and the xattrs of `object`, as a snapshot does.
+    pub(super) fn header_of(&self, object: &Object) -> Result<HealObjectStep, FsError> {
+        let node = Node::of(object);
+        let (client, mut xattrs) = (self.at(node), Vec::new());
+        let listed = client
+            .call(Op::Listxattr(ListXattr { gfid: object.gfid }))?
+            .into_bytes()?;
+        for name in listed.split(|it| *it == 0).filter(|it| !it.is_empty()) {
+            match client.xattr(node.gfid, name) {
+                Err(FsError::NoAttribute) => {}
+                value => xattrs.push(Xattr {
+                    name: listed.slice_ref(name),
+                    value: value?,
+                }),
+            }
+        }
+        Ok(HealObjectStep {
+            object: Some(*object),
+            xattrs,
+            ..HealObjectStep::default()
+        })
+    }
+
+    /// Tells the two meanings of ENOSPC from setxattr apart: it becomes E2BIG if only `object` has no room.
+    fn xattr_error(&self, error: FsError, object: &Object) -> FsError {
+        let has_room = || {
+            let node = Node::of(object);
+            let set = node.home.unwrap_or(self.layout()?.home_of(node.gfid));
+            let free = self.free_space(set)?.0;
+            Ok::<_, FsError>(free.bytes >= AMPLE_BYTES && free.objects >= AMPLE_OBJECTS)
+        };
+        if error == FsError::NoSpace && has_room() == Ok(true) {
+            FsError::TooBig
+        } else {
+            error
+        }
+    }
+
+    /// Fails with E2BIG if the file system cannot store the xattrs of `header` with one object.
     pub(super) fn copy_attributes(
         &self,
         header: &HealObjectStep,
@@ -172,7 +215,8 @@ impl Tree {
                     name: xattr.name.clone(),
                     value: xattr.value.clone(),
                     ..SetXattr::default()
-                }))?
+                }))
+                .map_err(|it| self.xattr_error(it, &present))?
                 .object()?;
         }
         if (present.mode, present.mtime, present.atime) != (wanted.mode, wanted.mtime, wanted.atime)

@@ -10,20 +10,26 @@
 //! descriptors of a removed object go by its old one.
 
 mod content;
+mod ending;
 mod entries;
 mod estimate;
+mod placement;
+mod stall;
+mod takeover;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use mortar_common::name::{QUARANTINE_DIR, SPLIT_DIR};
+use mortar_common::placement::{SetIndex, name_slot};
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Create, DirEntry, HealObjectStep, Object};
 use mortar_proto::registry::{Mirror, MirrorKind, MirrorProgress, Volume, VolumeStatus};
 use mortar_sys::Mutex;
 
 use super::editing::is_user_xattr;
+use super::search::join;
 use super::snapshot::SnapshotTree;
 use super::{Node, Tree};
 
@@ -44,6 +50,20 @@ pub struct Walk {
     copies: BTreeMap<Gfid, Node>,
     /// The files with several names that have been taken for such a copy.
     claimed: BTreeSet<Gfid>,
+    /// The space that new objects may take in each replica set, before it is read again.
+    granted: BTreeMap<SetIndex, u64>,
+    /// The path of what the walk is working on, for messages.
+    pub subject: String,
+}
+
+/// A directory of the snapshot, and the one that is made equal to it.
+#[derive(Clone)]
+struct Pair {
+    from: Node,
+    to: Node,
+    /// For a copy beside a directory: the one into which the entries of `to` are going to move.
+    live: Option<Node>,
+    path: String,
 }
 
 fn node_of(gfid: &str) -> Result<Node, FsError> {
@@ -56,21 +76,33 @@ impl Walk {
         Walk {
             source,
             target,
+            subject: job.path.clone(),
             job,
             open_files: BTreeSet::new(),
             progress: Arc::default(),
             copies: BTreeMap::new(),
             claimed: BTreeSet::new(),
+            granted: BTreeMap::new(),
         }
     }
 
     /// Makes the target equal to the source.
     pub fn copy(&mut self) -> Result<(), FsError> {
-        let top = (node_of(&self.job.from)?, node_of(&self.job.to)?);
+        let top = Pair {
+            from: node_of(&self.job.from)?,
+            to: node_of(&self.job.to)?,
+            live: if self.is_beside() {
+                self.live_top()?
+            } else {
+                None
+            },
+            path: self.job.path.clone(),
+        };
         for visit in [Self::add_entries, Self::finish_directory] {
-            let mut pending = vec![top];
-            while let Some((from, to)) = pending.pop() {
-                pending.extend(visit(self, from, to)?);
+            let mut pending = vec![top.clone()];
+            while let Some(pair) = pending.pop() {
+                self.subject.clone_from(&pair.path);
+                pending.extend(visit(self, pair)?);
             }
         }
         Ok(())
@@ -96,6 +128,10 @@ impl Walk {
 
     fn is_in_place(&self) -> bool {
         self.job.kind() == MirrorKind::MirrorInPlace
+    }
+
+    fn is_beside(&self) -> bool {
+        self.job.kind() == MirrorKind::MirrorBeside
     }
 
     /// Returns whether the entry belongs to Mortar's own repairs, which a restore leaves alone.
@@ -169,9 +205,10 @@ impl Walk {
     }
 
     /// Returns the pairs of subdirectories.
-    fn add_entries(&mut self, from: Node, to: Node) -> Result<Vec<(Node, Node)>, FsError> {
-        let mut below = Vec::new();
-        for (entry, mut from) in self.wanted(from, to)? {
+    fn add_entries(&mut self, pair: Pair) -> Result<Vec<Pair>, FsError> {
+        let (to, mut below) = (pair.to, Vec::new());
+        for (entry, mut from) in self.wanted(pair.from, to)? {
+            self.subject = join(&pair.path, &entry.name);
             self.count(|it| it.objects += 1)?;
             let found = self.target.find(to, &entry.name)?;
             let is_same = found
@@ -185,8 +222,19 @@ impl Walk {
                 .filter(|_| found.is_none_or(|it| self.owns(&it)))
             {
                 Some(header) => {
-                    let placed = self.add_entry((from, &header), (to, &entry.name), found)?;
-                    below.extend(entry.is_dir().then_some((from, placed)));
+                    let live = match pair.live {
+                        Some(parent) if entry.is_dir() => {
+                            self.live_directory(parent, &entry.name)?
+                        }
+                        Some(_) | None => None,
+                    };
+                    let placed = self.add_entry((from, &header), (to, &entry.name), found, live)?;
+                    below.extend(entry.is_dir().then(|| Pair {
+                        from,
+                        to: placed,
+                        live,
+                        path: self.subject.clone(),
+                    }));
                 }
                 None => self.count(|it| it.skipped += 1)?,
             }
@@ -195,11 +243,13 @@ impl Walk {
     }
 
     /// Gives the entry `name` of `parent` the object `from`. `found` has that name now.
+    /// A new directory is stored with `live`, so that its entries can move there within one replica set.
     fn add_entry(
         &mut self,
         (from, header): (Node, &HealObjectStep),
         (parent, name): (Node, &Bytes),
         found: Option<Object>,
+        live: Option<Node>,
     ) -> Result<Node, FsError> {
         let (wanted, copy) = (
             header.object.ok_or(FsError::Io)?,
@@ -208,9 +258,9 @@ impl Walk {
         let known = copy.map_or_else(|| self.survivor(from), |it| self.target.existing(it))?;
         let is_reusable = |it: &Object| {
             let gfid = Node::of(it).gfid;
-            // Another name of the file may be outside the target.
+            // The safety snapshot would copy what is overwritten or cut off in any other file. It keeps a removed one for free.
             let fits = it.is_dir() && wanted.is_dir()
-                || it.is_file() && wanted.is_file() && (it.nlink == 1 || self.has_created(it));
+                || it.is_file() && wanted.is_file() && self.has_created(it);
             fits && self.is_newer(it)
                 && !self.open_files.contains(&gfid)
                 && !self.claimed.contains(&gfid)
@@ -235,10 +285,12 @@ impl Walk {
                     target: header.target.clone(),
                     ..Create::default()
                 };
-                let near =
-                    (!wanted.is_dir() && wanted.size < SPREAD_BYTES_MIN).then_some(parent.gfid);
+                let is_small = !wanted.is_dir() && wanted.size < SPREAD_BYTES_MIN;
+                let near = live.or(is_small.then_some(parent));
+                let preferred = near.map_or(name_slot(parent.gfid, name), |it| it.gfid.slot());
+                let slot = self.slot_with_room(preferred, wanted.blocks.saturating_mul(512))?;
                 self.target
-                    .completed(self.target.create(parent, create, near)?)?
+                    .completed(self.target.create(parent, create, Some(slot))?)?
                     .ok_or(FsError::Stale)?
             }
         };
@@ -261,7 +313,8 @@ impl Walk {
     }
 
     /// Removes the entries that `from` lacks, and then copies its attributes. Returns the pairs of subdirectories.
-    fn finish_directory(&mut self, mut from: Node, to: Node) -> Result<Vec<(Node, Node)>, FsError> {
+    fn finish_directory(&mut self, pair: Pair) -> Result<Vec<Pair>, FsError> {
+        let (mut from, to) = (pair.from, pair.to);
         let Some(header) = self.header(&mut from)? else {
             return Ok(Vec::new());
         };
@@ -278,7 +331,12 @@ impl Walk {
                 self.target
                     .find(to, &entry.name)?
                     .filter(|it| it.is_dir() && self.owns(it))
-                    .map(|it| (*from, Node::of(&it))),
+                    .map(|it| Pair {
+                        from: *from,
+                        to: Node::of(&it),
+                        live: None,
+                        path: join(&pair.path, &entry.name),
+                    }),
             );
         }
         Ok(below)

@@ -2,13 +2,16 @@
 //!
 //! | state | work |
 //! |---|---|
-//! | checking | estimates the space |
+//! | checking | looks for conflicts, and estimates the space |
 //! | copying | raises the fences (`brickd/distribute/src/fence.rs`), takes the safety snapshot, copies and syncs |
 //! | undoing | after an abort: the same, from the safety snapshot. A new copy is emptied instead. |
-//! | ending | revokes old opens, lifts the fences, and updates the quotas |
+//! | ending | puts a copy in its place or revokes old opens, lifts the fences, and updates the quotas |
 //!
 //! A walk counts only if no replica set has changed its epoch until the sync. Otherwise a power loss may
 //! have dropped its writes.
+//!
+//! A job *gives up*, which is an abort with a reason, if it finds an obstacle before its first change. One that
+//! only makes a new copy also gives up if the space runs out later. A restore in place then stalls instead: its undo needs space too.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -20,9 +23,7 @@ use mortar_proto::data::SnapshotAction::{
     self, SnapshotFence, SnapshotHolders, SnapshotLift, SnapshotList, SnapshotRevoke,
 };
 use mortar_proto::data::{Fence, FolderList, SnapshotOrder};
-use mortar_proto::registry::MirrorKind::{
-    MirrorBeside, MirrorClaim, MirrorClone, MirrorInPlace, MirrorUnknown,
-};
+use mortar_proto::registry::MirrorKind::{MirrorBeside, MirrorClaim, MirrorInPlace, MirrorUnknown};
 use mortar_proto::registry::MirrorState::{
     MirrorChecking, MirrorCopying, MirrorDone, MirrorEnding, MirrorUndoing,
 };
@@ -30,6 +31,7 @@ use mortar_proto::registry::change_snapshots::What;
 use mortar_proto::registry::{
     Mirror, MirrorProgress, QuotaState, Snapshot, SwapMirror, Volume, VolumeStatus,
 };
+use mortar_proto::wire::LEVEL_DIVIDED_FOLDERS;
 
 use super::{Replies, order};
 use crate::admin::quota::jobs::responsible_peer;
@@ -44,6 +46,10 @@ const TICK: Duration = Duration::from_millis(250);
 const RETRY_TICKS_MAX: u32 = 120;
 /// Maximum wait for replaced files to lose their last name. One with a name outside the target never does.
 const REVOKE_TICKS_MAX: u32 = 120;
+/// A job that may give up does so after this many attempts in a row have met an obstacle.
+const OBSTACLES_MAX: u32 = 5;
+/// Peers of this level can continue each other's takeovers.
+const LEVEL_TAKEOVERS: u32 = LEVEL_DIVIDED_FOLDERS;
 
 /// The work of one host on one state.
 struct Attempt<'a> {
@@ -51,11 +57,13 @@ struct Attempt<'a> {
     volume: Volume,
     /// As the registry has it.
     job: Mirror,
+    /// The error of its walk, with the path at which that has failed.
+    failed: Option<(FsError, String)>,
 }
 
 pub fn explain(volume: &str, error: FsError) -> Refusal {
     Refusal(match error {
-        FsError::NoSpace => "a disk is full: delete old snapshots or other files".to_owned(),
+        FsError::NoSpace => "a disk is full: delete old snapshots, or make room on it".to_owned(),
         FsError::Io => "a file is unreadable or in split-brain, or the snapshot is damaged: see 'mortar doctor'".to_owned(),
         FsError::Stale => "a directory that it writes to has been removed: abort it, and begin again".to_owned(),
 FsError::TooBig => "too many files are open: stop the programs that use the directory".to_owned(),
@@ -76,14 +84,25 @@ impl AdminService {
                 admin: self,
                 volume,
                 job,
+                failed: None,
             })
         };
-        let mut pause = 1;
+        let (mut pause, mut obstacles) = (1, 0);
         while let Some(mut attempt) = self.volume(name).ok().and_then(find) {
             let Err(Refusal(why)) = attempt.advance().await else {
-                pause = 1;
+                (pause, obstacles) = (1, 0);
                 continue;
             };
+            match attempt.obstacle() {
+                Some(refusal) => {
+                    obstacles += 1;
+                    if obstacles >= OBSTACLES_MAX && attempt.give_up(refusal).await.is_ok() {
+                        (pause, obstacles) = (1, 0);
+                        continue;
+                    }
+                }
+                None => obstacles = 0,
+            }
             tracing::info!(
                 volume = name,
                 why,
@@ -105,6 +124,11 @@ impl AdminService {
                 }
             }
         }
+    }
+
+    /// Returns whether a restore beside a directory can keep that directory, and so reach its mounts.
+    pub(super) async fn can_take_over(&self) -> bool {
+        self.registry.view().level >= LEVEL_TAKEOVERS || !self.has_peer_below(LEVEL_TAKEOVERS).await
     }
 
     /// Sends `action` with `fence` to all replica sets. Each must succeed.
@@ -184,6 +208,40 @@ impl Attempt<'_> {
         Ok(())
     }
 
+    /// Returns why the job should give up if the failure of this attempt lasts.
+    fn obstacle(&self) -> Option<String> {
+        let (error, path) = self.failed.as_ref()?;
+        // Nobody watches the job of a claim, and Kubernetes begins it again.
+        let is_unattended = self.job.kind() == MirrorClaim;
+        let may_give_up = match self.job.state() {
+            MirrorChecking => true,
+            MirrorCopying => {
+                is_unattended || self.job.kind() != MirrorInPlace && *error == FsError::NoSpace
+            }
+            MirrorUndoing | MirrorEnding | MirrorDone => false,
+        };
+        may_give_up.then(|| match error {
+            FsError::NoSpace => format!(
+                "a disk is full, at {path}, so the copy was removed: delete other snapshots, or files that are in none"
+            ),
+            error => format!("{path} cannot be copied ({error}): see 'mortar doctor'"),
+        })
+    }
+
+    async fn give_up(&mut self, refusal: String) -> Result<(), Refusal> {
+        // A job that is checking has no fence, and has changed nothing.
+        let next = if self.job.state() == MirrorChecking {
+            MirrorEnding
+        } else {
+            MirrorUndoing
+        };
+        self.update(|it| {
+            it.set_state(next);
+            (it.is_aborted, it.refusal, it.failure) = (true, refusal, String::new())
+        })
+        .await
+    }
+
     async fn order(&mut self, action: SnapshotAction) -> Result<Vec<FolderList>, Refusal> {
         self.volume = self.admin.current_volume(&self.volume.name).await?;
         self.admin
@@ -251,7 +309,14 @@ impl Attempt<'_> {
             }
             MirrorChecking if !is_raised => self.check().await,
             MirrorChecking | MirrorCopying | MirrorUndoing => {
-                self.update(|it| it.run = run.saturating_add(1)).await?;
+                self.update(|it| {
+                    it.run = run.saturating_add(1);
+                    // The registry was rolled back. With a fence, the job may have made changes.
+                    if it.state() == MirrorChecking {
+                        it.set_state(MirrorCopying);
+                    }
+                })
+                .await?;
                 self.copy().await
             }
             MirrorEnding => {
@@ -316,26 +381,41 @@ impl Attempt<'_> {
         );
         walk.open_files = open_files;
         let progress = walk.progress.clone();
-        let mut running =
-            std::pin::pin!(admin.with_tree(&target, "/", move |_| Ok(work(&mut walk))));
+        let mut running = std::pin::pin!(admin.with_tree(&target, "/", move |_| {
+            let outcome = work(&mut walk);
+            Ok(outcome.map_err(|it| (it, walk.explain(it), walk.subject)))
+        }));
         loop {
             let outcome = tokio::time::timeout(REPORT_INTERVAL, &mut running).await;
             let done = *progress.lock();
             if let Ok(outcome) = outcome {
-                let result = outcome?.map_err(|it| explain(&target.name, it))?;
+                let result = match outcome? {
+                    Ok(result) => result,
+                    Err((error, Some(why), path)) => {
+                        self.failed = Some((error, path));
+                        return Err(Refusal(why));
+                    }
+                    Err((error, None, _)) => return Err(explain(&target.name, error)),
+                };
                 // An object that no set has may have been lost, or be in a set that this host did not know.
                 let (now, snapshot) = self.source().await?;
                 let is_sound = done.skipped == 0
                     || snapshot.damaged_sets.is_empty()
                         && now.layout_version == source.layout_version;
-                return is_sound
-                    .then_some((result, done))
-                    .ok_or_else(|| explain(&target.name, FsError::Io));
+                if is_sound {
+                    return Ok((result, done));
+                }
+                self.failed = Some((FsError::Io, snapshot.name.clone()));
+                return Err(Refusal(format!(
+                    "{} lacks objects, and may be damaged: if this lasts, abort the job, and choose another snapshot",
+                    snapshot.name
+                )));
             }
             // The walk needs no quorum, and notices an abort by itself.
             let _ = self
                 .update(|it| {
-                    if Some(done) != it.progress {
+                    // The end of a job leaves the figures of its copy.
+                    if it.state() != MirrorEnding && Some(done) != it.progress {
                         (it.progress, it.failure) = (Some(done), String::new())
                     }
                 })
@@ -361,29 +441,22 @@ impl Attempt<'_> {
 
     async fn check(&mut self) -> Result<(), Refusal> {
         let open_files = self.open_files(SnapshotHolders).await?;
-        let (shortage, total) = self.walk(open_files, Walk::find_shortage).await?;
-        let Some(why) = shortage else {
-            return self
-                .update(|it| {
-                    (it.state, it.total, it.progress, it.failure) =
-                        (MirrorCopying.into(), Some(total), None, String::new())
-                })
-                .await;
-        };
-        match self.job.kind() {
-            // Kubernetes would begin it again at once.
-            MirrorClaim | MirrorUnknown => Err(Refusal(why)),
-            MirrorInPlace | MirrorBeside | MirrorClone => {
-                self.update(|it| {
-                    (it.state, it.is_aborted, it.refusal) = (MirrorEnding.into(), true, why)
-                })
-                .await
-            }
+        let (obstacle, total) = self.walk(open_files, Walk::find_obstacle).await?;
+        if let Some(why) = obstacle {
+            return self.give_up(why).await;
         }
+        self.update(|it| {
+            (it.state, it.total, it.progress, it.failure) =
+                (MirrorCopying.into(), Some(total), None, String::new())
+        })
+        .await
     }
 
     async fn copy(&mut self) -> Result<(), Refusal> {
         self.order(SnapshotFence).await?;
+        if let Some(why) = self.late_conflict().await? {
+            return self.give_up(why).await;
+        }
         let mut done = MirrorProgress::default();
         if self.job.kind() != MirrorInPlace || self.ensure_safety_snapshot().await? {
             let open_files = self.open_files(SnapshotHolders).await?;
@@ -411,6 +484,20 @@ impl Attempt<'_> {
             (it.state, it.progress, it.failure) = (MirrorEnding.into(), Some(done), String::new())
         })
         .await
+    }
+
+    /// Looks for a conflict that has arisen between the check and the fence, which now keeps its cure out.
+    async fn late_conflict(&mut self) -> Result<Option<String>, Refusal> {
+        let safety = self.job.safety_name();
+        let has_begun = self
+            .volume
+            .all_snapshots()
+            .iter()
+            .any(|it| it.name == safety);
+        if self.job.kind() != MirrorInPlace || self.job.state() != MirrorCopying || has_begun {
+            return Ok(None);
+        }
+        Ok(self.walk(BTreeSet::new(), Walk::refuse_conflict).await?.0)
     }
 
     /// Returns whether the snapshot exists. An aborted job that lacks it has changed nothing.
@@ -454,7 +541,12 @@ impl Attempt<'_> {
         let mut still_open = 0;
         if self.job.kind() == MirrorBeside {
             self.order(SnapshotFence).await?;
-            self.walk_durably(BTreeSet::new(), Walk::exchange).await?;
+            let end = if self.admin.can_take_over().await {
+                Walk::end_by_takeover
+            } else {
+                Walk::end_by_exchange
+            };
+            self.walk_durably(BTreeSet::new(), end).await?;
         } else if has_fence && self.job.kind() == MirrorInPlace {
             self.order(SnapshotFence).await?;
             let mut ticks = 0..if self.job.is_aborted {

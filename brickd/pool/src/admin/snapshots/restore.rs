@@ -21,6 +21,11 @@ use crate::admin::{AdminService, ProposeError, Refusal};
 use crate::volume_tree::snapshot::SnapshotTree;
 use crate::volume_tree::{Node, Tree};
 
+/// Part of the refusal to fill a claim that is not empty. The CSI driver looks for it, also in the replies of older releases.
+pub const HAS_OTHER_CONTENT: &str = "has other content";
+/// Likewise for a damaged snapshot.
+pub const IS_DAMAGED: &str = "is damaged";
+
 /// Returns the snapshot of `request`, and a job that copies all of it to a volume's root.
 fn draft<'a>(
     volume: &'a Volume,
@@ -32,7 +37,7 @@ fn draft<'a>(
         .ok_or_else(|| Refusal::new("the snapshot has been deleted: see 'mortar snapshot list'"))?;
     if !snapshot.damaged_sets.is_empty() {
         return Err(Refusal(format!(
-            "{} is damaged: choose another snapshot, or copy what is readable from .snaps",
+            "{} {IS_DAMAGED}: choose another snapshot, or copy what is readable from .snaps",
             snapshot.name
         )));
     }
@@ -195,10 +200,15 @@ impl AdminService {
             job.source_name
         );
         if job.kind() == MirrorBeside {
-            return Ok(text
-                + &format!(
-                    "What is there now, if anything, becomes {path}.{kept}. It keeps its open files, and counts in the quotas above until you remove it."
-                ));
+            text += &format!(
+                "What is there now, if anything, moves to {path}.{kept}. It keeps its open files, and counts in the quotas above until you remove it. "
+            );
+            text += if self.can_take_over().await {
+                "The files are replaced one by one, so stop the programs that use them."
+            } else {
+                "A peer runs release 0.4, so mounts of this directory or of one below it move there too: mount them again before they write."
+            };
+            return Ok(text);
         }
         text += &format!(
             "The snapshot {kept} keeps what is there now. Mounts cannot use it meanwhile, and files that are open there return EIO for good."
@@ -233,9 +243,14 @@ impl AdminService {
             job.id,
             job.path.clone(),
         );
+        let target = path.clone();
         let copy = self
             .with_tree(&volume, &path, move |tree| {
-                tree.attributes(tree.ensure_directory(parent, &Tree::transient_name(id), 0o700)?)
+                let (name, live) = (
+                    Tree::transient_name(id),
+                    if_directory(tree.resolve(&target))?,
+                );
+                tree.attributes(tree.ensure_directory_near(parent, &name, 0o700, live)?)
             })
             .await?;
         // A user who may write to the parent could have put a directory of their own there.
@@ -280,7 +295,7 @@ impl AdminService {
                 .await?
         {
             return Err(Refusal(format!(
-                "{path} has other content: create the claim under another name"
+                "{path} {HAS_OTHER_CONTENT}: create the claim under another name"
             )));
         }
         let job = Mirror {

@@ -3,15 +3,10 @@
 use bytes::Bytes;
 use mortar_common::FsError;
 use mortar_common::destruction::Site;
-use mortar_common::ids::random_id;
-use mortar_common::name::NAME_BYTES_MAX;
 use mortar_proto::data::Object;
-use mortar_proto::data::RenameMode::{RenameExchange, RenameNoreplace};
 
 use super::{Walk, node_of};
-use crate::volume_tree::editing::is_user_xattr;
-use crate::volume_tree::tagging::unless_removed;
-use crate::volume_tree::{Node, Tree, components};
+use crate::volume_tree::Node;
 
 impl Walk {
     /// Links a file, or moves a directory, to a free name. Returns `None` if it must be copied instead.
@@ -74,61 +69,6 @@ impl Walk {
                         removed => removed?,
                     }
                 }
-            }
-        }
-        Ok(())
-    }
-
-    /// Gives a copy that was made beside a directory its name, and renames that directory. Idempotent.
-    pub fn exchange(&mut self) -> Result<(), FsError> {
-        let (parent, transient) = (
-            node_of(&self.job.parent)?,
-            Bytes::from(Tree::transient_name(self.job.id)),
-        );
-        let (name, copy) = (
-            components(&self.job.path).last().ok_or(FsError::Invalid)?,
-            node_of(&self.job.to)?,
-        );
-        if let Some(made) = unless_removed(self.target.find(parent, &transient))?
-            .filter(|it| it.gfid == Some(copy.gfid))
-        {
-            if self.job.is_aborted {
-                return match self.target.remove(parent, &transient, &made) {
-                    Err(FsError::NotEmpty) => Ok(()),
-                    removed => removed,
-                };
-            }
-            self.target.copy_attributes(
-                &self.source.header(&mut node_of(&self.job.from)?)?,
-                &made,
-                is_user_xattr,
-            )?;
-            let name = Bytes::from(name.to_owned());
-            let how = self
-                .target
-                .find(parent, &name)?
-                .map_or((RenameNoreplace, None), |old| (RenameExchange, Some(old)));
-            self.target
-                .rename(&made, (parent, &transient), (parent, &name), how)?;
-        }
-        if let Some(old) = unless_removed(self.target.find(parent, &transient))? {
-            let keep_as = |suffix: String| {
-                let kept = format!(
-                    "{}.{suffix}",
-                    &name[..name.floor_char_boundary(NAME_BYTES_MAX - suffix.len() - 1)]
-                );
-                self.target.rename(
-                    &old,
-                    (parent, &transient),
-                    (parent, &kept.into()),
-                    (RenameNoreplace, None),
-                )
-            };
-            match keep_as(self.job.safety_name()) {
-                Err(FsError::Exists) => {
-                    keep_as(format!("{}-{:x}", self.job.safety_name(), random_id()))?
-                }
-                kept => kept?,
             }
         }
         Ok(())

@@ -2,7 +2,7 @@
 //!
 //! The space that the job frees does not count, because an undo needs it again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mortar_common::FsError;
 use mortar_common::placement::SetIndex;
@@ -11,7 +11,9 @@ use mortar_proto::data::result::Ok as Answer;
 use mortar_proto::data::{DiskSpace, Object, StatFsOp};
 use mortar_proto::snapshots::{BLOCK_BYTES, SEARCH_BYTES};
 
-use super::{Walk, node_of};
+use super::{LINKED_FILES_MAX, Walk, node_of};
+use crate::volume_tree::search::join;
+use crate::volume_tree::tagging::unless_removed;
 use crate::volume_tree::{Node, Tree};
 
 /// What each replica set needs for a fence and a safety snapshot.
@@ -22,6 +24,16 @@ const BASE: DiskSpace = DiskSpace {
 /// What a version needs apart from its blocks: a header, and this much for each block, even for a hole.
 const HEADER_BYTES: u64 = 4096;
 const TABLE_ENTRY_BYTES: u64 = 8;
+/// What a takeover needs for each live directory: its twin in the kept tree, and its version.
+const TAKEOVER_DIRECTORY: DiskSpace = DiskSpace {
+    bytes: 3 * HEADER_BYTES,
+    objects: 3,
+};
+/// The same for each entry.
+const TAKEOVER_ENTRY: DiskSpace = DiskSpace {
+    bytes: 256,
+    objects: 0,
+};
 
 fn add(sum: &mut DiskSpace, more: DiskSpace) {
     (sum.bytes, sum.objects) = (
@@ -42,32 +54,50 @@ fn shortage(place: &str, needed: DiskSpace, free: DiskSpace) -> Option<String> {
 }
 
 impl Walk {
-    /// Describes what space is lacking, if any. Counts the objects of the source and the bytes to copy as its progress.
-    pub fn find_shortage(&mut self) -> Result<Option<String>, FsError> {
+    /// Describes why the job could not finish, if so. Counts the objects of the source and the bytes to copy as its progress.
+    pub fn find_obstacle(&mut self) -> Result<Option<String>, FsError> {
+        match self.refuse_conflict()? {
+            None => self.find_shortage(),
+            conflict => Ok(conflict),
+        }
+    }
+
+    fn find_shortage(&mut self) -> Result<Option<String>, FsError> {
         // A survivor needs space in its own set. A new object can be in any.
-        let (mut by_set, mut needed, mut free) =
-            (BTreeMap::new(), DiskSpace::default(), DiskSpace::default());
-        let mut pending = vec![node_of(&self.job.from)?];
-        while let Some(directory) = pending.pop() {
+        let (mut by_set, mut needed, mut free) = (
+            BTreeMap::new(),
+            self.space_to_take_over()?,
+            DiskSpace::default(),
+        );
+        let (mut linked, mut largest, mut roomiest) =
+            (BTreeSet::new(), DiskSpace::default(), 0_u64);
+        let mut pending = vec![(node_of(&self.job.from)?, self.job.path.clone())];
+        while let Some((directory, path)) = pending.pop() {
+            self.subject.clone_from(&path);
             self.source.each_entry(directory, |entry, mut from| {
                 let Some(wanted) = self.header(&mut from)?.and_then(|it| it.object) else {
                     return Ok(());
                 };
-                pending.extend(entry.is_dir().then_some(from));
-                let (sum, mut space) = match self.survivor(from)? {
+                pending.extend(entry.is_dir().then(|| (from, join(&path, &entry.name))));
+                // A file counts once, and in full: its other names may be outside the job's tree.
+                let is_linked = !wanted.is_dir() && wanted.nlink > 1;
+                if is_linked && linked.len() < LINKED_FILES_MAX && !linked.insert(from.gfid) {
+                    return self.count(|it| it.objects += 1);
+                }
+                let (sum, space) = match self.survivor(from)? {
                     Some(present) => (
                         by_set.entry(from.home).or_insert(BASE),
                         self.space_to_revert(from, &wanted, &present)?,
                     ),
-                    None => (
-                        &mut needed,
-                        DiskSpace {
+                    None => {
+                        let space = DiskSpace {
                             bytes: wanted.blocks * 512,
                             objects: 1 + u64::from(wanted.is_dir()),
-                        },
-                    ),
+                        };
+                        largest.bytes = largest.bytes.max(space.bytes);
+                        (&mut needed, space)
+                    }
                 };
-                space.bytes /= u64::from(wanted.nlink.max(1));
                 add(sum, space);
                 self.count(|it| {
                     (it.objects, it.bytes) = (it.objects + 1, it.bytes.saturating_add(space.bytes))
@@ -84,6 +114,7 @@ impl Walk {
             {
                 return Ok(Some(why));
             }
+            roomiest = roomiest.max(left.bytes.saturating_sub(own.bytes));
             add(&mut needed, own);
             add(
                 &mut free,
@@ -93,7 +124,28 @@ impl Walk {
                 },
             );
         }
-        Ok(shortage("the volume", needed, free))
+        let in_one_set = DiskSpace {
+            bytes: roomiest,
+            objects: 0,
+        };
+        Ok(shortage("the volume", needed, free)
+            .or_else(|| shortage("one replica set for its largest file", largest, in_one_set)))
+    }
+
+    fn space_to_take_over(&self) -> Result<DiskSpace, FsError> {
+        let (mut needed, mut pending) = (DiskSpace::default(), Vec::new());
+        if self.is_beside() {
+            pending.extend(self.live_top()?);
+        }
+        while let Some(directory) = pending.pop() {
+            add(&mut needed, TAKEOVER_DIRECTORY);
+            unless_removed(self.target.each_entry(directory, |entry| {
+                add(&mut needed, TAKEOVER_ENTRY);
+                pending.extend(entry.is_dir().then(|| Node::of_entry(entry)));
+                self.count(|_| ())
+            }))?;
+        }
+        Ok(needed)
     }
 
     /// The safety snapshot saves what is overwritten or cut off.
@@ -120,10 +172,7 @@ impl Walk {
 
 impl Tree {
     /// Also returns how many sets share that disk.
-    pub(in crate::volume_tree) fn free_space(
-        &self,
-        set: SetIndex,
-    ) -> Result<(DiskSpace, u64), FsError> {
+    pub fn free_space(&self, set: SetIndex) -> Result<(DiskSpace, u64), FsError> {
         let Some(Answer::Statfs(disk)) = self.call_set(set, &Op::Statfs(StatFsOp {}))?.ok else {
             return Err(FsError::Io);
         };

@@ -1,0 +1,93 @@
+//! Ends a restore whose copy was made beside its directory.
+
+use mortar_common::FsError;
+use mortar_proto::data::Object;
+use mortar_proto::data::RenameMode::{RenameExchange, RenameNoreplace};
+
+use super::{Walk, node_of};
+use crate::volume_tree::Node;
+use crate::volume_tree::editing::is_user_xattr;
+use crate::volume_tree::tagging::unless_removed;
+
+/// How a copy replaces an existing directory.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Method {
+    /// See [`super::takeover`].
+    Takeover,
+    /// The two directories exchange their names. Release 0.4.0 can continue only this.
+    Exchange,
+}
+
+impl Walk {
+    /// Puts the copy's files at the job's path, and what was there beside it. Idempotent.
+    pub fn end_by_takeover(&mut self) -> Result<(), FsError> {
+        self.end(Method::Takeover)
+    }
+
+    /// Like [`Walk::end_by_takeover`], but mounts of the directory stay with the old files.
+    pub fn end_by_exchange(&mut self) -> Result<(), FsError> {
+        self.end(Method::Exchange)
+    }
+
+    fn end(&mut self, method: Method) -> Result<(), FsError> {
+        let (parent, transient) = (node_of(&self.job.parent)?, self.transient_name());
+        let copy = node_of(&self.job.to)?;
+        if let Some(made) = unless_removed(self.target.find(parent, &transient))?
+            .filter(|it| it.gfid == Some(copy.gfid))
+        {
+            let has_begun = self.target.find(copy, &transient)?.is_some();
+            let has_ended = self.target.is_empty(copy)?
+                && self.target.find(parent, &self.kept_name()?)?.is_some();
+            if self.job.is_aborted || has_ended {
+                return self.remove_copy(parent, &made);
+            }
+            let name = self.top_name()?;
+            match self.target.find(parent, &name)? {
+                Some(live) if live.is_dir() && (has_begun || method == Method::Takeover) => {
+                    self.take_over(made, live)?;
+                    return self.remove_copy(parent, &made);
+                }
+                old => {
+                    self.publish_kept(parent, copy)?;
+                    let header = self.source.header(&mut node_of(&self.job.from)?)?;
+                    self.target.copy_attributes(
+                        &header,
+                        &self.target.attributes(copy)?,
+                        is_user_xattr,
+                    )?;
+                    let how = old.map_or((RenameNoreplace, None), |it| (RenameExchange, Some(it)));
+                    self.target
+                        .rename(&made, (parent, &transient), (parent, &name), how)?;
+                }
+            }
+        }
+        match unless_removed(self.target.find(parent, &transient))? {
+            Some(old) => {
+                self.move_to_free_name(&old, (parent, &transient), (parent, &self.kept_name()?))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Moves the kept tree of a takeover, if any, out of `copy`.
+    fn publish_kept(&self, parent: Node, copy: Node) -> Result<(), FsError> {
+        let transient = self.transient_name();
+        let Some(kept) = self.target.find(copy, &transient)? else {
+            return Ok(());
+        };
+        self.move_to_free_name(&kept, (copy, &transient), (parent, &self.kept_name()?))?;
+        self.target.fsync(parent)
+    }
+
+    /// Removes the directory of the copy. What `abort force` has left in it stays.
+    fn remove_copy(&self, parent: Node, copy: &Object) -> Result<(), FsError> {
+        let removed = self
+            .publish_kept(parent, Node::of(copy))
+            .and_then(|()| self.target.remove(parent, &self.transient_name(), copy));
+        match removed {
+            Err(FsError::NotEmpty) => Ok(()),
+            Err(FsError::NoSpace | FsError::CrossDevice) if self.job.is_aborted => Ok(()),
+            removed => removed,
+        }
+    }
+}

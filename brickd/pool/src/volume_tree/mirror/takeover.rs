@@ -1,0 +1,326 @@
+//! Moves the entries of a complete copy into the *live* directory beside it, and the old ones into a *kept* tree.
+//!
+//! Mounts, bind mounts and working directories refer to directories by gfid. If a live directory became part of the
+//! kept tree, they would go on writing there, and removing that tree would destroy their work. So a live directory stays
+//! if the snapshot has one at its path, and is otherwise emptied and removed. Only files change trees, with their opens.
+//!
+//! No fence keeps mounts out, so this overwrites and unlinks nothing. The trees themselves record the progress:
+//!
+//! | state | meaning |
+//! |---|---|
+//! | the copy has the kept tree, where no user reaches it | the takeover has begun |
+//! | a kept directory has its name | it has the old attributes of the live one |
+//! | an entry has left the copy | it is in its place |
+//! | a directory of the copy is gone | all below it is durably in place, and later changes there are left alone |
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use mortar_common::FsError;
+use mortar_common::ids::random_id;
+use mortar_common::name::NAME_BYTES_MAX;
+use mortar_proto::Client;
+use mortar_proto::data::RenameMode::RenameNoreplace;
+use mortar_proto::data::{Create, Object, ReadDir, Time};
+
+use super::{Walk, node_of};
+use crate::volume_tree::editing::is_user_xattr;
+use crate::volume_tree::search::join;
+use crate::volume_tree::tagging::unless_removed;
+use crate::volume_tree::{Node, Tree, components};
+
+/// How often a step is repeated because a mount has changed the same name.
+const RACES_MAX: usize = 8;
+
+/// The directories of one path.
+struct Level {
+    /// In the snapshot.
+    from: Node,
+    copy: Object,
+    /// As it was before the takeover.
+    live: Object,
+    kept: Node,
+    path: String,
+    /// The subdirectories that have yet to be visited, in the snapshot.
+    below: Vec<(Bytes, Node)>,
+}
+
+/// A live directory that the snapshot lacks.
+struct Surplus {
+    parent: Node,
+    name: Bytes,
+    live: Object,
+    kept: Node,
+    /// The names that have yet to be moved.
+    names: Vec<Bytes>,
+    races: usize,
+}
+
+/// Returns `name.suffix`, with `name` shortened as far as needed.
+fn with_suffix(name: &[u8], suffix: &str) -> Bytes {
+    let room = NAME_BYTES_MAX - suffix.len() - 1;
+    let len =
+        std::str::from_utf8(name).map_or(name.len().min(room), |it| it.floor_char_boundary(room));
+    [&name[..len], b".", suffix.as_bytes()].concat().into()
+}
+
+impl Walk {
+    pub(super) fn transient_name(&self) -> Bytes {
+        Tree::transient_name(self.job.id).into()
+    }
+
+    /// Returns the last component of the job's path.
+    pub(super) fn top_name(&self) -> Result<Bytes, FsError> {
+        let name = components(&self.job.path).last().ok_or(FsError::Invalid)?;
+        Ok(name.to_owned().into())
+    }
+
+    /// Returns the name of what the job replaces, beside its path.
+    pub(super) fn kept_name(&self) -> Result<Bytes, FsError> {
+        Ok(with_suffix(&self.top_name()?, &self.job.safety_name()))
+    }
+
+    /// Returns the directory that a copy beside it replaces.
+    pub(super) fn live_top(&self) -> Result<Option<Node>, FsError> {
+        self.live_directory(node_of(&self.job.parent)?, &self.top_name()?)
+    }
+
+    /// Returns the entry `name` of `parent`, if that is a directory. It changes nothing.
+    pub(super) fn live_directory(
+        &self,
+        parent: Node,
+        name: &[u8],
+    ) -> Result<Option<Node>, FsError> {
+        let found = unless_removed(self.target.at(parent).child(parent.gfid, name).map(Some))?;
+        Ok(found.filter(Object::is_dir).map(|it| Node::of(&it)))
+    }
+
+    fn names_in(&self, directory: Node) -> Result<Vec<Bytes>, FsError> {
+        let client = self.target.at(directory);
+        let entries = client.entries(ReadDir::first(directory.gfid));
+        entries.map(|it| it.map(|it| it.name)).collect()
+    }
+
+    /// Moves `object` from the entry `from` to the entry `to` or, if that name is taken, to one with a random suffix.
+    pub(super) fn move_to_free_name(
+        &self,
+        object: &Object,
+        from: (Node, &Bytes),
+        (parent, name): (Node, &Bytes),
+    ) -> Result<(), FsError> {
+        let move_to = |name: &Bytes| {
+            self.target
+                .rename(object, from, (parent, name), (RenameNoreplace, None))
+        };
+        match move_to(name) {
+            Err(FsError::Exists) => move_to(&with_suffix(name, &format!("{:x}", random_id()))),
+            moved => moved,
+        }
+    }
+
+    /// Moves the entries of `copy` into `live`. Idempotent.
+    pub(super) fn take_over(&mut self, copy: Object, live: Object) -> Result<(), FsError> {
+        let kept = self.kept_directory(Node::of(&copy), &self.transient_name(), &live)?;
+        let top = Level {
+            from: node_of(&self.job.from)?,
+            copy,
+            live,
+            kept,
+            path: self.job.path.clone(),
+            below: Vec::new(),
+        };
+        let mut levels = vec![(Bytes::new(), self.enter_level(top)?)];
+        while let Some((name, mut level)) = levels.pop() {
+            if let Some((inner_name, from)) = level.below.pop() {
+                let inner = self.level_below(&level, &inner_name, from)?;
+                levels.push((name, level));
+                levels.extend(inner.map(|it| (inner_name, it)));
+                continue;
+            }
+            self.finish_level(&level)?;
+            if let Some((_, above)) = levels.last() {
+                self.target
+                    .remove(Node::of(&above.copy), &name, &level.copy)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the subdirectory `name`, if both the copy and the live directory have it.
+    fn level_below(
+        &mut self,
+        above: &Level,
+        name: &Bytes,
+        from: Node,
+    ) -> Result<Option<Level>, FsError> {
+        let path = join(&above.path, name);
+        self.subject.clone_from(&path);
+        let Some(copy) = self.target.find(Node::of(&above.copy), name)? else {
+            return Ok(None);
+        };
+        let live = self.target.find(Node::of(&above.live), name)?;
+        let Some(live) = live.filter(Object::is_dir) else {
+            return Ok(None);
+        };
+        let level = Level {
+            from,
+            copy,
+            live,
+            kept: self.kept_directory(above.kept, name, &live)?,
+            path,
+            below: Vec::new(),
+        };
+        self.enter_level(level).map(Some)
+    }
+
+    /// Gives the live directory its restored permissions before any restored file, and lists its subdirectories.
+    fn enter_level(&mut self, mut level: Level) -> Result<Level, FsError> {
+        self.count(|_| ())?;
+        self.restore_attributes(&level)?;
+        let entries = self.wanted(level.from, Node::of(&level.live))?;
+        let directories = entries.into_iter().filter(|it| it.0.is_dir());
+        level.below = directories.map(|(it, from)| (it.name, from)).collect();
+        Ok(level)
+    }
+
+    fn restore_attributes(&self, level: &Level) -> Result<(), FsError> {
+        self.target.copy_attributes(
+            &self.source.header(&mut { level.from })?,
+            &self.target.attributes(Node::of(&level.live))?,
+            is_user_xattr,
+        )
+    }
+
+    /// Moves the entries that are left after the subdirectories.
+    fn finish_level(&mut self, level: &Level) -> Result<(), FsError> {
+        let (copy, live) = (Node::of(&level.copy), Node::of(&level.live));
+        self.subject.clone_from(&level.path);
+        let wanted = self.wanted(level.from, live)?;
+        let names = BTreeSet::from_iter(wanted.into_iter().map(|it| it.0.name));
+        for name in self.names_in(live)? {
+            if !names.contains(&name) {
+                self.subject = join(&level.path, &name);
+                self.move_out(live, &name, level.kept)?;
+            }
+        }
+        for name in &names {
+            self.subject = join(&level.path, name);
+            if let Some(restored) = self.target.find(copy, name)? {
+                self.move_in(&restored, name, level)?;
+            }
+        }
+        self.subject.clone_from(&level.path);
+        self.restore_attributes(level)?;
+        self.finish_kept(level.kept, level.live.mtime)?;
+        self.target.fsync(live)
+    }
+
+    /// Gives `restored` the place of the live entry `name`.
+    fn move_in(&self, restored: &Object, name: &Bytes, level: &Level) -> Result<(), FsError> {
+        let (copy, live) = (Node::of(&level.copy), Node::of(&level.live));
+        for _ in 0..RACES_MAX {
+            self.move_out(live, name, level.kept)?;
+            let how = (RenameNoreplace, None);
+            match self
+                .target
+                .rename(restored, (copy, name), (live, name), how)
+            {
+                Err(FsError::Exists) => {}
+                moved => return moved,
+            }
+        }
+        Err(FsError::Exists)
+    }
+
+    /// Moves the entry `name` of `live`, if any, into `kept`. A directory is rebuilt there, and removed.
+    fn move_out(&self, live: Node, name: &Bytes, kept: Node) -> Result<(), FsError> {
+        let mut pending = Vec::from_iter(self.move_file_out(live, name, kept)?);
+        while let Some(mut surplus) = pending.pop() {
+            let directory = Node::of(&surplus.live);
+            if let Some(name) = surplus.names.pop() {
+                let inner = self.move_file_out(directory, &name, surplus.kept)?;
+                pending.push(surplus);
+                pending.extend(inner);
+                continue;
+            }
+            self.finish_kept(surplus.kept, surplus.live.mtime)?;
+            match self
+                .target
+                .remove(surplus.parent, &surplus.name, &surplus.live)
+            {
+                Err(FsError::NotEmpty) if surplus.races < RACES_MAX => pending.push(Surplus {
+                    names: self.names_in(directory)?,
+                    races: surplus.races + 1,
+                    ..surplus
+                }),
+                removed => removed?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Like [`Walk::move_out`], but leaves a directory to the caller.
+    fn move_file_out(
+        &self,
+        parent: Node,
+        name: &Bytes,
+        kept: Node,
+    ) -> Result<Option<Surplus>, FsError> {
+        self.count(|_| ())?;
+        match self.target.find(parent, name)? {
+            None => Ok(None),
+            Some(live) if live.is_dir() => Ok(Some(Surplus {
+                parent,
+                name: name.clone(),
+                live,
+                kept: self.kept_directory(kept, name, &live)?,
+                names: self.names_in(Node::of(&live))?,
+                races: 0,
+            })),
+            Some(file) => match self.move_to_free_name(&file, (parent, name), (kept, name)) {
+                // A mount has just removed or renamed it.
+                Err(FsError::NotFound) => Ok(None),
+                moved => moved.map(|()| None),
+            },
+        }
+    }
+
+    fn finish_kept(&self, kept: Node, mtime: Option<Time>) -> Result<(), FsError> {
+        self.target.set_mtime(kept, mtime)?;
+        self.target.fsync(kept)
+    }
+
+    /// Returns the directory `name` of `parent`. If it is missing, it is durably created like `live`, in that one's replica set.
+    fn kept_directory(&self, parent: Node, name: &Bytes, live: &Object) -> Result<Node, FsError> {
+        match self.target.find(parent, name)? {
+            Some(found) if found.is_dir() => return Ok(Node::of(&found)),
+            // An earlier attempt has found a file of that name.
+            Some(file) => {
+                let other = with_suffix(name, &self.job.safety_name());
+                self.move_to_free_name(&file, (parent, name), (parent, &other))?
+            }
+            None => {}
+        }
+        let gfid = Node::of(live).gfid;
+        let staged = Bytes::from(Tree::transient_name(gfid.hi ^ gfid.lo));
+        let made = match self.target.find(parent, &staged)? {
+            Some(made) => made,
+            None => {
+                let create = Create {
+                    name: staged.clone(),
+                    mode: libc::S_IFDIR | 0o700,
+                    ..Create::default()
+                };
+                let made = self.target.create(parent, create, Some(gfid.slot()))?;
+                self.target.completed(made)?.ok_or(FsError::Stale)?
+            }
+        };
+        self.target
+            .copy_attributes(&self.target.header_of(live)?, &made, is_user_xattr)?;
+        self.target.fsync(Node::of(&made))?;
+        let how = (RenameNoreplace, None);
+        self.target
+            .rename(&made, (parent, &staged), (parent, name), how)?;
+        self.target.fsync(parent).map(|()| Node::of(&made))
+    }
+}

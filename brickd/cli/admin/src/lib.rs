@@ -98,22 +98,6 @@ impl Admin {
             .map_or(Ok(reply.quota), |it| Err(Failure(it.message)))
     }
 
-    /// Sends one snapshot command, and returns the registry's state after it.
-    pub async fn snapshot(
-        &self,
-        request: mortar_proto::control::VolumeSnapshotRequest,
-    ) -> Result<View, Failure> {
-        match self
-            .call(self.client().await?.volume_snapshot(request))
-            .await?
-            .done
-            .filter(|it| it.failed)
-        {
-            Some(done) => Err(Failure(done.message)),
-            None => self.view().await,
-        }
-    }
-
     /// Returns the registry's state as the brickd knows it.
     pub async fn view(&self) -> Result<View, Failure> {
         self.call(self.client().await?.get_view(Empty {})).await

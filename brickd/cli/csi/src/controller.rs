@@ -2,13 +2,11 @@
 //!
 //! The id of a claim is `VOLUME/PROJECT/NAME`. A delayed call cannot reach a later claim of the same name.
 
+mod pool_calls;
 mod snapshots;
 
-use std::collections::HashMap;
 use std::path::PathBuf;
-use std::time::Duration;
 
-use mortar_admin::{Admin, BrickdAddress, Failure};
 use mortar_common::name::check_entry_name;
 use mortar_proto::control::{QuotaAction, VolumeQuotaRequest};
 use mortar_proto::csi::controller_server::Controller;
@@ -20,7 +18,8 @@ use mortar_proto::csi::{
 use mortar_proto::registry::{Limit, Quota, QuotaState};
 use tonic::{Request, Response, Status};
 
-use super::requests::{PATH, Pool, Protection, VOLUME, WRITABLE, check_access, entry, required};
+use self::pool_calls::{Refused, Secret};
+use super::requests::{PATH, Protection, VOLUME, WRITABLE, check_access, entry, required};
 use super::{RpcResult, capabilities};
 
 /// The parent of all claims in a volume.
@@ -28,61 +27,52 @@ const CLAIMS_DIR: &str = "/csi";
 const DEFAULT_BYTES: u64 = 1 << 30;
 /// The limit of the CSI specification. A longer id omits the name.
 const ID_BYTES_MAX: usize = 128;
-/// How long one server may take before the next is tried.
-const SERVER_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub struct Provisioner {
     pub state_dir: PathBuf,
 }
 
 impl Provisioner {
-    async fn send(
+    /// Creates the directory and the quota of the claim at `path`, unless it exists. It must have the size `capacity`, and be
+    /// empty or have been filled from `origin`. Returns its quota and its size.
+    async fn provision(
         &self,
-        secret: &HashMap<String, String>,
-        request: VolumeQuotaRequest,
-    ) -> Result<Option<Quota>, Status> {
-        let request = &request;
-        self.call_pool(secret, &request.volume, |admin| async move {
-            admin.quota(request.clone()).await
-        })
-        .await
-    }
-
-    /// Tries a `call` about `volume` with each server of the pool, until one succeeds.
-    async fn call_pool<T, F: Future<Output = Result<T, Failure>>>(
-        &self,
-        secret: &HashMap<String, String>,
-        volume: &str,
-        call: impl Fn(Admin) -> F,
-    ) -> Result<T, Status> {
-        let (pool, mut failures) = (Pool::from_secret(secret, &self.state_dir)?, Vec::new());
-        for host in &pool.hosts {
-            let admin = Admin {
-                address: BrickdAddress::Host(format!("{host}:{}", pool.port)),
-                key_dir: pool.key_dir.clone(),
-                timeout: SERVER_TIMEOUT,
-            };
-            match call(admin).await {
-                Ok(reply) => return Ok(reply),
-                Err(failure) => failures.push(failure.0),
+        secret: &Secret,
+        (volume, path): (&str, &str),
+        (capacity, limit): (Capacity, Limit),
+        origin: u64,
+    ) -> Result<(Quota, i64), Status> {
+        let request = VolumeQuotaRequest {
+            volume: volume.to_owned(),
+            action: QuotaAction::QuotaProvision.into(),
+            path: path.to_owned(),
+            limit: Some(limit),
+            project: 0,
+        };
+        let quota = match self.quota_command(secret, request).await? {
+            Ok(quota) => quota.filter(|it| it.state() == QuotaState::QuotaActive),
+            Err(refused) => {
+                let judged = self.judge(secret, volume, refused, |it| {
+                    it.quotas.as_ref().and_then(|it| it.at(path)).is_none()
+                });
+                return Err(judged.await);
             }
-        }
-        failures.dedup();
-        // The provisioner takes UNAVAILABLE for an operation that may still be running.
-        if failures == [format!("Volume {volume} does not exist")] {
-            return Err(Status::invalid_argument(format!(
-                "{}: check the StorageClass",
-                failures[0]
-            )));
-        }
-        Err(Status::unavailable(failures.join("; ")))
+        };
+        let quota = quota
+            .ok_or_else(|| Status::aborted(format!("{path} is still being created or deleted")))?;
+        let bytes = size_within(&quota, capacity)
+            .filter(|_| quota.is_provisioned && [0, origin].contains(&quota.origin))
+            .ok_or_else(|| {
+                Status::already_exists(format!("{path} exists with another quota or source"))
+            })?;
+        Ok((quota, bytes))
     }
 
     /// Applies `action` to the claim `id`. Returns `None` if it does not exist, or is being deleted.
     async fn act(
         &self,
         id: &str,
-        secret: &HashMap<String, String>,
+        secret: &Secret,
         action: QuotaAction,
         limit: Option<Limit>,
     ) -> Result<Option<Quota>, Status> {
@@ -92,7 +82,7 @@ impl Provisioner {
             return Ok(None);
         };
         let quota = self
-            .send(
+            .quota_command(
                 secret,
                 VolumeQuotaRequest {
                     volume,
@@ -102,7 +92,8 @@ impl Provisioner {
                     path: parts.next().map(claim_path).unwrap_or_default(),
                 },
             )
-            .await?;
+            .await?
+            .map_err(Refused::retry)?;
         Ok(quota.filter(|it| it.state() != QuotaState::QuotaDeleting))
     }
 }
@@ -212,28 +203,20 @@ impl Controller for Provisioner {
             .iter()
             .map(|it| it.bytes_limit)
             .fold(limit.hard, u64::max);
-        let request = VolumeQuotaRequest {
-            volume: volume.clone(),
-            action: QuotaAction::QuotaProvision.into(),
-            path: path.clone(),
-            limit: Some(limit),
-            project: 0,
+        let origin = filling.as_ref().map_or(0, |it| it.origin);
+        let created = async {
+            let (quota, bytes) = self
+                .provision(&secrets, (&volume, &path), (capacity, limit), origin)
+                .await?;
+            if let Some(filling) = &filling {
+                filling.complete(source, &quota).await?;
+            }
+            Ok::<_, Status>((quota, bytes))
         };
-        let quota = self
-            .send(&secrets, request)
-            .await?
-            .filter(|it| it.state() == QuotaState::QuotaActive);
-        let quota = quota
-            .ok_or_else(|| Status::aborted(format!("{path} is still being created or deleted")))?;
-        let bytes = size_within(&quota, capacity).filter(|_| quota.is_provisioned);
-        let bytes = bytes
-            .filter(|_| [0, filling.as_ref().map_or(0, |it| it.origin)].contains(&quota.origin))
-            .ok_or_else(|| {
-                Status::already_exists(format!("{path} exists with another quota or source"))
-            })?;
-        if let Some(filling) = filling {
-            filling.complete(source).await?;
-        }
+        let (quota, bytes) = match (created.await, &filling) {
+            (Err(status), Some(filling)) => return Err(filling.fail(status).await),
+            (created, _) => created?,
+        };
         Ok(Response::new(Created {
             volume: Some(Volume {
                 bytes,

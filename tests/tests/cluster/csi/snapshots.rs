@@ -65,3 +65,58 @@ fn a_snapshot_outlives_its_claim_and_fills_new_ones() {
     });
     cluster.assert_logs_clean(&[]);
 }
+
+#[test]
+fn a_refusal_is_final_and_leaves_nothing() {
+    let cluster = Cluster::new(&["gfs01", "client"]);
+    let brick = cluster.host("gfs01").small_disk(400, "noatime");
+    cluster.bootstrap_single_set(&["gfs01"], &[brick]);
+    let (mut kubelet, mount) = (
+        Kubelet::start(&cluster, "client"),
+        cluster.mount("client", "gfs01:/v01", ""),
+    );
+    kubelet.secret.insert("servers".into(), "gfs01".into());
+    let of = |id: &str| Some(Kind::Volume(Reference { id: id.to_owned() }));
+    let [large, used] = ["large", "used"].map(|it| kubelet.create(it, 1 << 30).unwrap());
+    let file = fs::File::create(mount.join("csi/large/file")).unwrap();
+    let disk = rustix::fs::fstatvfs(&file).unwrap();
+    let bytes = disk.f_bavail * disk.f_frsize * 2 / 3;
+    rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes).unwrap();
+    fs::write(mount.join("csi/used/file"), "own").unwrap();
+
+    let refusals = [
+        ("clone", of(&large.id)),
+        ("used", of(&large.id)),
+        ("clone", of("other/00000001/claim")),
+    ];
+    assert_eq!(
+        refusals.map(|(name, source)| kubelet.create_from(name, 1 << 30, source).err()),
+        [
+            Code::FailedPrecondition,
+            Code::AlreadyExists,
+            Code::InvalidArgument
+        ]
+        .map(Some)
+    );
+    wait_until(SOON, "the clone has left nothing", || {
+        !mount.join("csi/clone").exists()
+            && !cluster
+                .mortar("gfs01", "snapshot list")
+                .ok()
+                .contains("clone-")
+    });
+    assert_eq!(fs::read(mount.join("csi/used/file")).unwrap(), b"own");
+
+    cluster
+        .mortar("gfs01", "snapshot config v01 snap-max-hard-limit 1")
+        .ok();
+    kubelet.snapshot("first", &used).unwrap();
+    assert_eq!(
+        kubelet.snapshot("second", &used),
+        Err(Code::FailedPrecondition)
+    );
+    cluster
+        .mortar("gfs01", "volume set v01 features.read-only on")
+        .ok();
+    assert_eq!(kubelet.create("new", 1), Err(Code::FailedPrecondition));
+}

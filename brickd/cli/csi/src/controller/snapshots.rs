@@ -2,28 +2,25 @@
 //!
 //! The id of a snapshot is `VOLUME/ID`. The driver keeps no state: a claim's quota records when its copy is complete.
 
-use std::collections::HashMap;
 use std::time::Duration;
 
+use brickd_pool::admin::snapshots::{HAS_OTHER_CONTENT, IS_DAMAGED};
 use mortar_common::ids::random_id;
 use mortar_proto::control::volume_snapshot_request::What;
-use mortar_proto::control::{
-    MirrorRequest, QuotaAction, VolumeQuotaRequest, VolumeSnapshotRequest,
-};
+use mortar_proto::control::{MirrorRequest, QuotaAction, VolumeQuotaRequest};
 use mortar_proto::csi::source::Kind;
 use mortar_proto::csi::{self, Capacity, DeleteRequest, SnapshotRequest, Source, Timestamp};
-use mortar_proto::registry::{Snapshot, SnapshotIds, Volume};
+use mortar_proto::registry::{Quota, Snapshot, SnapshotIds, SnapshotState, Volume};
 use tonic::Status;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::pool_calls::{Refused, Secret, is_final};
 use super::{Provisioner, not_found};
 use crate::requests::required;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// After this many polls of a copy, the caller is told to ask again.
 const POLLS_MAX: usize = 40;
-
-type Secret = HashMap<String, String>;
 
 fn volume_of(id: &str) -> &str {
     id.split('/').next().unwrap_or_default()
@@ -34,39 +31,6 @@ fn id_of(volume: &Volume, snapshot: &Snapshot) -> String {
 }
 
 impl Provisioner {
-    /// Returns the current definition of the volume `name`. It is empty if there is none.
-    async fn volume(&self, secret: &Secret, name: &str) -> Result<Volume, Status> {
-        // This makes the server catch up with the registry.
-        let get = &VolumeQuotaRequest {
-            volume: name.to_owned(),
-            action: QuotaAction::QuotaGet.into(),
-            project: u32::MAX,
-            ..VolumeQuotaRequest::default()
-        };
-        let mut view = self
-            .call_pool(secret, name, |admin| async move {
-                admin.quota(get.clone()).await?;
-                admin.view().await
-            })
-            .await?;
-        Ok(view.volumes.remove(name).unwrap_or_default())
-    }
-
-    /// Returns the definition after the command.
-    async fn command(&self, secret: &Secret, name: &str, what: What) -> Result<Volume, Status> {
-        let request = &VolumeSnapshotRequest {
-            volume: name.to_owned(),
-            what: Some(what),
-            force: false,
-        };
-        let mut view = self
-            .call_pool(secret, name, |admin| async move {
-                admin.snapshot(request.clone()).await
-            })
-            .await?;
-        Ok(view.volumes.remove(name).unwrap_or_default())
-    }
-
     /// Takes the snapshot `name` of the claim `id`, unless it exists.
     async fn ensure_snapshot(
         &self,
@@ -90,9 +54,17 @@ impl Provisioner {
                 is_claimed: true,
                 ..Snapshot::default()
             };
-            volume = self
-                .command(secret, volume_of(id), What::Create(wanted))
-                .await?;
+            let command = self.snapshot_command(secret, volume_of(id), What::Create(wanted));
+            volume = match command.await? {
+                Ok(volume) => volume,
+                Err(refused) => {
+                    let judged = self.judge(secret, volume_of(id), refused, |volume| {
+                        let mut named = volume.all_snapshots().iter().filter(|it| it.name == name);
+                        named.all(|it| it.state() == SnapshotState::SnapshotDeleting)
+                    });
+                    return Err(judged.await);
+                }
+            };
         }
         let found = volume
             .ready_snapshots()
@@ -166,11 +138,20 @@ impl Provisioner {
                 .filter(|it| is_meant(it))
                 .map(|it| it.id),
         );
-        if !ids.is_empty() {
-            self.command(secret, &volume.name, What::Delete(SnapshotIds { ids }))
-                .await?;
+        if ids.is_empty() {
+            return Ok(());
         }
-        Ok(())
+        let deletion = What::Delete(SnapshotIds { ids: ids.clone() });
+        let Err(refused) = self
+            .snapshot_command(secret, &volume.name, deletion)
+            .await?
+        else {
+            return Ok(());
+        };
+        let judged = self.judge(secret, &volume.name, refused, |volume| {
+            volume.ready_snapshots().any(|it| ids.contains(&it.id))
+        });
+        Err(judged.await)
     }
 }
 
@@ -196,6 +177,12 @@ impl<'a> Filling<'a> {
             Status::invalid_argument("the dataSource must be a snapshot or a claim")
         })?;
         let (Kind::Snapshot(named) | Kind::Volume(named)) = source;
+        if !named.id.contains('/') {
+            return Err(Status::not_found(format!(
+                "the source {} does not exist",
+                named.id
+            )));
+        }
         match volume_of(&named.id) == volume {
             true => Ok(Filling {
                 provisioner,
@@ -205,7 +192,7 @@ impl<'a> Filling<'a> {
                 source,
                 origin: xxh3_64(named.id.as_bytes()).max(1),
             }),
-            false => Err(Status::not_found(format!(
+            false => Err(Status::invalid_argument(format!(
                 "the source {} is not in volume {volume}: use a StorageClass of its volume",
                 named.id
             ))),
@@ -231,6 +218,7 @@ impl<'a> Filling<'a> {
         if self.origin_in(&volume) != 0 {
             return Ok(None);
         }
+        self.check_not_aborted(&volume).await?;
         let (volume, found) = match self.source {
             Kind::Volume(claim) => {
                 self.provisioner
@@ -266,31 +254,116 @@ impl<'a> Filling<'a> {
             .await
     }
 
-    /// Begins the copy from `source` if that is needed. Fails with ABORTED until it is complete.
-    pub async fn complete(&self, source: Option<Snapshot>) -> Result<(), Status> {
-        if let Some(source) = source {
-            let request = MirrorRequest {
-                job: random_id(),
-                snapshot: source.id,
-                path: self.path.to_owned(),
-                origin: self.origin,
-            };
-            self.provisioner
-                .command(self.secret, self.volume, What::FillClaim(request))
-                .await?;
+    /// Returns `status`, the failure of the whole call. Before a final one, it removes the snapshot of a source claim.
+    pub async fn fail(&self, status: Status) -> Status {
+        if !is_final(&status) {
+            return status;
         }
+        let removal = async {
+            let volume = self.provisioner.volume(self.secret, self.volume).await?;
+            self.remove_transient(&volume).await
+        };
+        match removal.await {
+            Ok(()) => status,
+            Err(left) => Status::unavailable(format!("{}; {}", status.message(), left.message())),
+        }
+    }
+
+    /// Removes the claim `quota`, which was empty when its copy began, and all else that the copy has needed.
+    /// Kubernetes has no id by which it could do so.
+    async fn discard(&self, volume: &Volume, quota: &Quota) -> Result<(), Status> {
+        // If this call is interrupted, the claim tells the next one what to do. So it goes last.
+        self.remove_transient(volume)
+            .await
+            .map_err(|it| Status::unavailable(it.message()))?;
+        let request = VolumeQuotaRequest {
+            volume: self.volume.to_owned(),
+            action: QuotaAction::QuotaDelete.into(),
+            path: self.path.to_owned(),
+            limit: None,
+            project: quota.id,
+        };
+        let deletion = self.provisioner.quota_command(self.secret, request);
+        deletion.await?.map(drop).map_err(Refused::retry)
+    }
+
+    /// Discards the claim, and fails with a final code, if its copy has given up or was aborted.
+    async fn check_not_aborted(&self, volume: &Volume) -> Result<(), Status> {
+        let quota = volume.quotas.as_ref().and_then(|it| it.at(self.path));
+        let Some(quota) = quota.filter(|it| it.origin == 0) else {
+            return Ok(());
+        };
+        let last = volume
+            .mirrors()
+            .iter()
+            .rfind(|it| it.projects == [quota.id]);
+        let Some(job) =
+            last.filter(|it| it.origin == self.origin && it.is_aborted && !it.is_running())
+        else {
+            return Ok(());
+        };
+        self.discard(volume, quota).await?;
+        let why = match job.refusal.as_str() {
+            "" => "an administrator has aborted it",
+            refusal => refusal,
+        };
+        Err(Status::failed_precondition(format!(
+            "the copy to {} has failed: {why}",
+            self.path
+        )))
+    }
+
+    async fn begin(&self, source: &Snapshot, quota: &Quota) -> Result<(), Status> {
+        let request = What::FillClaim(MirrorRequest {
+            job: random_id(),
+            snapshot: source.id,
+            path: self.path.to_owned(),
+            origin: self.origin,
+        });
+        let command = self
+            .provisioner
+            .snapshot_command(self.secret, self.volume, request);
+        match command.await? {
+            Ok(_) => Ok(()),
+            Err(Refused(why)) if why.contains(HAS_OTHER_CONTENT) => {
+                Err(Status::already_exists(why))
+            }
+            // The server has found the claim empty before it has looked at the snapshot.
+            Err(refused) if refused.0.contains(&format!("{} {IS_DAMAGED}", source.name)) => {
+                let volume = self.provisioner.volume(self.secret, self.volume).await?;
+                self.discard(&volume, quota).await?;
+                Err(refused.finally())
+            }
+            // Such as too many jobs at once.
+            Err(refused) => Err(refused.retry()),
+        }
+    }
+
+    /// Begins the copy from `source` into the claim `quota`, if that is needed. Fails with ABORTED until it has ended.
+    pub async fn complete(&self, source: Option<Snapshot>, quota: &Quota) -> Result<(), Status> {
+        if let Some(source) = source {
+            self.begin(&source, quota).await?;
+        }
+        let mut stall = String::new();
         for _ in 0..POLLS_MAX {
             let volume = self.provisioner.volume(self.secret, self.volume).await?;
-            if self.origin_in(&volume) == self.origin
-                && volume.running_mirrors().all(|it| it.path != self.path)
-            {
-                return self.remove_transient(&volume).await;
+            match volume.running_mirrors().find(|it| it.path == self.path) {
+                Some(job) => stall.clone_from(&job.failure),
+                // The claim exists, so no failure may be final.
+                None if self.origin_in(&volume) == self.origin => {
+                    let removal = self.remove_transient(&volume).await;
+                    return removal.map_err(|it| Status::unavailable(it.message()));
+                }
+                None => self.check_not_aborted(&volume).await?,
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        Err(Status::aborted(format!(
-            "{} is still being copied: see 'mortar snapshot jobs'",
-            self.path
-        )))
+        Err(Status::aborted(match stall.as_str() {
+            "" => format!(
+                "{} is still being copied: see 'mortar snapshot jobs'",
+                self.path
+            ),
+            why => format!("the copy to {} is stalled: {why}", self.path),
+        }))
     }
 }

@@ -8,7 +8,9 @@ use brickd_pool::admin::geo::status::{age_secs, stall_of};
 use mortar_common::values;
 use mortar_proto::control::VolumeGeoRequest;
 use mortar_proto::control::volume_geo_request::What;
-use mortar_proto::registry::GeoRole::{GeoDemoted, GeoDemoting, GeoPrimary, GeoSecondary};
+use mortar_proto::registry::GeoRole::{
+    GeoDemoted, GeoDemoting, GeoOpening, GeoPrimary, GeoSecondary,
+};
 use mortar_proto::registry::GeoState::{GeoCreated, GeoPaused, GeoStarted, GeoStopped};
 use mortar_proto::registry::{GeoSession, Volume};
 use serde_json::json;
@@ -148,14 +150,22 @@ impl Command<'_> {
     }
 
     fn success(&self, verb: &str) -> Report {
+        self.success_with(verb, "")
+    }
+
+    fn success_with(&self, verb: &str, note: &str) -> Report {
         let xml = Element::new("geoRep")
             .field("primary", self.name)
             .field("secondary", &self.other);
-        Report::message(format!(
+        let mut text = format!(
             "{verb} geo-replication session between {} & {} has been successful",
             self.name, self.other
-        ))
-        .and_xml(Some(xml))
+        );
+        if !note.is_empty() {
+            text.push('\n');
+            crate::gluster::Dialect::current().add_note(&mut text, note);
+        }
+        Report::message(text).and_xml(Some(xml))
     }
 
     fn confirm(&self, consequence: &str) -> Result<(), Failure> {
@@ -217,6 +227,9 @@ impl Command<'_> {
                 Ok(it.role() != GeoDemoting)
             })
             .await?;
+        if [GeoOpening, GeoPrimary].contains(&known.role()) {
+            return Err(Failure("the demotion has been taken back".to_owned()));
+        }
         let kept = volume
             .ready_snapshots()
             .find(|it| it.name == known.safety_name());
@@ -246,9 +259,8 @@ impl Command<'_> {
     async fn create(&self, token: Option<String>) -> Result<Report, Failure> {
         let other = self.other.rsplit("::").next().unwrap_or_default();
         let token = token.ok_or_else(|| Failure(format!("Mortar needs a token instead of ssh keys: on the secondary, with Mortar 0.4 or later, run 'mortar volume geo-replication {other} accept HOST::{}', and add --token here", self.name)))?;
-        self.send(What::Create(token))
-            .await
-            .map(|_| self.success("Creating"))
+        let warning = self.send(What::Create(token)).await?;
+        Ok(self.success_with("Creating", &warning))
     }
 
     async fn act(mut self, known: &GeoSession, words: &[&str]) -> Result<Report, Failure> {
@@ -300,7 +312,8 @@ impl Command<'_> {
         if order != What::Promote(true) {
             self.confirm(&format!("Volume {} becomes writable as it is. Files may be missing, incomplete, or from different times.", self.name))?;
         } else if self.force {
-            let data = age_secs(known).map_or("its own last state".to_owned(), |it| {
+            let age = age_secs(known).filter(|_| known.role() != GeoDemoting);
+            let data = age.map_or("its own last state".to_owned(), |it| {
                 format!("data that is {it} s old")
             });
             self.confirm(&format!(

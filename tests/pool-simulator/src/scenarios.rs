@@ -26,6 +26,7 @@ mod removed_sets;
 mod renames;
 mod repairs;
 mod restored_bricks;
+mod restored_directories;
 mod restored_sets;
 mod restores;
 mod rotten_history;
@@ -36,6 +37,7 @@ mod snapshot_restores;
 mod snapshot_space;
 mod snapshots;
 mod stalled_holders;
+mod stalled_jobs;
 mod synced_mounts;
 mod two_hosts;
 mod write_behind;
@@ -142,6 +144,7 @@ pub fn all() -> impl Iterator<Item = &'static Scenario> {
         renames::ALL,
         repairs::ALL,
         restored_bricks::ALL,
+        restored_directories::ALL,
         restored_sets::ALL,
         restores::ALL,
         rotten_history::ALL,
@@ -153,6 +156,7 @@ pub fn all() -> impl Iterator<Item = &'static Scenario> {
         snapshots::ALL,
         stalled_holders::ALL,
         synced_mounts::ALL,
+        stalled_jobs::ALL,
         two_hosts::ALL,
         write_behind::ALL,
     ]

@@ -7,6 +7,7 @@
 mod attempt;
 mod commands;
 mod expiry;
+mod limits;
 mod link;
 mod offer;
 mod service;

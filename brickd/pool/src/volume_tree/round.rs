@@ -14,6 +14,7 @@
 mod content;
 mod ending;
 mod entries;
+mod misfits;
 mod space;
 mod workers;
 
@@ -31,6 +32,7 @@ use mortar_proto::registry::{GeoCost, Snapshot};
 use mortar_sys::Mutex;
 
 pub use self::content::PIECE_BYTES;
+use self::misfits::{Misfit, Place};
 use self::workers::Tasks;
 use super::changes::{CHANGED_MAX, Changed};
 use super::claims::CLAIM_XATTR;
@@ -50,6 +52,7 @@ pub struct Progress {
     /// Why it waits for the other site.
     pub delay: Mutex<Option<String>>,
     pub is_cancelled: AtomicBool,
+    misfit: Mutex<Option<Misfit>>,
 }
 
 impl Progress {
@@ -126,6 +129,8 @@ struct Pair {
     present: Object,
     known: Known,
     is_modified: AtomicBool,
+    /// It is a directory from which the last pass removes entries. That pass then sets its attributes again.
+    has_surplus: AtomicBool,
 }
 
 enum Task {
@@ -147,6 +152,7 @@ impl Pair {
             present,
             known,
             is_modified: AtomicBool::new(false),
+            has_surplus: AtomicBool::new(false),
         }
     }
 
@@ -162,6 +168,16 @@ impl Pair {
 impl Round {
     /// `base` has the source's side of the base, and the target's snapshot of it. Without one, everything is compared.
     pub fn run(&self, base: Option<(Base, Snapshot)>) -> Result<(), FsError> {
+        self.run_passes(base).inspect_err(|error| {
+            let is_explained = self.progress.failure.lock().is_some();
+            if !is_explained {
+                let why = self.explain(*error);
+                *self.progress.failure.lock() = why;
+            }
+        })
+    }
+
+    fn run_passes(&self, base: Option<(Base, Snapshot)>) -> Result<(), FsError> {
         if let Some((source, own)) = base
             && let Some(changed) = self.target.changed_between(&own, None, CHANGED_MAX)?
         {
@@ -395,13 +411,15 @@ impl Pass<'_> {
             .present
             .mtime
             .filter(|_| !pair.is_modified.load(Relaxed));
-        self.copy_attributes(
-            &pair.header,
-            &Object {
-                mtime,
-                ..pair.present
-            },
-        )
+        let present = Object {
+            mtime,
+            ..pair.present
+        };
+        match self.copy_attributes(&pair.header, &present) {
+            // A removal may use the reserve to save the directory. So a round that only removes works on a full disk.
+            Err(FsError::NoSpace) if pair.has_surplus.load(Relaxed) => Ok(()),
+            outcome => outcome,
+        }
     }
 
     fn copy_attributes(&self, header: &HealObjectStep, present: &Object) -> Result<(), FsError> {
@@ -423,5 +441,6 @@ impl Pass<'_> {
         }
         self.target
             .copy_attributes(header, present, |it| is_user_xattr(it) || CLAIM_XATTR == it)
+            .map_err(|it| self.blame(it, header, Place::Object(Node::of(present).gfid)))
     }
 }

@@ -129,6 +129,18 @@ impl App {
         })
     }
 
+    pub fn set_xattr(&self, path: &str, name: &str, value: &[u8]) -> Result<(), Failed> {
+        self.with_paths(format!("setxattr {path} {name}"), |walk| {
+            let set = Operation::SetXattr {
+                name: name.as_bytes(),
+                value,
+                flags: 0,
+                kill_sgid: KillSetId::No,
+            };
+            self.request(self.resolve(path, walk)?.node, set).map(drop)
+        })
+    }
+
     pub fn open(&self, path: &str, flags: i32) -> Result<File, Failed> {
         let (how, since) = (
             OpenArgs {

@@ -31,7 +31,7 @@ scenarios! {
 }
 
 /// Sends a request of the CSI driver, until it succeeds.
-fn send_for_claim(action: QuotaAction, path: &str, project: u32) -> Option<Quota> {
+pub(super) fn send_for_claim(action: QuotaAction, path: &str, project: u32) -> Option<Quota> {
     let admin = Admin {
         address: BrickdAddress::Host(mortar_admin::host_and_port(
             &address_of(PEERS[0]).to_string(),

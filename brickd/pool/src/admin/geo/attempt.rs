@@ -364,12 +364,24 @@ impl Attempt<'_> {
             .with_tree(volume, "/", move |_| Ok(round.run(base)))
             .await?;
         self.progress.cost.lock().operations += target.operations();
-        outcome.map_err(|error| Refusal(self.progress.failure.lock().take().unwrap_or_else(|| match error {
-FsError::NoSpace => format!("the secondary is full: add bricks to {0} there and rebalance, or delete snapshots of {0}", self.name),
-FsError::Stale | FsError::NotFound | FsError::Exists => "a round was disturbed: wait for the next one".to_owned(),
-error => format!("on the secondary, {}", explain(self.name, error)),
-})))?;
+        outcome.map_err(|error| self.explain_round(error))?;
         (epochs(self.order(SnapshotList).await?) == before).then_some(()).ok_or_else(|| Refusal::new("a replica set of the secondary has changed: wait while the round is compared again"))
+    }
+
+    fn explain_round(&self, error: FsError) -> Refusal {
+        let (name, known) = (self.name, self.progress.failure.lock().take());
+        Refusal(known.unwrap_or_else(|| match error {
+            FsError::NoSpace => format!(
+                "the secondary is full: add bricks to {name} there and rebalance, or delete snapshots of {name}"
+            ),
+            FsError::Stale | FsError::NotFound | FsError::Exists => {
+                "a round was disturbed: wait for the next one".to_owned()
+            }
+            FsError::TooManyLinks => {
+                "the round changes too many entries: undo a part of the changes on the primary, and make them over several rounds".to_owned()
+            }
+            error => format!("on the secondary, {}", explain(name, error)),
+        }))
     }
 
     async fn fetch_offer(&self, link: &Link, bases: Vec<u64>) -> Result<GeoOffer, Refusal> {

@@ -11,7 +11,9 @@ use mortar_proto::data::SnapshotAction::SnapshotList;
 use mortar_proto::registry::GeoRole::{
     GeoDemoted, GeoDemoting, GeoOpening, GeoPrimary, GeoPromoting, GeoSecondary,
 };
-use mortar_proto::registry::{GeoReport, GeoSession, GeoSettings, GeoState, Volume, VolumeStatus};
+use mortar_proto::registry::{
+    GeoReport, GeoSession, GeoSettings, GeoState, Round, Volume, VolumeStatus,
+};
 
 use super::link::{endpoint, explain};
 use super::session::adopt;
@@ -22,6 +24,8 @@ use crate::volume_tree::Node;
 
 const INTERVAL_SECS_MAX: u64 = 30 * 86_400;
 const BYTES_PER_SEC_MIN: u64 = 16 << 10;
+/// Each replica set of a new secondary must have this much free space.
+const ACCEPT_BYTES_MIN: u64 = 1 << 20;
 
 fn require(holds: bool, otherwise: impl ToString) -> Result<(), Refusal> {
     holds.then_some(()).ok_or_else(|| Refusal::new(otherwise))
@@ -67,7 +71,7 @@ impl AdminService {
                 .find(|it| it.other() == blank.other()),
         );
         let session = known.ok_or_else(|| Refusal(format!("Geo-replication session between {name} and {} does not exist: see 'mortar volume geo-replication status'", blank.other().escape_debug())));
-        let mut token = String::new();
+        let mut message = String::new();
         let (verb, outcome) = match request
             .what
             .ok_or_else(|| Refusal::new("this brickd does not know that command: upgrade it"))?
@@ -76,7 +80,7 @@ impl AdminService {
                 "accept",
                 self.accept(&volume, known.or(volume.as_secondary()), &blank, force)
                     .await
-                    .map(|it| token = it.to_string()),
+                    .map(|it| message = it.to_string()),
             ),
             What::Create(token) => (
                 "create",
@@ -87,7 +91,8 @@ impl AdminService {
                     token.parse().map_err(Refusal::new)?,
                     force,
                 )
-                .await,
+                .await
+                .map(|it| message = it),
             ),
             What::State(state) => {
                 let session = session?;
@@ -146,7 +151,7 @@ impl AdminService {
                 return self
                     .begin_promote(&volume, session?, force)
                     .await
-                    .map(|()| token);
+                    .map(|()| message);
             }
             What::PromoteAsIs(_) => {
                 check_started(&volume)?;
@@ -168,7 +173,7 @@ impl AdminService {
                 Kind::Command,
                 &format!("volume geo-replication {name} {} {verb}", blank.other()),
             );
-            token
+            message
         })
     }
 
@@ -217,6 +222,44 @@ impl AdminService {
             .saturating_add(1))
     }
 
+    /// No round could replace a file that is in conflict, and the fence of a secondary keeps the cure out.
+    async fn check_no_conflict(&self, volume: &Volume) -> Result<(), Refusal> {
+        let refusal = self.with_tree(volume, "/", |tree| {
+            let found = tree.find_conflict(Node::new(Gfid::ROOT), "/")?;
+            Ok(found.map(|path| tree.conflict_message(&path)))
+        });
+        refusal.await?.map_or(Ok(()), |it| Err(Refusal(it)))
+    }
+
+    async fn check_room_to_follow(&self, volume: &Volume) -> Result<(), Refusal> {
+        let full = self.with_tree(volume, "/", |tree| {
+            for set in tree.layout()?.sets() {
+                if tree.free_space(set)?.0.bytes < ACCEPT_BYTES_MIN {
+                    return Ok(Some(set.0));
+                }
+            }
+            Ok(None)
+        });
+        full.await?.map_or(Ok(()), |set| {
+            Err(Refusal(format!(
+                "replica set {set} is full, so it could receive no round: make room on its disks"
+            )))
+        })
+    }
+
+    /// Takes and deletes a snapshot like that of a demotion, which shuts out all mounts before it takes its own.
+    async fn rehearse_demotion(&self, name: &str, session: &GeoSession) -> Result<(), Refusal> {
+        // If this host fails, the next round deletes it: each has a higher run.
+        let trial = Round {
+            session: session.id,
+            content: random_id(),
+            run: 0,
+            is_copy: false,
+        };
+        let taken = self.take_round(name, trial).await?;
+        self.delete_snapshots(name, vec![taken.id]).await.map(drop)
+    }
+
     /// Makes the volume a secondary, or revokes the token of its session. Returns a new token.
     async fn accept(
         &self,
@@ -262,6 +305,8 @@ impl AdminService {
                     "volume {name} is not empty: use a new volume, or add 'force' to replace its files and keep them in a snapshot"
                 ),
             )?;
+            self.check_no_conflict(volume).await?;
+            self.check_room_to_follow(volume).await?;
             begin_demotion(&mut new, self.next_fence_number(volume).await?);
         }
         self.swap_session(name, &old, Some(new)).await?;
@@ -277,7 +322,7 @@ impl AdminService {
         }))
     }
 
-    /// Redeems the secondary's token.
+    /// Redeems the secondary's token. Returns a warning, or else an empty text.
     async fn pair(
         &self,
         volume: &Volume,
@@ -285,7 +330,7 @@ impl AdminService {
         blank: &GeoSession,
         GeoToken(token): GeoToken,
         force: bool,
-    ) -> Result<(), Refusal> {
+    ) -> Result<String, Refusal> {
         let (name, host, peer) = (&volume.name, &blank.host, endpoint(&blank.host)?);
         check_primary(volume).map_err(Refusal)?;
         require(
@@ -349,8 +394,13 @@ impl AdminService {
             token: String::new(),
             ..old.clone()
         };
+        let warning = super::limits::warning(
+            volume.limits.unwrap_or_default(),
+            other.limits.unwrap_or_default(),
+        );
         adopt(&mut new, &Ok(other));
-        Ok(self.swap_session(name, &old, Some(new)).await?)
+        self.swap_session(name, &old, Some(new)).await?;
+        Ok(warning)
     }
 
     async fn delete_session(
@@ -395,6 +445,10 @@ impl AdminService {
             session.report().content != 0 || session.other_role() == GeoPrimary,
             "the first copy is incomplete: wait until 'status' shows when the secondary was last synced",
         )?;
+        if session.role() == GeoPrimary {
+            self.check_no_conflict(volume).await?;
+            self.rehearse_demotion(&volume.name, &session).await?;
+        }
         self.update_session(&volume.name, session.id, &|it| match it.role() {
             GeoPrimary => {
                 begin_demotion(it, number);
@@ -422,16 +476,25 @@ impl AdminService {
         force: bool,
     ) -> Result<(), Refusal> {
         check_started(volume)?;
-        if ![GeoDemoted, GeoSecondary].contains(&session.role()) {
-            return Ok(());
-        }
+        let next = match session.role() {
+            GeoDemoted | GeoSecondary => GeoPromoting,
+            // The volume still has its own files, so there is nothing to undo.
+            GeoDemoting if force => GeoOpening,
+            GeoDemoting if !session.report().failure.is_empty() => {
+                return Err(Refusal(format!(
+                    "the demotion is stalled ({}): add 'force' to take it back",
+                    session.report().failure
+                )));
+            }
+            GeoDemoting | GeoPromoting | GeoOpening | GeoPrimary => return Ok(()),
+        };
         let has_copy = session.report().content != 0
             || volume
                 .shown_round()
                 .and_then(|it| it.round)
                 .is_some_and(|it| it.is_copy);
         require(
-            has_copy || session.role() == GeoDemoted && force,
+            has_copy || session.role() != GeoSecondary && force,
             "the first copy is incomplete: wait for it, or run 'promote as-is' to use the files that have arrived",
         )?;
         if !force {
@@ -464,7 +527,7 @@ impl AdminService {
         }
         self.update_session(&volume.name, session.id, &|it| {
             if it.role == session.role {
-                it.set_role(GeoPromoting);
+                it.set_role(next);
                 it.report = Some(GeoReport {
                     failure: String::new(),
                     running: None,

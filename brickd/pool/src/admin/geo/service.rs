@@ -120,6 +120,7 @@ impl GeoService {
             settings: session.settings,
             final_content: last.map_or(0, Snapshot::content),
             report: session.report,
+            limits: volume.limits,
         }
     }
 
@@ -313,9 +314,14 @@ impl Geo for GeoService {
                 .position(|it| it.result.as_ref().is_some_and(|it| it.errno == errno))
         };
         if let Some(at) = with(libc::EIO) {
+            let gfid = gfids[at];
+            let path = self
+                .admin
+                .with_tree(&volume, "/", move |tree| Ok(tree.describe(gfid)))
+                .await
+                .map_err(unavailable)?;
             return Err(Status::failed_precondition(format!(
-                "<gfid:{}> is unreadable: see 'mortar doctor' there, and replace or remove the file",
-                gfids[at]
+                "{path} is unreadable: see 'mortar doctor' there, and replace or remove the file"
             )));
         }
         // An object that no set has may have been lost, or be in a set that this host did not know.

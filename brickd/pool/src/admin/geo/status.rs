@@ -34,6 +34,12 @@ pub fn stall_of(volume: &Volume, session: &GeoSession) -> Option<String> {
         _ if volume.status() != VolumeStatus::VolumeStarted => {
             format!("the volume is stopped: run 'mortar volume start {name}'")
         }
+        (GeoDemoting, _) if !failure.is_empty() => format!(
+            "{failure}. Mounts cannot use the volume meanwhile; to take the demotion back, run 'promote force'"
+        ),
+        (GeoPromoting, _) if !failure.is_empty() && !failure.contains("promote as-is") => format!(
+            "{failure}. To admit writers without undoing the incomplete round, run 'promote as-is'"
+        ),
         (GeoDemoting | GeoPromoting | GeoOpening, _) => failure,
         (GeoPrimary, _)
             if volume

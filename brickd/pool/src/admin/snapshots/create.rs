@@ -25,6 +25,8 @@ const SEAL_REQUESTS_MAX: u32 = 9;
 /// More would not fit into the xattr of a folder.
 const PROJECTS_MAX: usize = 256;
 const DESCRIPTION_BYTES_MAX: usize = 1024;
+/// Part of the refusal for a lack of space.
+pub(super) const IS_FULL: &str = "is full";
 
 /// Checks the name of a snapshot or a schedule.
 pub fn check_name(name: &str) -> Result<(), Refusal> {
@@ -90,7 +92,7 @@ fn check(volume: &str, replies: &Replies) -> Result<bool, Refusal> {
     }) {
         None => Ok(replies.iter().all(|it| it.1.is_ok())),
         Some((set, FsError::NoSpace)) => Err(Refusal(format!(
-            "replica set {set} is full: delete a snapshot, or add bricks"
+            "replica set {set} {IS_FULL}: make room on its disks, or delete snapshots if 'mortar snapshot list {volume}' shows any"
         ))),
 
         Some((set, _)) => Err(Refusal(format!(

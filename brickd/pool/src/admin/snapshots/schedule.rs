@@ -2,13 +2,14 @@
 //!
 //! A snapshot's name holds its due time, so a failover adds no duplicate. Old ones expire by count, after a
 //! success. If they expired by age, a wrong clock or a long outage would delete them all.
+//! If a full disk refuses the new one, the oldest expires all the same, unless it is the last. That may be what makes room.
 
 use chrono::DateTime;
 use croner::Cron;
 use mortar_proto::registry::change_snapshots::What;
 use mortar_proto::registry::{Schedule, Snapshot, SwapSchedule};
 
-use super::create::check_name;
+use super::create::{IS_FULL, check_name};
 use crate::admin::{AdminService, Refusal};
 
 /// A due time that was missed for longer is skipped.
@@ -138,18 +139,34 @@ impl AdminService {
             schedule: schedule.name.clone(),
             ..Snapshot::default()
         };
-        if !self
-            .current_volume(name)
-            .await?
-            .ready_snapshots()
-            .any(|it| it.name == wanted.name)
-        {
-            self.create_snapshot(name, &wanted).await?;
-        }
         let volume = self.current_volume(name).await?;
-        let Some(taken) = volume
+        let (keep, mut outcome) = (schedule.keep as usize, Ok(()));
+        if volume.ready_snapshots().all(|it| it.name != wanted.name) {
+            outcome = self.create_snapshot(name, &wanted).await.map(drop);
+        }
+        match &outcome {
+            Ok(()) => self.expire(name, schedule, due, keep).await?,
+            Err(Refusal(why)) if why.contains(IS_FULL) => {
+                self.expire(name, schedule, schedule.done_secs, keep.max(2) - 1)
+                    .await?
+            }
+            Err(_) => {}
+        }
+        outcome
+    }
+
+    /// Deletes the snapshots of `schedule` that have the scope of the one for the time `due`, except for the `keep` newest.
+    async fn expire(
+        &self,
+        name: &str,
+        schedule: &Schedule,
+        due: i64,
+        keep: usize,
+    ) -> Result<(), Refusal> {
+        let volume = self.current_volume(name).await?;
+        let Some(model) = volume
             .ready_snapshots()
-            .find(|it| it.name == wanted.name)
+            .find(|it| it.name == name_at(schedule, name, due))
             .filter(|_| volume.schedules().contains(schedule))
         else {
             return Ok(());
@@ -158,8 +175,8 @@ impl AdminService {
             volume
                 .ready_snapshots()
                 .rev()
-                .filter(|it| it.schedule == schedule.name && it.has_scope_of(taken))
-                .skip(schedule.keep as usize)
+                .filter(|it| it.schedule == schedule.name && it.has_scope_of(model))
+                .skip(keep)
                 .filter(|it| self.registry.view().user_of(it).is_none())
                 .map(|it| it.id),
         );

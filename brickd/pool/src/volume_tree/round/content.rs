@@ -11,6 +11,7 @@ use mortar_proto::data::result::Ok as Answer;
 use mortar_proto::data::snapshot_read::What;
 use mortar_proto::snapshots::{BLOCK_BYTES, SEARCH_BYTES};
 
+use super::misfits::Place;
 use super::{Known, Pair, Pass, Task, Tasks};
 use crate::volume_tree::snapshot::{read_of, result_of};
 
@@ -70,7 +71,9 @@ impl Pass<'_> {
             )?;
         }
         if size < pair.present.size || size > pair.present.size.max(PIECE_BYTES) {
-            self.target.resize(pair.to(), size)?;
+            self.target
+                .resize(pair.to(), size)
+                .map_err(|it| self.blame(it, &pair.header, Place::Object(pair.from.gfid)))?;
             pair.is_modified.store(true, Relaxed);
         }
         if size <= PIECE_BYTES {

@@ -90,7 +90,10 @@ impl Pass<'_> {
             for (parent, name, gfid) in batch {
                 match *found.get(gfid).ok_or(FsError::Again)? {
                     object if object.is_dir() => directories.lock().push((object, *parent, name)),
-                    file => self.target.attach(&file, *parent, name)?,
+                    file => self
+                        .target
+                        .attach(&file, *parent, name)
+                        .map_err(|it| self.blame_name(it, file, (*parent, name)))?,
                 }
             }
             Ok(())
@@ -101,7 +104,7 @@ impl Pass<'_> {
                 match self.try_move(&object, parent, name) {
                     Err(FsError::Loop) => left.push((object, parent, name)),
                     Err(FsError::Stale | FsError::NotFound) => return self.await_rescue(),
-                    moved => moved?,
+                    moved => moved.map_err(|it| self.blame_name(it, object, (parent, name)))?,
                 }
             }
             if left.len() == count {

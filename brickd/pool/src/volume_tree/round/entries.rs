@@ -11,6 +11,7 @@ use mortar_proto::Client;
 use mortar_proto::data::op::Op;
 use mortar_proto::data::{Create, HealObjectStep, Object, ReadDir};
 
+use super::misfits::Place;
 use super::{Known, Pair, Pass, Task, Tasks};
 use crate::volume_tree::snapshot::READS_MAX;
 use crate::volume_tree::{Node, is_internal};
@@ -105,7 +106,9 @@ impl Pass<'_> {
             it.found == Some(it.from.gfid)
                 && ours.as_ref().is_some_and(|names| !names.contains(&it.name))
         };
-        Vec::from_iter(entries.filter(|it| !is_settled(it)))
+        let unsettled = Vec::from_iter(entries.filter(|it| !is_settled(it)));
+        pair.has_surplus.store(!present.is_empty(), Relaxed);
+        unsettled
             .chunks(READS_MAX)
             .for_each(|it| tasks.add(Task::Entries(pair.clone(), it.to_vec())));
         let mut later = self.later.lock();
@@ -142,13 +145,6 @@ impl Pass<'_> {
                 found.get(&entry.from.gfid).copied(),
             ) {
                 Err(FsError::NoSpace) => self.is_full.store(true, Relaxed),
-                Err(error @ (FsError::NotPermitted | FsError::TooManyLinks)) => {
-                    *self.round.progress.failure.lock() = Some(format!(
-                        "the secondary cannot store the entry '{}' ({error}): rename or remove it on the primary",
-                        entry.name.escape_ascii()
-                    ));
-                    return Err(error);
-                }
                 pair => pairs.extend(pair?),
             }
         }
@@ -181,9 +177,16 @@ impl Pass<'_> {
             // It is about to be freed.
             Some(object) if object.nlink == 0 => return Err(FsError::Again),
             Some(_) if is_named => {}
-            Some(file) if !file.is_dir() && is_first => self.target.attach(&file, parent, name)?,
+            Some(file) if !file.is_dir() && is_first => self
+                .target
+                .attach(&file, parent, name)
+                .map_err(|it| self.blame_name(it, file, (parent, name)))?,
             None if is_first => {
-                let created = self.create(parent, name, (from.gfid, &wanted.1))?;
+                let created = self
+                    .create(parent, name, (from.gfid, &wanted.1))
+                    .map_err(|it| {
+                        self.blame(it, &wanted.1, Place::Entry(parent.gfid, name.clone()))
+                    })?;
                 return Ok(Some(Pair::new(wanted, created, Known::IsEmpty)));
             }
             Some(_) | None => self

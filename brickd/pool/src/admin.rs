@@ -187,6 +187,7 @@ pub struct AdminService {
     peers: Arc<dyn Peers>,
     local: Arc<dyn LocalBricks>,
     local_calls: Arc<Semaphore>,
+    usage_counts: Arc<capacity::UsageCounts>,
 }
 
 impl AdminService {
@@ -202,6 +203,7 @@ impl AdminService {
             peers,
             local,
             local_calls,
+            usage_counts: Arc::default(),
         }
     }
 

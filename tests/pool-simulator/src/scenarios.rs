@@ -25,6 +25,7 @@ mod refusals;
 mod removed_sets;
 mod renames;
 mod repairs;
+mod replacements;
 mod restored_bricks;
 mod restored_directories;
 mod restored_sets;
@@ -143,6 +144,7 @@ pub fn all() -> impl Iterator<Item = &'static Scenario> {
         removed_sets::ALL,
         renames::ALL,
         repairs::ALL,
+        replacements::ALL,
         restored_bricks::ALL,
         restored_directories::ALL,
         restored_sets::ALL,

@@ -1,25 +1,55 @@
 //! Checks that the disk of a new brick can hold the data and the xattrs of its replica set.
+//!
+//! A size that cannot be determined fails the check.
 
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 use brickd_store::xattr_size::xattr_room;
 use mortar_common::BrickId;
 use mortar_proto::control::{
-    BrickState, CheckAsk, CheckPage, CheckRequest, PrepareBrickRequest, PrepareStep,
+    BrickState, CheckAsk, CheckCursor, CheckRequest, PrepareBrickRequest, PrepareStep,
 };
 use mortar_proto::data::DiskSpace;
 use mortar_proto::registry::{Limits, Peer, Volume};
+use mortar_sys::Mutex;
 
 use super::{AdminService, Refusal};
 
-/// Time limit for summing the space used by a volume's objects. After it, the partial sum decides.
+/// Time limit for summing the space used by a volume's objects. The next command continues the count.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a count that has reached that limit is kept.
+const COUNT_TTL: Duration = Duration::from_secs(6 * 60 * 60);
+
+/// The counts that have outlasted a command, by brick.
+#[derive(Default)]
+pub(super) struct UsageCounts(Mutex<BTreeMap<u64, UsageCount>>);
+
+/// The space that the objects of one brick use, as far as they are counted.
+#[derive(Clone)]
+struct UsageCount {
+    began: Instant,
+    taken: DiskSpace,
+    next: Option<CheckCursor>,
+    is_complete: bool,
+}
+
+impl UsageCounts {
+    fn take(&self, brick: u64) -> Option<UsageCount> {
+        let mut counts = self.0.lock();
+        counts.retain(|_, it| it.began.elapsed() < COUNT_TTL);
+        counts.remove(&brick)
+    }
+
+    fn keep(&self, brick: u64, count: UsageCount) {
+        self.0.lock().insert(brick, count);
+    }
+}
 
 impl AdminService {
     /// Checks that the disk of the brick `new`, on host `peer`, can hold the data of its replica
-    /// set. The data is measured on an online in-sync replica. Succeeds if the disk's free space or
-    /// the data's size is unknown, but fails if `peer` is unreachable. `error_prefix` builds the
-    /// start of the error message for a disk that is too small.
+    /// set. The data is measured on an online in-sync replica. `error_prefix` builds the start of
+    /// the error message for a disk that is too small.
     pub(super) async fn check_capacity(
         &self,
         volume: &Volume,
@@ -27,18 +57,23 @@ impl AdminService {
         new: PrepareBrickRequest,
         error_prefix: impl Fn() -> String,
     ) -> Result<(), Refusal> {
-        let set = new.set;
-        // The directory's suitability is checked elsewhere. An older release reports no free space.
+        let (set, path) = (new.set, new.path.clone());
+        // The directory's suitability is checked elsewhere.
         let check = PrepareBrickRequest {
             step: PrepareStep::PrepareCheck.into(),
             force: true,
             ..new
         };
         let disk = self.send_prepare(peer, check).await?;
-        if let Some(available) = disk.room {
-            self.check_set_fits(volume, set, available, &error_prefix)
-                .await?;
-        }
+        let Some(available) = disk.room else {
+            return Err(Refusal(format!(
+                "{0} does not report the free space at {path}: create its parent directory, or \
+                 upgrade Mortar on {0}",
+                peer.host
+            )));
+        };
+        self.check_set_fits(volume, set, available, &error_prefix)
+            .await?;
         let limits = disk.limits.unwrap_or_default();
         self.check_xattrs_fit(volume, set, limits, error_prefix)
             .await
@@ -58,13 +93,18 @@ impl AdminService {
             return Ok(());
         }
         let room = xattr_room(limits.xattr_bytes);
-        let replicas = self.in_sync_replicas(volume, set).await;
-        let Some(replica) = replicas.first() else {
+        let replicas = self.replicas_to_measure(volume, set).await?;
+        if replicas.is_empty() {
             return Ok(());
-        };
-        let Some(peer) = self.peer_of_replica(volume, replica) else {
-            return Ok(());
-        };
+        }
+        let replica = replicas.iter().find(|it| it.online).ok_or_else(|| {
+            Refusal(format!(
+                "the new disk has less room for extended attributes than the volume allows, and only \
+                 a running brick can check those of replica set {set}: start volume {} first",
+                volume.name
+            ))
+        })?;
+        let peer = self.peer_of_replica(volume, replica)?;
         let mut request = CheckRequest {
             xattr_room: room,
             limits: Some(limits.completed()),
@@ -90,7 +130,7 @@ impl AdminService {
         }
     }
 
-    /// Checks that the data of replica set `set` fits in `available`, if its size is known.
+    /// Checks that the data of replica set `set` fits in `available`.
     pub(super) async fn check_set_fits(
         &self,
         volume: &Volume,
@@ -98,87 +138,114 @@ impl AdminService {
         available: DiskSpace,
         error_prefix: impl FnOnce() -> String,
     ) -> Result<(), Refusal> {
-        let replicas = self.in_sync_replicas(volume, set).await;
+        let replicas = self.replicas_to_measure(volume, set).await?;
         // A disk may hold other data besides its brick, so count the objects only if the whole
-        // disk's usage does not fit.
-        if replicas
-            .iter()
-            .any(|replica| shortfall(available, disk_usage(replica)).is_none())
-        {
+        // disk's usage does not fit. A stopped brick reports only the latter.
+        let mut disks = replicas.iter().filter_map(disk_usage);
+        if disks.any(|used| shortfall(available, used).is_none()) {
             return Ok(());
         }
+        let mut outcome = Ok(());
         for replica in &replicas {
-            if let Some(needed) = self.measure_brick_usage(volume, replica, available).await {
-                return match shortfall(available, needed) {
-                    None => Ok(()),
-                    Some(what) => Err(Refusal(format!(
-                        "{}: volume {} {what}: use a larger disk, or remove files first",
-                        error_prefix(),
-                        volume.name
-                    ))),
-                };
+            match self.measure_brick_usage(volume, replica, available).await {
+                Ok(count) => {
+                    return match shortfall(available, count.taken) {
+                        None if count.is_complete => Ok(()),
+                        None => Err(Refusal(format!(
+                            "the size of replica set {set} is not known yet ({} MiB so far): repeat \
+                             the command on this host to continue the count",
+                            count.taken.bytes >> 20
+                        ))),
+                        Some(what) => Err(Refusal(format!(
+                            "{}: volume {} {what}: use a larger disk, or remove files first",
+                            error_prefix(),
+                            volume.name
+                        ))),
+                    };
+                }
+                Err(why) => {
+                    outcome = Err(Refusal(format!(
+                        "cannot measure replica set {set} ({why}): start the volume and try again, \
+                         or provide as much free space as its whole disk has in use"
+                    )));
+                }
             }
         }
-        Ok(())
+        outcome
     }
 
-    /// Returns the online in-sync replicas of replica set `set`.
-    async fn in_sync_replicas(&self, volume: &Volume, set: u32) -> Vec<BrickState> {
-        let view = self.registry.view();
-        let current = view.volumes.get(&volume.name);
-        let set = current.and_then(|it| it.sets.iter().find(|it| it.index == set));
-        let Some(epoch) = set.and_then(|it| it.epoch.as_ref()) else {
-            return Vec::new();
-        };
-        let states = self.brick_states(&view, &volume.name).await.into_values();
-        states
-            .filter(|state| state.online && epoch.in_sync.iter().any(|it| it.brick == state.id))
-            .collect()
+    /// Returns the in-sync replicas of replica set `set` whose hosts reply. Fails if there is none,
+    /// unless the set has never served, and is therefore empty.
+    async fn replicas_to_measure(
+        &self,
+        volume: &Volume,
+        set: u32,
+    ) -> Result<Vec<BrickState>, Refusal> {
+        let (name, view) = (&volume.name, self.registry.view());
+        let current = view.volumes.get(name).and_then(|it| it.set(set));
+        let is_in_sync = |id: u64| current.is_some_and(|it| it.is_in_sync(id));
+        let states = self.brick_states(&view, name).await.into_values();
+        let mut replicas = Vec::from_iter(states.filter(|it| is_in_sync(it.id)));
+        // A repeated command must ask the same brick, to continue its count.
+        replicas.sort_by_key(|it| (!it.online, it.id));
+        let epoch = current.and_then(|it| it.epoch.as_ref());
+        match replicas.is_empty() && epoch.is_none_or(|it| it.number != 0) {
+            true => Err(Refusal(format!(
+                "cannot check whether the files of replica set {set} fit, because no host of \
+                 an in-sync brick replies: check 'mortar volume status {name}'"
+            ))),
+            false => Ok(replicas),
+        }
     }
 
-    fn peer_of_replica(&self, volume: &Volume, replica: &BrickState) -> Option<Peer> {
-        let brick = volume.bricks.iter().find(|it| it.id == replica.id)?;
-        self.registry.view().peers.get(&brick.peer).cloned()
+    fn peer_of_replica(&self, volume: &Volume, replica: &BrickState) -> Result<Peer, Refusal> {
+        let brick = volume.bricks.iter().find(|it| it.id == replica.id);
+        let peer = brick.and_then(|it| self.registry.view().peers.get(&it.peer).cloned());
+        peer.ok_or_else(|| {
+            Refusal(format!(
+                "the host of brick {} is no longer in the pool",
+                BrickId(replica.id)
+            ))
+        })
     }
 
-    /// Sums the bytes and inodes that the volume's files use on the brick `replica`. Returns `None`
-    /// if the brick cannot report them. If counting times out, returns the partial sum only if it
-    /// already exceeds `available`.
+    /// Sums the bytes and inodes that the volume's files use on the brick `replica`, until the count is
+    /// complete or has taken too long. A partial sum that exceeds `available` is not kept.
     async fn measure_brick_usage(
         &self,
         volume: &Volume,
         replica: &BrickState,
         available: DiskSpace,
-    ) -> Option<DiskSpace> {
-        let peer = &self.peer_of_replica(volume, replica)?;
-        let mut needed = DiskSpace::default();
-        let mut request = CheckRequest {
-            taken: true,
-            ..progress_request(volume, replica)
-        };
+    ) -> Result<UsageCount, Refusal> {
+        let peer = self.peer_of_replica(volume, replica)?;
+        let earlier = self.usage_counts.take(replica.id);
+        let is_continued = earlier.is_some();
         let started = mortar_sys::now();
-        loop {
-            let page: CheckPage = match self.check_page_on(peer, request.clone()).await {
-                Ok(page) => page,
-                Err(refusal) => {
-                    let brick = BrickId(replica.id);
-                    tracing::info!(%brick, %refusal, "capacity check: cannot measure the space used by an existing replica; \
-                         skipping that replica");
-                    return None;
-                }
+        let mut count = earlier.unwrap_or(UsageCount {
+            began: started,
+            taken: DiskSpace::default(),
+            next: None,
+            is_complete: false,
+        });
+        while !count.is_complete && started.elapsed() < COUNT_TIMEOUT {
+            let request = CheckRequest {
+                taken: true,
+                after: count.next.take(),
+                ..progress_request(volume, replica)
             };
-            let more = page.taken?;
-            needed.bytes += more.bytes;
-            needed.objects += more.objects;
-            request.after = page.next;
-            if request.after.is_none() {
-                return Some(needed);
-            }
-            if started.elapsed() > COUNT_TIMEOUT {
-                // A partial sum that does not fit is conclusive.
-                return shortfall(available, needed).map(|_| needed);
-            }
+            let page = self.check_page_on(&peer, request).await?;
+            let more = page.taken.ok_or_else(|| {
+                Refusal(format!("{} runs a release that cannot count", peer.host))
+            })?;
+            count.taken.bytes += more.bytes;
+            count.taken.objects += more.objects;
+            (count.is_complete, count.next) = (page.next.is_none(), page.next);
         }
+        // A command for several sets may have to be repeated for the next one.
+        if (is_continued || !count.is_complete) && shortfall(available, count.taken).is_none() {
+            self.usage_counts.keep(replica.id, count.clone());
+        }
+        Ok(count)
     }
 }
 
@@ -191,12 +258,13 @@ fn progress_request(volume: &Volume, replica: &BrickState) -> CheckRequest {
     }
 }
 
-/// Returns the bytes and inodes in use on a replica's whole disk, including data outside the brick.
-fn disk_usage(replica: &BrickState) -> DiskSpace {
-    DiskSpace {
+/// Returns the bytes and inodes in use on a replica's whole disk, including data outside the brick, or
+/// `None` if it has not reported them.
+fn disk_usage(replica: &BrickState) -> Option<DiskSpace> {
+    (replica.bytes_total > 0).then(|| DiskSpace {
         bytes: replica.bytes_total.saturating_sub(replica.bytes_free),
         objects: replica.inodes.saturating_sub(replica.inodes_free),
-    }
+    })
 }
 
 /// Returns a message with both sizes if the bytes or inodes in `needed` exceed those in `available`, or

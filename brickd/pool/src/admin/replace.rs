@@ -8,6 +8,7 @@
 
 mod eviction;
 mod overlap;
+mod redundancy;
 
 use std::time::Duration;
 

@@ -146,9 +146,9 @@ impl AdminService {
     }
 
     /// Stops the `leaving` bricks, proposes `command` to remove them from the registry, and deletes
-    /// their `.mortar` metadata. If stopping fails or the removal is rejected, restarts the bricks;
-    /// if the outcome is unknown, they stay stopped. Returns a message about metadata that could
-    /// not be deleted, or "".
+    /// their `.mortar` metadata. If stopping fails, another brick fails meanwhile or the removal
+    /// is rejected, restarts the bricks; if the outcome is unknown, they stay stopped. Returns a
+    /// message about metadata that could not be deleted, or "".
     pub(super) async fn stop_and_remove_bricks(
         &self,
         leaving: &[OutgoingBrick],
@@ -157,6 +157,14 @@ impl AdminService {
         for (at, one) in leaving.iter().enumerate() {
             if let Err(refusal) = self.stop_and_evict(one).await {
                 self.restart_stopped_bricks(&leaving[..at]).await;
+                return Err(refusal);
+            }
+        }
+        // Another brick may have failed since the command's checks.
+        let ids: Vec<u64> = leaving.iter().map(|it| it.brick.id).collect();
+        for one in leaving.iter().filter(|it| it.was_in_sync()) {
+            if let Err(refusal) = self.check_others_are_healthy(one, &ids).await {
+                self.restart_stopped_bricks(leaving).await;
                 return Err(refusal);
             }
         }

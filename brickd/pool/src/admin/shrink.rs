@@ -9,8 +9,7 @@
 use std::collections::BTreeSet;
 
 use mortar_proto::control::{
-    HealAction, PrepareBrickRequest, PrepareStep, RemoveBrickStep, VolumeHealRequest,
-    VolumeRemoveBrickRequest,
+    PrepareBrickRequest, PrepareStep, RemoveBrickStep, VolumeRemoveBrickRequest,
 };
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{Brick, BrickStatus, Limits, MoveSet, ReplicaSet, Volume};
@@ -301,33 +300,7 @@ impl AdminService {
         })
     }
 
-    /// Fails if the replica set's bricks report files with unreadable blocks or bad checksums.
-    /// `remove-brick` must then keep the old bricks, which may hold the only intact version. Bricks
-    /// that do not reply count as undamaged.
-    pub(super) async fn check_undamaged(
-        &self,
-        volume: &Volume,
-        set: &ReplicaSet,
-    ) -> Result<(), Refusal> {
-        let request = VolumeHealRequest {
-            volume: volume.name.clone(),
-            action: HealAction::HealInfoSummary.into(),
-            ..VolumeHealRequest::default()
-        };
-        let reports = self.heal_volume(request).await.bricks;
-        let of_set = volume.bricks.iter().zip(reports);
-        let of_set = of_set.filter(|(brick, _)| set.bricks.contains(&brick.id));
-        match of_set.map(|(_, report)| report.unreadable).sum::<u64>() {
-            0 => Ok(()),
-            damaged => Err(Refusal(format!(
-                "{damaged} files are damaged, and an old brick may hold their only intact \
-                 version: replace or remove the files that 'mortar volume heal {} info' lists, \
-                 then commit again",
-                volume.name
-            ))),
-        }
-    }
-
+    /// Ends a move or a replacement by removing the bricks `outgoing`. All others must be healthy.
     pub(super) async fn remove_replicas_from_set(
         &self,
         volume: &Volume,
@@ -337,6 +310,10 @@ impl AdminService {
         let ids: Vec<u64> = outgoing.iter().map(|it| it.brick.id).collect();
         for one in outgoing {
             self.check_safe_to_remove(one, &ids).await?;
+            if !one.was_in_sync() {
+                // It may be about to return, or to be healed.
+                self.check_others_are_healthy(one, &ids).await?;
+            }
         }
         let command = MoveSet {
             volume: volume.name.clone(),

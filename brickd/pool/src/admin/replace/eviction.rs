@@ -47,8 +47,9 @@ fn eviction_state(view: &View, outgoing: &OutgoingBrick) -> EvictionState {
 
 impl AdminService {
     /// Checks that the brick `outgoing` can be removed without data loss. It must not be in
-    /// split-brain, and an in-sync replica that stays in the set must be online. `removed_ids`
-    /// lists the ids of all bricks being removed, including this one.
+    /// split-brain, and an in-sync replica that stays in the set must be online. If it is in sync
+    /// itself, all of them must be. `removed_ids` lists the ids of all bricks being removed, including
+    /// this one.
     pub(in crate::admin) async fn check_safe_to_remove(
         &self,
         outgoing: &OutgoingBrick,
@@ -96,7 +97,10 @@ impl AdminService {
                 outgoing.spec, outgoing.volume.name
             )));
         }
-        Ok(())
+        match outgoing.was_in_sync() {
+            true => self.check_others_are_healthy(outgoing, removed_ids).await,
+            false => Ok(()),
+        }
     }
 
     /// Stops the outgoing brick and waits until its replica set no longer lists it as in sync.

@@ -1,14 +1,20 @@
 //! Replaces a healthy brick without lowering the number of replicas. The new brick joins the set as an
 //! extra replica, and the old one leaves once self-heal has filled it.
+//!
+//! While another brick of the set is down, the old one stays. If that brick does not return, it leaves
+//! instead of the old one.
 
-use std::collections::HashSet;
-use std::time::Duration;
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::time::{Duration, Instant};
 
 use brickd_options::{Options, SelfHeal};
+use mortar_common::events::{self, Kind};
+use mortar_proto::control::BrickState;
 use mortar_proto::registry::command::What;
-use mortar_proto::registry::{BrickStatus, Limits, MoveSet, ReplicaSet, Volume};
+use mortar_proto::registry::{BrickStatus, Limits, MoveSet, ReplicaSet, Volume, VolumeStatus};
 use mortar_proto::wire::LEVEL_MIGRATIONS;
 
+use super::redundancy::{Damage, unhealthy_bricks};
 use super::{IncomingBrick, OutgoingBrick};
 use crate::admin::volumes::POLL_INTERVAL;
 use crate::admin::{AdminService, ProposeError, Refusal};
@@ -17,6 +23,8 @@ use crate::admin::{AdminService, ProposeError, Refusal};
 const COMMAND_WAIT_MAX: Duration = Duration::from_secs(15);
 /// Interval at which a host looks for replacements to finish.
 const FINISH_INTERVAL: Duration = Duration::from_secs(3);
+/// How long a finished replacement waits for an absent brick of its set, as during a reboot.
+const ABSENCE_MAX: Duration = Duration::from_secs(10 * 60);
 
 /// Returns the brick that replaces another in `set`, if it is in sync.
 fn filled_brick(set: &ReplicaSet) -> Option<u64> {
@@ -24,6 +32,32 @@ fn filled_brick(set: &ReplicaSet) -> Option<u64> {
         .last()
         .copied()
         .filter(|new| set.replaced != 0 && set.is_in_sync(*new))
+}
+
+/// Returns the brick that could leave `set` instead of the replaced one. It has failed, and all others are
+/// healthy and on different hosts.
+fn absent_brick(
+    volume: &Volume,
+    set: &ReplicaSet,
+    states: &HashMap<u64, BrickState>,
+) -> Option<u64> {
+    let [absent] = unhealthy_bricks(volume, set, states)[..] else {
+        return None;
+    };
+    let (mut hosts, mut is_stopped) = (BTreeSet::new(), false);
+    for brick in volume
+        .bricks
+        .iter()
+        .filter(|it| set.bricks.contains(&it.id))
+    {
+        if brick.id == absent {
+            is_stopped = brick.status() == BrickStatus::BrickDown;
+        } else if !hosts.insert(brick.peer) {
+            return None;
+        }
+    }
+    let is_present = set.is_in_sync(absent) || states.get(&absent).is_some_and(|it| it.online);
+    (absent != set.replaced && !is_stopped && !is_present).then_some(absent)
 }
 
 impl AdminService {
@@ -35,11 +69,13 @@ impl AdminService {
             return Ok(false);
         };
         let states = self.brick_states(&view, &volume.name).await;
-        let is_healthy = outgoing.brick.status() == BrickStatus::BrickUp
-            && set.is_in_sync(id)
-            && states.get(&id).is_some_and(|it| it.online);
+        // A host that is slow to reply may still hold a complete replica.
+        let is_healthy = outgoing.was_in_sync() && states.get(&id).is_none_or(|it| it.online);
         let (_, extra) = volume.old_and_new_bricks(set);
         if set.replaced == id || set.replaced != 0 && is_healthy {
+            if filled_brick(set).is_some() {
+                self.check_others_are_healthy(outgoing, &[id]).await?;
+            }
             return Err(Refusal(format!(
                 "{} is still being filled to replace {}: wait until 'mortar volume heal {} info' lists \
                  nothing",
@@ -53,7 +89,7 @@ impl AdminService {
         Ok(is_healthy
             && has_room
             && !self.has_peer_below(LEVEL_MIGRATIONS).await
-            && self.check_undamaged(volume, set).await.is_ok())
+            && !matches!(self.damage_of(volume, set).await, Damage::Files(_)))
     }
 
     /// Adds the initialized brick `incoming`. Returns what remains to be said to the administrator.
@@ -97,13 +133,13 @@ impl AdminService {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(format!(
-            ". {} stays in use until {} is healed, and is then removed: keep its disk until 'mortar \
-             volume info {name}' no longer lists it",
+            ". {} stays in use until {} is healed and the set's other bricks are in sync, and is then \
+             removed: keep its disk until 'mortar volume info {name}' no longer lists it",
             outgoing.spec, incoming.spec
         ))
     }
 
-    /// Removes the brick that is being replaced in `set`, if the new one is in sync.
+    /// Removes the brick that is being replaced in `set`, if all others are in sync.
     pub(in crate::admin) async fn finish_replacement(
         &self,
         volume: &Volume,
@@ -114,8 +150,18 @@ impl AdminService {
                 "the new brick is not healed yet: 'status' shows the progress",
             ));
         }
+        self.remove_extra_brick(volume, set, set.replaced).await
+    }
+
+    /// Removes the brick `id`, which returns `set` to its number of replicas.
+    async fn remove_extra_brick(
+        &self,
+        volume: &Volume,
+        set: &ReplicaSet,
+        id: u64,
+    ) -> Result<String, Refusal> {
         self.check_undamaged(volume, set).await?;
-        let old = self.brick_names(volume, &[set.replaced]).join(" ");
+        let old = self.brick_names(volume, &[id]).join(" ");
         let outgoing = [self.outgoing_brick(&volume.name, &old)?];
         let left = self
             .remove_replicas_from_set(volume, set, &outgoing)
@@ -127,14 +173,39 @@ impl AdminService {
         })
     }
 
+    /// Ends the replacement in `set` by removing the brick `absent`. The replaced brick stays.
+    async fn remove_absent_brick(
+        &self,
+        volume: &Volume,
+        set: &ReplicaSet,
+        absent: u64,
+    ) -> Result<String, Refusal> {
+        let done = self.remove_extra_brick(volume, set, absent).await?;
+        let [absent, kept] =
+            [absent, set.replaced].map(|id| self.brick_names(volume, &[id]).join(" "));
+        let event = format!(
+            "{}: {absent} has been down for {} minutes, and was removed instead of {kept}; to move \
+             that brick, run 'mortar volume replace-brick' again",
+            volume.name,
+            ABSENCE_MAX.as_secs() / 60
+        );
+        tracing::warn!("{event}");
+        events::record(Kind::Eviction, &event);
+        Ok(done)
+    }
+
     /// Keeps finishing the replacements whose new brick is on this host.
     pub async fn finish_replacements(self) {
         let mut seen = HashSet::new();
+        // When this host first found each brick absent, in an unbroken series of polls.
+        let mut absences: HashMap<u64, Instant> = HashMap::new();
         loop {
             tokio::time::sleep(FINISH_INTERVAL).await;
             let (view, seen_before) = (self.registry.view(), std::mem::take(&mut seen));
             let me = self.registry.local().id;
-            for volume in view.volumes.values() {
+            let earlier_absences = std::mem::take(&mut absences);
+            let volumes = view.volumes.values();
+            for volume in volumes.filter(|it| it.status() == VolumeStatus::VolumeStarted) {
                 let is_local =
                     |id: &u64| volume.bricks.iter().any(|it| it.id == *id && it.peer == me);
                 for set in &volume.sets {
@@ -143,9 +214,23 @@ impl AdminService {
                     };
                     seen.insert(new);
                     // The command itself may be about to finish it.
-                    if seen_before.contains(&new)
-                        && let Err(refusal) = self.finish_replacement(volume, set).await
-                    {
+                    if !seen_before.contains(&new) {
+                        continue;
+                    }
+                    let states = self.brick_states(&view, &volume.name).await;
+                    let finished = match absent_brick(volume, set, &states) {
+                        None => self.finish_replacement(volume, set).await,
+                        Some(absent) => {
+                            let since = earlier_absences.get(&absent).copied();
+                            let since = since.unwrap_or_else(mortar_sys::now);
+                            absences.insert(absent, since);
+                            if since.elapsed() < ABSENCE_MAX {
+                                continue;
+                            }
+                            self.remove_absent_brick(volume, set, absent).await
+                        }
+                    };
+                    if let Err(refusal) = finished {
                         tracing::debug!(volume = volume.name, %refusal, "cannot remove a replaced brick; will retry");
                     }
                 }

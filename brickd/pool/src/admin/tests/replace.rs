@@ -179,29 +179,31 @@ async fn too_small_disk_is_rejected_with_both_sizes() {
 
 /// A brick's disk may hold unrelated data, and an older release reports no sizes.
 #[tokio::test]
-async fn disk_is_accepted_if_the_data_fits_or_sizes_are_unknown() {
-    let known = FakeDisk {
-        available: Some(500),
-        used: 900,
-        volume_usage: Some(400),
+async fn disk_is_accepted_only_if_the_data_is_known_to_fit() {
+    let disk = |available, used, volume_usage| FakeDisk {
+        available,
+        used,
+        volume_usage,
     };
-    let disks = [
-        known,
-        FakeDisk {
-            available: None,
-            ..known
-        },
-        FakeDisk {
-            volume_usage: None,
-            ..known
-        },
-        FakeDisk { used: 499, ..known },
-    ];
-    for disk in disks {
+    for (disk, refusal) in [
+        (disk(Some(500), 900, Some(400)), None),
+        (disk(Some(500), 499, None), None),
+        (disk(Some(500), 900, None), Some("cannot measure")),
+        (disk(Some(500), 0, None), Some("cannot measure")),
+        (
+            disk(None, 900, Some(400)),
+            Some("not report the free space"),
+        ),
+    ] {
         let pool = pool().await;
         pool.local.set_disk(disk);
         pool.remote.set_disk(disk);
-        let done = pool.admin.replace_brick(replace("gfs01:/b", "gfs02:/c"));
-        done.await.unwrap();
+        if let Some(refusal) = refusal {
+            let why = replace_error(&pool, "gfs01:/b", "gfs02:/c").await;
+            assert!(why.contains(refusal), "{why}");
+        } else {
+            let done = pool.admin.replace_brick(replace("gfs01:/b", "gfs02:/c"));
+            done.await.unwrap();
+        }
     }
 }

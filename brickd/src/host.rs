@@ -51,6 +51,7 @@ use self::definitions::DefinitionStatus;
 use self::peer_addresses::PeerAddresses;
 use self::settings::{
     brick_identity, layout_of, limits_of, rebalance_of, reserve_from_options, set_migration_of,
+    spill_of,
 };
 use self::shared_disks::OpenBrick;
 
@@ -365,6 +366,7 @@ impl BrickHost {
                     let epochs = volume.sets.iter().flat_map(|set| &set.epoch);
                     distributor.set_epochs_of_volume(epochs.map(|epoch| epoch.number).sum());
                     distributor.set_rebalance(rebalance_of(volume, replica.setting().set));
+                    distributor.set_spill(spill_of(volume, replica.setting().set));
                     distributor.set_default_placement(Options::of(volume).placement);
                     distributor.set_access(Options::of(volume).access);
                     replica.set_brick_move(set_migration_of(volume, replica.setting().set));

@@ -2,6 +2,7 @@
 //! outside only through the methods in `local_set.rs`.
 //!
 //! - [`operation`] executes a client's change, with the help of other sets if the planner needs it.
+//! - [`pending_links`] keeps recovery from undoing the link of an unnamed file too early.
 //! - [`invalidation`] tells a file's home set that its remote directory entry has changed.
 //! - [`migration`] moves objects to another set, and [`selection`] chooses them.
 //! - [`location`] tells clients where objects are.
@@ -16,6 +17,7 @@ pub mod invalidation;
 pub mod location;
 pub mod migration;
 pub mod operation;
+pub mod pending_links;
 pub mod quarantine;
 pub(crate) mod reconcile;
 pub mod recovery;
@@ -59,6 +61,7 @@ pub fn other_sets<'a>(
         migration: None,
         replies,
         level: set.pool_level(),
+        link_intent: None,
     })
 }
 

@@ -37,6 +37,7 @@ use mortar_sys::now_ms;
 
 use self::alias_schedule::AliasSchedule;
 use self::core::generation::{self, Generation};
+use self::core::pending_links::PendingLinks;
 use self::core::recovery::{self, IntentKind, Schedule};
 use self::layout::CurrentLayout;
 use self::placement_hints::PlacementHints;
@@ -60,6 +61,7 @@ pub struct Distributor {
     /// Locks on objects whose directory entry is being changed with the help of another set.
     object_locks: ConflictScheduler,
     migrations: Migrations,
+    pending_links: PendingLinks,
     generation: Generation,
     recovery: Schedule,
     placement_hints: PlacementHints,
@@ -85,6 +87,7 @@ impl Distributor {
             layout: CurrentLayout::default(),
             object_locks: ConflictScheduler::default(),
             migrations: Migrations::default(),
+            pending_links: PendingLinks::default(),
             generation: Generation::default(),
             recovery: Schedule::default(),
             placement_hints: PlacementHints::default(),

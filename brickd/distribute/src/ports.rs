@@ -16,6 +16,8 @@ pub trait VolumePorts: Send + Sync {
     fn record_misplaced(&self, layout_version: u64, gfids: &[Gfid]) -> Result<(), String>;
     /// Records in the registry that set `to` stores the root directory instead of this one.
     fn move_root(&self, to: SetIndex) -> Result<(), String>;
+    /// Records in the registry that regular files may migrate.
+    fn allow_file_moves(&self) -> Result<(), String>;
     /// Records in the registry that this set's bricks store at least `generation`.
     fn raise_generation(&self, generation: u64) -> Result<(), String>;
     /// Records in the registry that the volume has a client of release 0.2.0 or older.

@@ -1,15 +1,16 @@
 //! Rebalance and drain: a replica set migrates objects to the sets with more free space, in rounds.
 //!
 //! Each round asks `share` how much should go where, has `core/selection.rs` choose the objects, and
-//! migrates them in batches.
+//! migrates them in batches. A nearly full set also runs rounds by itself (`spill`).
 
 mod batch;
 mod queue;
 mod share;
+mod spill;
 mod workers;
 
 use std::collections::HashSet;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use brickd_namespace::session_state::Reclaim;
 use brickd_options::RebalanceThrottle;
@@ -22,6 +23,7 @@ use mortar_proto::wire::LEVEL_MIGRATIONS;
 use mortar_sys::{Mutex, now_ms};
 use tracing::info;
 
+use self::spill::Spill;
 use super::core::migration::{self, SkipReason};
 use super::core::selection::{self, Amount, Demand, Goal, Selection};
 use crate::Distributor;
@@ -43,6 +45,8 @@ pub enum Purpose {
     Balance,
     /// `remove-brick start`: to empty this set.
     Drain,
+    /// `cluster.spill-files`: to make room in this set, which is nearly full.
+    Spill,
 }
 
 /// The rebalance settings of a replica set.
@@ -50,24 +54,28 @@ pub enum Purpose {
 pub struct Rebalance {
     /// Why it migrates objects.
     pub purpose: Purpose,
-    /// Identifies the command that started it.
+    /// Identifies the command that started it; 0 = none.
     pub run_id: u64,
     /// How much migration is throttled in favour of applications.
     pub pace: RebalanceThrottle,
     /// Files smaller than this migrate only with their directory.
     pub file_bytes_min: u64,
+    /// How long clients wait for a request; `None` = indefinitely.
+    pub io_timeout_ms: Option<u64>,
 }
 
 /// The rebalance state of this replica, used while it is primary.
 #[derive(Default)]
 pub struct Rebalancer {
-    is_busy: AtomicBool,
+    /// The purpose of the round that is running, if any.
+    running: Mutex<Option<Purpose>>,
     paused_until_ms: AtomicU64,
     /// The settings, or `None` if rebalancing is off.
     settings: Mutex<Option<Rebalance>>,
     progress: Mutex<control::Relocations>,
     /// The objects that the last rounds could not migrate. Others are chosen in their place.
     stuck: Mutex<HashSet<Gfid>>,
+    spill: Spill,
 }
 
 /// The result of one rebalance round.
@@ -114,41 +122,61 @@ impl Distributor {
         self.rebalancer.progress.lock().clone()
     }
 
-    /// Spawns a rebalance round in the background if this replica is primary, rebalancing is
-    /// enabled, and no round is running. After a round that found no work or had to wait, the next
-    /// round starts only after a pause.
+    /// Spawns a round in the background if this replica is primary, a round is due, and none is running.
+    /// After a round that found no work or had to wait, the next round starts only after a pause.
     pub(crate) fn spawn_rebalance_round(&self) {
         let state = &self.rebalancer;
         let is_paused = now_ms() < state.paused_until_ms.load(Ordering::Relaxed);
-        if is_paused || !self.may_rebalance() || state.is_busy.swap(true, Ordering::AcqRel) {
+        let commanded = state.settings.lock().filter(|_| !is_paused);
+        let due = state.spill.due_round().or(commanded);
+        let Some(settings) = due.filter(|_| self.is_primary()) else {
+            return;
+        };
+        let mut running = state.running.lock();
+        if running.is_some() {
             return;
         }
-        self.in_background(|this| {
-            let state = &this.rebalancer;
-            let settings = *state.settings.lock();
-            let mut progress = state.progress.lock();
-            let run_id = settings.map_or(progress.run_id, |settings| settings.run_id);
-            progress.is_done &= progress.run_id == run_id;
-            if progress.run_id != run_id && settings.is_some_and(|it| it.purpose == Purpose::Drain)
-            {
-                *progress = control::Relocations::default();
+        *running = Some(settings.purpose);
+        drop(running);
+        self.in_background(move |this| {
+            match settings.purpose {
+                Purpose::Spill => this.run_spill_round(settings),
+                Purpose::Balance | Purpose::Drain => this.run_commanded_round(settings),
             }
-            progress.run_id = run_id;
-            drop(progress);
-            let pause_ms = settings.map_or(0, |it| this.run_rebalance_round(it));
-            let current = state.settings.lock();
-            if *current == settings {
-                let until_ms = now_ms() + pause_ms;
-                state.paused_until_ms.store(until_ms, Ordering::Relaxed);
-            }
-            drop(current);
-            state.is_busy.store(false, Ordering::Release);
+            *this.rebalancer.running.lock() = None;
         });
     }
 
+    /// Runs a round of a rebalance or a drain, and begins the pause after it.
+    fn run_commanded_round(&self, settings: Rebalance) {
+        let state = &self.rebalancer;
+        let mut progress = state.progress.lock();
+        progress.is_done &= progress.run_id == settings.run_id;
+        if progress.run_id != settings.run_id && settings.purpose == Purpose::Drain {
+            *progress = control::Relocations::default();
+        }
+        progress.run_id = settings.run_id;
+        drop(progress);
+        let pause_ms = self.run_rebalance_round(settings);
+        let current = state.settings.lock();
+        if *current == Some(settings) {
+            let until_ms = now_ms() + pause_ms;
+            state.paused_until_ms.store(until_ms, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the current settings for the running round, or `None` if it must end.
+    fn round_settings(&self) -> Option<Rebalance> {
+        let purpose = (*self.rebalancer.running.lock())?;
+        let settings = match purpose {
+            Purpose::Spill => self.rebalancer.spill.settings(),
+            Purpose::Balance | Purpose::Drain => *self.rebalancer.settings.lock(),
+        };
+        settings.filter(|it| it.purpose == purpose)
+    }
+
     fn may_rebalance(&self) -> bool {
-        let is_wanted = self.rebalancer.settings.lock().is_some();
-        is_wanted && self.is_primary()
+        self.round_settings().is_some() && self.is_primary()
     }
 
     /// Returns what a migration to set `to` must wait for, if anything.
@@ -175,7 +203,7 @@ impl Distributor {
         let selected = match (self.layout(), settings.purpose) {
             (Some(layout), Purpose::Balance) => self.select_surplus(&layout, settings),
             (Some(layout), Purpose::Drain) => self.select_all(&layout),
-            (None, _) => Ok(Err(Round::Blocked)),
+            (None, _) | (_, Purpose::Spill) => Ok(Err(Round::Blocked)),
         };
         let scan_ms = elapsed_ms();
         let round = match selected {
@@ -301,7 +329,7 @@ impl Distributor {
     }
 
     fn migrate_selection(&self, selection: Selection, settings: Rebalance) -> Round {
-        if self.rebalancer.progress.lock().files == 0 {
+        if settings.purpose != Purpose::Spill && self.rebalancer.progress.lock().files == 0 {
             let (volume, set) = (&self.replica.setting().volume_name, self.index().0);
             info!(volume, set, purpose = ?settings.purpose, "migrating objects to other replica sets");
         }

@@ -190,7 +190,11 @@ impl Distributor {
                     _ => false,
                 };
             let _pass = is_compound.then(|| self.replica.begin_compound_change());
-            return operation::execute(self, layout.as_deref(), operation);
+            let executed = operation::execute(self, layout.as_deref(), operation)?;
+            if layout.is_some() {
+                self.watch_growth(operation, &executed.result)?;
+            }
+            return Ok(executed);
         }
         invalidation::receive(self, operation.op)?;
         let layout = self.layout.get();

@@ -53,7 +53,9 @@ const OPTIONS: [(&str, Treatment); 18] = [
     ),
     (
         "cluster.min-free-disk",
-        Treatment::Ignored("new files avoid full replica sets; see storage.reserve"),
+        Treatment::Ignored(
+            "new files avoid full replica sets; see storage.reserve and cluster.spill-files",
+        ),
     ),
     ("storage.build-pgfid", Treatment::Ignored(TUNING)),
     (

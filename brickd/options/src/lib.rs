@@ -158,6 +158,18 @@ const REBAL_MIN_FILE_SIZE: Spec = Spec {
          file leaves behind a directory entry that points to its new replica set.",
 };
 
+/// The option with which a nearly full replica set migrates files by itself. Setting it needs no pool
+/// level: it has no effect until all peers support it.
+const SPILL_FILES: Spec = Spec {
+    key: "cluster.spill-files",
+    kind: Kind::Switch,
+    min: 0,
+    max: 1,
+    default: "off",
+    description: "When a file grows in a nearly full replica set, migrate it and other files to sets with \
+         free space. 'volume create' turns this on.",
+};
+
 const PLACEMENT: Spec = Spec {
     key: "cluster.placement",
     kind: Kind::Keyword(&["subtree", "file"]),
@@ -261,6 +273,7 @@ pub const TABLE: &[Spec] = &[
     FAILBACK_DELAY,
     REBAL_THROTTLE,
     REBAL_MIN_FILE_SIZE,
+    SPILL_FILES,
     WRITE_BEHIND,
     IO_TIMEOUT,
     INODE_LIMIT,
@@ -308,6 +321,16 @@ impl RootOwner {
 /// Returns whether `server.root-squash` is on, which maps root on clients to the user `nobody`.
 pub fn squashes_root(volume: &Volume) -> bool {
     value(volume, &ROOT_SQUASH) == 1
+}
+
+/// Returns whether `cluster.spill-files` is on.
+pub fn spills_files(volume: &Volume) -> bool {
+    value(volume, &SPILL_FILES) == 1
+}
+
+/// Returns the options that a new volume begins with. The defaults keep an older volume as it was.
+pub fn of_new_volume() -> HashMap<String, String> {
+    HashMap::from([(SPILL_FILES.key.to_owned(), "on".to_owned())])
 }
 
 /// The name of the option that `volume heal V enable|disable` sets.

@@ -18,8 +18,8 @@ use mortar_proto::data::{self, EpochRef, Hello, Op, link_message};
 use mortar_proto::frame::FrameError;
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{
-    AddMisplaced, ChangeEpoch, Command, Epoch, Misplaced, MoveRoot, Peer, RaiseGeneration,
-    ReplicaSet, SetOldClients, View, Volume,
+    AddMisplaced, AllowFileMoves, ChangeEpoch, Command, Epoch, Misplaced, MoveRoot, Peer,
+    RaiseGeneration, ReplicaSet, SetOldClients, View, Volume,
 };
 use tracing::{debug, info};
 
@@ -292,6 +292,14 @@ impl VolumePorts for SetPorts {
         self.commit(What::SetOldClients(SetOldClients {
             volume: self.volume.clone(),
             are_admitted: true,
+        }))
+    }
+
+    fn allow_file_moves(&self) -> Result<(), String> {
+        let now = mortar_sys::wall_clock().duration_since(SystemTime::UNIX_EPOCH);
+        self.commit(What::AllowFileMoves(AllowFileMoves {
+            volume: self.volume.clone(),
+            since_secs: now.map_or(0, |it| it.as_secs() as i64),
         }))
     }
 

@@ -99,7 +99,9 @@ impl BrickHost {
             run.status() == RebalanceStatus::RebalanceRuns
                 && !(progress.is_done && progress.run_id == run.id)
         });
-        let is_moving = set.drain != 0 || set.bricks.len() != volume.replica.max(1) as usize;
+        let is_moving = distributor.is_spilling()
+            || set.drain != 0
+            || set.bricks.len() != volume.replica.max(1) as usize;
         let votes = self.votes(view);
         let preferred = match needs_joint_decision(volume, votes) {
             true => brick_beside_lead_primary(volume, set),

@@ -40,13 +40,24 @@ pub(super) fn rebalance_of(volume: &Volume, set: u32) -> Option<Rebalance> {
         0 => (Purpose::Balance, running?.id),
         drain => (Purpose::Drain, drain),
     };
+    Some(migration_settings(volume, purpose, run_id))
+}
+
+/// Returns the settings with which replica set `set` migrates files when it is nearly full, if it does.
+pub(super) fn spill_of(volume: &Volume, set: u32) -> Option<Rebalance> {
+    (brickd_options::spills_files(volume) && volume.set(set)?.drain == 0)
+        .then(|| migration_settings(volume, Purpose::Spill, 0))
+}
+
+fn migration_settings(volume: &Volume, purpose: Purpose, run_id: u64) -> Rebalance {
     let options = Options::of(volume);
-    Some(Rebalance {
+    Rebalance {
         purpose,
         run_id,
         pace: options.rebalance_pace,
         file_bytes_min: options.rebalance_file_bytes_min,
-    })
+        io_timeout_ms: options.io_timeout_ms,
+    }
 }
 
 /// Returns the destination bricks and the throttle setting for moving replica set `set` to new

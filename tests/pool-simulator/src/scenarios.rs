@@ -11,6 +11,7 @@ mod crashes;
 mod disasters;
 mod failovers;
 mod former_holders;
+mod full_sets;
 mod geo;
 mod links;
 mod losses;
@@ -130,6 +131,7 @@ pub fn all() -> impl Iterator<Item = &'static Scenario> {
         disasters::ALL,
         failovers::ALL,
         former_holders::ALL,
+        full_sets::ALL,
         geo::ALL,
         links::ALL,
         losses::ALL,

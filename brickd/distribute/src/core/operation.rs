@@ -7,19 +7,22 @@
 use std::time::Duration;
 
 use brickd_namespace::keys::{Key, Keys, Mode};
-use brickd_namespace::plan::{self, OtherSets, Planned, PlannedReply, RemoteRequest, RemoteResult};
+use brickd_namespace::plan::{
+    self, LinkIntent, OtherSets, Planned, PlannedReply, RemoteRequest, RemoteResult,
+};
 use brickd_replica::{Attempt, Executed, NotServed, Operation, error_result};
 use brickd_store::steps::{StepKind, step_info};
 use mortar_common::placement::Layout;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{EndMove, Fsync, Object, Op, Recorded, RenameMode, Request};
+use mortar_proto::data::{EndMove, Fsync, FsyncStep, Object, Op, Recorded, RenameMode, Request};
 
 use super::declined::{must_complete, remove_remote_part};
 use super::recovery::IntentKind;
 use super::{
-    has_migrated, inspect, invalidation, make_durable, migration, op, other_sets, request_one,
+    has_migrated, inspect, invalidation, make_durable, migration, op, order_if, other_sets,
+    request_one,
 };
 use crate::Distributor;
 
@@ -112,12 +115,20 @@ fn resolve_and_apply(
     let attempt = layout.map_or(0, |_| set.now().as_nanos() as u64);
     // The names in `replies` depend on it.
     let level = layout.map_or(0, |_| set.pool_level());
+    let pending_link = set.pending_links.begin(operation, attempt, level);
+    let epoch = pending_link.as_ref().map(|_| set.epoch());
+    let is_same_epoch = || epoch == Some(set.epoch());
+    let link_intent = pending_link.as_ref().map(|it| LinkIntent {
+        pointer_id: it.pointer_id,
+        is_valid: &is_same_epoch,
+    });
     loop {
         let others = other_sets(set, layout, operation, &replies);
         let others = others.map(|it| OtherSets {
             attempt,
             declined,
             level,
+            link_intent,
             ..it
         });
         match set.attempt(operation, others)? {
@@ -146,6 +157,9 @@ fn resolve_and_apply(
                 replies.retain(outlives_lock);
             }
             Attempt::NeedsReply(request) => {
+                if let (RemoteRequest::Link { .. }, Some(intent)) = (&request, link_intent) {
+                    sync_link_intent(set, intent.pointer_id)?;
+                }
                 let reply = ask_other_set(set, layout, &request)?;
                 replies.push((request, reply));
             }
@@ -170,6 +184,10 @@ fn resolve_and_apply(
             Attempt::Declined(error) => {
                 remove_remote_part(set, layout, operation, &replies, error)?;
                 return Ok(Executed::unconfirmed(plan::error_reply(error)));
+            }
+            Attempt::Refused(FsError::Again) if link_intent.is_some() => {
+                drop(object_locks);
+                return Err(back_off(set));
             }
             Attempt::Refused(error) => {
                 unblock_opposing_rename(set, operation.op, error);
@@ -197,6 +215,17 @@ fn resolve_and_apply(
             }
         }
     }
+}
+
+/// Makes the nameless pointer `id` durable, so that no power loss leaves its link without an undo.
+fn sync_link_intent(set: &Distributor, id: Gfid) -> Result<(), NotServed> {
+    // A full fsync of a symlink would flush the whole disk.
+    let fsync = Step::Fsync(FsyncStep {
+        gfid: Some(id),
+        data_only: true,
+        whole_brick: false,
+    });
+    order_if(set, fsync, || set.store().object(id).is_ok())
 }
 
 /// Returns whether `op`, which needed `replies`, is part of a rename or link between sets.

@@ -3,6 +3,8 @@
 //! One walk lists the directories in post-order, so that any run of them consists of whole subtrees
 //! and needs few pointers. Large files are listed apart: one pointer then moves many bytes.
 
+pub mod spill;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, HashSet};
 
@@ -127,6 +129,9 @@ pub struct Survey {
     groups: Vec<Group>,
     grouped: usize,
     largest: BinaryHeap<Reverse<File>>,
+    /// The regular files that are collected in `watched_files` instead.
+    watched: HashSet<Gfid>,
+    watched_files: Vec<File>,
     /// The links of files that have several.
     links: BTreeMap<Gfid, Vec<(Gfid, Bytes)>>,
 }
@@ -173,7 +178,16 @@ pub fn survey(
     goal: Goal,
     is_wanted: impl Fn() -> bool,
 ) -> Result<Option<Survey>, BrickError> {
-    let mut survey = Survey::default();
+    continue_survey(Survey::default(), set, goal, is_wanted)
+}
+
+/// Like [`survey`], but adds to a `survey` that may watch files.
+fn continue_survey(
+    mut survey: Survey,
+    set: &Distributor,
+    goal: Goal,
+    is_wanted: impl Fn() -> bool,
+) -> Result<Option<Survey>, BrickError> {
     let has_root = set
         .layout()
         .is_some_and(|it| it.home_of(Gfid::ROOT) == set.index());
@@ -209,13 +223,12 @@ pub fn survey(
             }
         }
     }
-    if goal == Goal::Drain {
-        let orphans = set
-            .store()
-            .orphans()?
-            .into_iter()
-            .filter(|it| !is_internal(*it));
+    if goal == Goal::Drain || !survey.watched.is_empty() {
+        let mut orphans = set.store().orphans()?;
+        orphans
+            .retain(|it| !is_internal(*it) && (goal == Goal::Drain || survey.watched.contains(it)));
         for object in orphans
+            .into_iter()
             .filter_map(|it| set.store().object(it).ok())
             .filter(|it| !it.is_dir())
         {
@@ -348,7 +361,9 @@ impl Survey {
                 links: Vec::from_iter(link),
             },
         };
-        if let Goal::Files(bytes_min) | Goal::Trees(bytes_min) = goal
+        if object.is_file() && self.watched.contains(&gfid) {
+            self.watched_files.push(file.clone());
+        } else if let Goal::Files(bytes_min) | Goal::Trees(bytes_min) = goal
             && amount.bytes >= bytes_min
             && object.is_file()
         {

@@ -32,11 +32,9 @@ pub struct SpillOver {
 }
 
 impl Distributor {
-    /// Chooses where to create new objects while this replica set is nearly full. Returns a hash
-    /// slot (a placement bucket) that belongs to another set, or `None` if this set has enough
-    /// space or no other set is known to have any. The choice is cached and refreshed in the
-    /// background.
-    pub(super) fn spill_over_slot(&self, layout: &Layout) -> Option<Slot> {
+    /// Returns whether this replica set was nearly full at a recent check. It is cheap enough for every
+    /// request.
+    pub(crate) fn was_nearly_full(&self) -> bool {
         let (cache, now) = (&self.placement_hints.spill_over, now_ms());
         if now >= cache.checked_ms.load(Ordering::Relaxed) + CHECK_INTERVAL_MS {
             cache.checked_ms.store(now, Ordering::Relaxed);
@@ -45,9 +43,18 @@ impl Distributor {
                 .is_nearly_full
                 .store(is_nearly_full, Ordering::Relaxed);
         }
-        if !cache.is_nearly_full.load(Ordering::Relaxed) {
+        cache.is_nearly_full.load(Ordering::Relaxed)
+    }
+
+    /// Chooses where to create new objects while this replica set is nearly full. Returns a hash
+    /// slot (a placement bucket) that belongs to another set, or `None` if this set has enough
+    /// space or no other set is known to have any. The choice is cached and refreshed in the
+    /// background.
+    pub(super) fn spill_over_slot(&self, layout: &Layout) -> Option<Slot> {
+        if !self.was_nearly_full() {
             return None;
         }
+        let (cache, now) = (&self.placement_hints.spill_over, now_ms());
         let is_due = now >= cache.queried_ms.load(Ordering::Relaxed) + QUERY_INTERVAL_MS;
         if is_due && !cache.is_busy.swap(true, Ordering::AcqRel) {
             let layout = layout.clone();

@@ -91,11 +91,10 @@ impl Distributor {
     /// Sleeps in proportion to `work`, the time just spent migrating, and returns for how long. Fails
     /// if rebalancing is disabled or the replica stops.
     fn pause_after(&self, work: Duration) -> Result<Duration, SkipReason> {
-        let settings = self
-            .rebalancer
-            .settings
-            .lock()
-            .ok_or(FsError::Interrupted)?;
+        let settings = self.round_settings().ok_or(FsError::Interrupted)?;
+        if self.rebalancer.spill.are_writers_waiting() {
+            return Ok(Duration::ZERO);
+        }
         let activity = self.replica.client_activity();
         let pause = settings.pace.pause_after(work, activity);
         match !pause.is_zero() && self.replica.stops_within(pause) {

@@ -3,6 +3,7 @@
 use mortar_common::placement::SetIndex;
 use mortar_proto::data::StatFs;
 
+use crate::core::selection::spill::Relief;
 use crate::core::selection::{Amount, Demand, Target};
 
 /// A set may exceed its share by this fraction of the share,
@@ -11,6 +12,9 @@ const SHARE_TOLERANCE: f64 = 0.05;
 const CAPACITY_TOLERANCE: f64 = 0.02;
 /// The last directory may exceed a quota by the quota divided by this.
 const SLACK_DIVISOR: u64 = 8;
+/// A nearly full set frees this percentage of its disk, and leaves as much free in the sets that it gives
+/// files to. So a set has room for other files only above the level to which it empties itself.
+const SPILL_FREE_PERCENT: u64 = 15;
 
 /// What a rebalance evens out.
 #[derive(Clone, Copy)]
@@ -115,6 +119,24 @@ pub fn of_drain(content: Amount, sizes: &[(SetIndex, StatFs)]) -> Demand {
     demand(sizes, &bytes, &vec![0; sizes.len()])
 }
 
+/// Returns how much a nearly full set with the disk `own` should migrate, and which of `others` have room.
+pub fn of_spill(own: &StatFs, others: &[(SetIndex, StatFs)]) -> Relief {
+    let kept = |total: u64| total / 100 * SPILL_FREE_PERCENT;
+    let kept_bytes = |disk: &StatFs| kept(disk.blocks.saturating_mul(disk.block_size));
+    let nothing = vec![0; others.len()];
+    let mut targets = demand(others, &nothing, &nothing).targets;
+    for (Target { room, .. }, (_, disk)) in targets.iter_mut().zip(others) {
+        room.bytes = room.bytes.saturating_sub(kept_bytes(disk));
+        room.objects = room.objects.saturating_sub(kept(disk.files));
+    }
+    targets.retain(|it| it.room.bytes > 0 && it.room.objects > 0);
+    let free_bytes = own.blocks_available.saturating_mul(own.block_size);
+    Relief {
+        bytes: kept_bytes(own).saturating_sub(free_bytes),
+        targets,
+    }
+}
+
 fn demand(sizes: &[(SetIndex, StatFs)], bytes: &[u64], inodes: &[u64]) -> Demand {
     let target = |at: usize| {
         let (set, disk) = &sizes[at];
@@ -202,6 +224,20 @@ mod tests {
         assert_eq!(gap(&[(600, 1000, 0), (100, 1000, 0)]), 500);
         assert_eq!(gap(&[(6000, 10_000, 0), (100, 1000, 0)]), 500);
         assert_eq!(gap(&[(600, 1000, 0), (1000, 10_000, 0)]), 500);
+    }
+
+    #[test]
+    fn a_spill_leaves_its_targets_as_empty_as_its_source_becomes() {
+        let disks = sizes(&[
+            (950, 1000, 0),
+            (850, 1000, 0),
+            (0, 1000, 900),
+            (1000, 2000, 0),
+        ]);
+        let relief = of_spill(&disks[0].1, &disks[1..]);
+        let rooms = Vec::from_iter(relief.targets.iter().map(|it| (it.set.0, it.room.bytes)));
+        assert_eq!((relief.bytes, rooms), (100, vec![(3, 700)]));
+        assert_eq!(of_spill(&disks[1].1, &[]).bytes, 0);
     }
 
     #[test]

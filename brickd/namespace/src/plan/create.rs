@@ -77,8 +77,8 @@ pub(super) fn create(op: &Create, context: &Context<'_>) -> Result<Planned, Plan
         S_IFDIR => DIRECTORY_OBJECTS,
         _ => 1,
     };
-    // A file without a name cannot have a pointer.
-    let is_local = !has_name || context.has_home_here(gfid, op.home);
+    // An older client expects a file without a name in the set of its directory.
+    let is_local = !has_name && op.session_there == 0 || context.has_home_here(gfid, op.home);
     match is_local {
         true => context.check_space(bytes, objects)?,
         false => {

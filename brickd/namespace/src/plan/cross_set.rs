@@ -15,4 +15,5 @@ pub(super) mod rename_intent;
 pub(super) mod rename_pointer;
 pub(super) mod rename_source;
 pub(super) mod take_over;
+pub(super) mod unnamed;
 pub(super) mod versions_dir;

@@ -78,6 +78,9 @@ fn link_remote(
     context: &Context<'_>,
 ) -> Result<Planned, PlanError> {
     check_takes_pointers(parent)?;
+    if let Some(intent) = context.others.and_then(|it| it.link_intent) {
+        return context.link_unnamed_remote(op, (object, parent), intent);
+    }
     context.check_space(METADATA_BYTES, 1)?;
     let (pointer_id, remote_name) = context.new_pointer_ids(object, parent, &op.name);
     let home = SetIndex::from_home(op.home).or(context.pointer_home(object));

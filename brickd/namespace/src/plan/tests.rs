@@ -118,6 +118,7 @@ impl TestSet {
                 replies: &[],
                 migrations: &self.migrations,
                 migration: None,
+                link_intent: None,
                 level: mortar_proto::wire::LEVEL,
             }),
         }

@@ -1,8 +1,6 @@
 //! Brick provisioning: checks and initializes brick directories, and releases them on failure or
 //! removal.
 
-use std::collections::HashMap;
-
 use futures::future::join_all;
 use mortar_common::placement::Layout;
 use mortar_common::{BrickId, VolumeId};
@@ -224,7 +222,7 @@ impl Provisioning {
             bricks: self.planned.iter().map(PlannedBrick::brick).collect(),
             layout: to_ranges(&Layout::even(sets.len() as u32)),
             sets,
-            options: HashMap::new(),
+            options: brickd_options::of_new_volume(),
             limits: Some(limits),
             created_secs: now_secs(),
             layout_version: 0,

@@ -73,13 +73,15 @@ impl AdminService {
         let keys = request.keys.iter().filter(|key| *key != "all");
         let keys = keys.map(|key| brickd_options::stored_key(key));
         let mut keys = keys.collect::<Result<Vec<String>, InvalidOption>>()?;
-        // No key means all. The mark describes the volume's shape, so it is removed only by name.
-        let keeps_mark = keys.is_empty() && options.remove(ARBITER_KEY).is_some();
-        if keeps_mark {
+        // No key means all. What `volume create` may have set is removed only by name.
+        let (count, initial) = (options.len(), brickd_options::of_new_volume());
+        options.retain(|key, value| key != ARBITER_KEY && initial.get(key) != Some(value));
+        let keeps_some = keys.is_empty() && options.len() < count;
+        if keeps_some {
             keys.extend(options.into_keys());
             keys.sort();
         }
-        if !(keeps_mark && keys.is_empty()) {
+        if !(keeps_some && keys.is_empty()) {
             let volume = request.volume;
             self.propose(What::ResetOptions(ResetOptions { keys, volume }))
                 .await?;

@@ -84,6 +84,7 @@ pub fn level_of(command: &Command) -> u32 {
             wire::LEVEL_DIVIDED_FOLDERS
         }
         Some(What::ChangeSnapshots(_) | What::SetSnapshotSettings(_)) => wire::LEVEL_SNAPSHOTS,
+        Some(What::AllowFileMoves(_)) => wire::LEVEL_SPILL,
         Some(What::RollForward(_)) => wire::LEVEL_REVISIONS,
         Some(What::ChangeQuotas(ChangeQuotas {
             what: Some(change_quotas::What::Swap(swap)),

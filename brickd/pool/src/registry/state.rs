@@ -227,6 +227,7 @@ fn apply_command(view: &mut View, command: &Command) -> Result<(), String> {
         What::SetSoleSync(command) => sets::set_sole_sync(view, command),
         What::FenceLayout(command) => sets::fence_layout(view, command),
         What::SetRebalance(command) => sets::set_rebalance(view, command),
+        What::AllowFileMoves(command) => sets::allow_file_moves(view, command),
         What::AllowDirectoryMoves(command) => drain::allow_directory_moves(view, command),
         What::SetOldClients(command) => drain::set_old_clients(view, command),
         What::DrainSet(command) => drain::drain_set(view, command),

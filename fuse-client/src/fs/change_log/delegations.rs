@@ -214,9 +214,13 @@ impl Delegations {
             } else {
                 0
             };
-            object.begins = parent
-                .begins
-                .map(|_| self.held[&gfid].correct(gfid, Begins::default()));
+            object.begins = parent.begins.map(|of_parent| {
+                let hints = Begins {
+                    covers_unnamed: of_parent.covers_unnamed,
+                    ..Begins::default()
+                };
+                self.held[&gfid].correct(gfid, hints)
+            });
         }
         let held = self.held.get_mut(&directory)?;
         held.created.add(if object.is_dir() {

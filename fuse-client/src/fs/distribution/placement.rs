@@ -71,6 +71,17 @@ impl Fs {
         self.gfids.generate_in(&layout, slot)
     }
 
+    /// Like [`Fs::new_gfid`], for a file without a name. Returns `None` if the file must stay in the
+    /// replica set of `parent`, because there is no other, or a peer runs an older release.
+    pub(in crate::fs) fn new_unnamed_gfid(&self, parent: Gfid) -> Option<Gfid> {
+        self.router.layout()?;
+        let hints = self.inodes.last_attrs(self.inodes.node(parent))?.begins?;
+        hints.covers_unnamed.then(|| {
+            let stand_in = mortar_common::ids::random_id().to_le_bytes();
+            self.new_gfid(parent, &stand_in, NewKind::File)
+        })
+    }
+
     /// Decides where to store a new child of the directory `parent`, according to that directory's
     /// placement policy. Returns either a hash slot, which determines the replica set, or
     /// `Independent`, which lets the caller pick any set.

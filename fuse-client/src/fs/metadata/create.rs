@@ -151,7 +151,7 @@ impl Fs {
     }
 
     /// Creates and opens a regular file without a directory entry (O_TMPFILE). The file is freed on
-    /// its last close unless [`Fs::link`] links it first.
+    /// its last close unless [`Fs::link`] links it first. It is placed like a named file.
     pub fn create_tmpfile(
         &self,
         caller: Caller,
@@ -161,21 +161,36 @@ impl Fs {
     ) -> FsResult<(Entry, OpenOutcome)> {
         let parent_gfid = self.inodes.gfid(parent)?;
         let session_losses = self.retries.session_losses();
+        let create_op = |gfid| Create {
+            parent: Some(parent_gfid),
+            gfid: Some(gfid),
+            mode: libc::S_IFREG | mode & !libc::S_IFMT,
+            exclusive: true,
+            open: true,
+            ..Default::default()
+        };
         let (result, sent_at) = self.place_and_create(caller, || {
-            let gfid = self.colocated_gfid(parent_gfid, b"");
-            let create = Create {
-                parent: Some(parent_gfid),
-                gfid: Some(gfid),
-                mode: libc::S_IFREG | mode & !libc::S_IFMT,
-                exclusive: true,
-                open: true,
-                ..Default::default()
-            };
-            self.create_open(caller, create)
+            if let Some(gfid) = self.new_unnamed_gfid(parent_gfid) {
+                let mut create = create_op(gfid);
+                create.session_there = self.remote_session_id(&caller, &create)?;
+                match self.create_open(caller, create) {
+                    // A peer of an older release has joined since the directory's attributes were read.
+                    Err(FsError::NotSupported) => {}
+                    Err(FsError::SetDown) => {
+                        // Only the reply of the file's set may be missing.
+                        self.abandon_open(Some(gfid));
+                        return Err(FsError::SetDown);
+                    }
+                    outcome => return outcome,
+                }
+            }
+            self.create_open(caller, create_op(self.colocated_gfid(parent_gfid, b"")))
         })?;
         let object = target_object(&result)?;
         let gfid = object.gfid.ok_or(FsError::Io)?;
-        let entry = self.entry(caller, (parent_gfid, b""), object, sent_at)?;
+        let entry = self
+            .entry(caller, (parent_gfid, b""), object, sent_at)
+            .inspect_err(|_| self.abandon_open(Some(gfid)))?;
         self.inodes.record_unlink(object);
         let opened = self.open_created(caller, (&entry, gfid), how, session_losses);
         if opened.is_err() {

@@ -1,5 +1,7 @@
 //! Path resolution, and the system calls that take a path.
 
+mod unnamed;
+
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -8,7 +8,7 @@
 //! | local pointer | a pointer to an object of this set | collapsing the pointer |
 //! | migration | a directory in [`Gfid::MIGRATIONS`] | finishing or aborting the migration |
 //! | forward | a pointer in [`Gfid::FORWARDING`] | redirecting the file's directory entry |
-//! | unlink target | a deleted pointer, kept as an orphan | unlinking its target |
+//! | unlink target | a deleted pointer or a link intent, kept as an orphan | unlinking its target |
 //! | generation | an xattr of [`Gfid::POINTERS`] | reconciling the set, or raising the generation |
 
 use brickd_namespace::keys::{Keys, keys_of};
@@ -108,7 +108,9 @@ impl Intent {
             IntentKind::Generation => Ok(vec![Intent::Generation]),
             IntentKind::Pointer => needless_pointers(set),
             IntentKind::UnlinkTarget => {
-                let deleted = set.sessions(|sessions| sessions.deferred_unlinks());
+                let mut deleted = set.sessions(|sessions| sessions.deferred_unlinks());
+                // This must precede the fsync, which proves that no successor has committed such a link.
+                deleted.retain(|id| !set.pending_links.contains(*id));
                 // A power loss must not resurrect an entry whose target is gone. An fsync of any
                 // symlink makes all earlier changes durable, also the data of a file that has
                 // replaced the entry.

@@ -9,9 +9,9 @@ use crate::plan::context::{DIRECTORY_OBJECTS, METADATA_BYTES, lookup};
 use crate::plan::{Context, PlanError, Planned};
 
 /// Plans creating an object on behalf of another replica set, which holds its directory entry and
-/// has validated the operation. Here the object is linked into a hidden directory. Idempotent,
-/// since an earlier reply may have been lost. Fails if the layout maps the object elsewhere, unless
-/// it is migrating here.
+/// has validated the operation. Here the object is linked into a hidden directory, unless it
+/// has no name. Idempotent, since an earlier reply may have been lost. Fails if the layout maps the
+/// object elsewhere, unless it is migrating here.
 pub(in crate::plan) fn create_pointer_target(
     op: &MakeAway,
     context: &Context<'_>,
@@ -25,7 +25,11 @@ pub(in crate::plan) fn create_pointer_target(
         return Err(FsError::SetDown.into());
     }
     let away = Gfid::link_dir_of(&step.name);
-    match lookup(context.store, away, &step.name)? {
+    let existing = match step.name.is_empty() {
+        true => context.store.object(gfid).ok().filter(|it| it.nlink == 0),
+        false => lookup(context.store, away, &step.name)?,
+    };
+    match existing {
         // The parent was tagged since the first transmission, and its scan finds no pointer yet.
         Some(there) if there.gfid == Some(gfid) && ![0, there.project].contains(&step.project) => {
             return Ok(Planned::disk(

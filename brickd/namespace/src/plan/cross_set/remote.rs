@@ -40,6 +40,7 @@ use mortar_proto::data::{self, CreateStep, MakeAway, Object, Op, Presence, Unlin
 use mortar_proto::wire::LEVEL_OPEN_FILES;
 
 use super::remote_request::{RemoteRequest, RemoteResult};
+use super::unnamed::LinkIntent;
 use crate::Origin;
 use crate::plan::context::{S_IFLNK, gfid_of, has_xattr_kind, lookup};
 use crate::plan::{Context, Migrations, PlanError, Planned};
@@ -80,6 +81,8 @@ pub struct OtherSets<'a> {
     pub replies: &'a [(RemoteRequest, RemoteResult)],
     /// The pool level: see `LEVEL` in `proto/src/wire.rs`.
     pub level: u32,
+    /// Set if the operation links an unnamed file.
+    pub link_intent: Option<LinkIntent<'a>>,
 }
 
 /// The result of looking up a name in a directory, including its pointers.
@@ -438,6 +441,9 @@ impl Context<'_> {
         step: CreateStep,
         op: &mortar_proto::data::Create,
     ) -> Result<Planned, PlanError> {
+        if step.name.is_empty() {
+            return self.create_unnamed_remote(step, op);
+        }
         let (parent, name) = (step.parent.ok_or(FsError::Invalid)?, step.name.clone());
         let (gfid, mode) = (step.gfid.ok_or(FsError::Invalid)?, step.mode);
         let session = if step.open { op.session_there } else { 0 };

@@ -64,6 +64,7 @@ fn changed_volume(what: &What) -> Option<&String> {
         What::AddMisplaced(it) => Some(&it.volume),
         What::FenceLayout(it) => Some(&it.volume),
         What::SetRebalance(it) => Some(&it.volume),
+        What::AllowFileMoves(it) => Some(&it.volume),
         What::AllowDirectoryMoves(it) => Some(&it.volume),
         What::SetOldClients(it) => Some(&it.volume),
         What::DrainSet(it) | What::RetireSet(it) => Some(&it.volume),

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 
 use mortar_common::placement::{FORMER_LAYOUTS_MAX, MISPLACED_MAX};
 use mortar_proto::registry::{
-    AddMisplaced, AddSets, FenceLayout, FormerLayout, RaiseGeneration, RebalanceStatus,
-    SetRebalance, SetSoleSync, View, Volume,
+    AddMisplaced, AddSets, AllowFileMoves, FenceLayout, FormerLayout, RaiseGeneration, Rebalance,
+    RebalanceStatus, SetRebalance, SetSoleSync, View, Volume,
 };
 
 use super::replace::common_limits;
@@ -155,6 +155,25 @@ pub(super) fn set_rebalance(view: &mut View, command: &SetRebalance) -> Result<(
         volume.layout_version = volume.layout_version.saturating_add(1);
     }
     volume.rebalance = Some(rebalance);
+    Ok(())
+}
+
+/// Records a stopped rebalance in a volume that has never had one. Every client that can mount several
+/// replica sets takes that as the sign that files may have migrated.
+pub(super) fn allow_file_moves(view: &mut View, command: &AllowFileMoves) -> Result<(), String> {
+    let volume = volume_mut(view, &command.volume)?;
+    if volume.rebalance.is_some() {
+        return Ok(());
+    }
+    if volume.layout_fenced {
+        return Err(format!("the layout of volume {} is changing", volume.name));
+    }
+    volume.rebalance = Some(Rebalance {
+        id: 0,
+        status: RebalanceStatus::RebalanceStopped.into(),
+        since_secs: command.since_secs,
+    });
+    volume.layout_version = volume.layout_version.saturating_add(1);
     Ok(())
 }
 

@@ -230,6 +230,8 @@ fn files_also_migrate_from_a_full_set_without_the_root_directory() {
     for number in 0..FILES {
         fs::write(full.join(format!("f{number}")), content(number)).unwrap();
     }
+    let keep_files = format!("volume set {VOLUME} cluster.spill-files off");
+    cluster.mortar("gfs01", &keep_files).ok();
     let mut ballast = File::create(full.join("ballast")).unwrap();
     let mut fill = || (0..).find_map(|_| ballast.write_all(&[7; 1 << 20]).err());
     assert_eq!(fill().unwrap().kind(), ErrorKind::StorageFull);

@@ -272,8 +272,12 @@ fn a_disk_that_cannot_hold_an_existing_object_is_refused() {
     let add = format!("volume add-brick v01 replica 3 {new} force");
     let shell = |script: &str| run(host.script(mount.path(), script), CLI_TIMEOUT);
     for (script, limit) in [
-        ("ln -s $(printf %02000d 0) misfit", "1023 bytes per symlink"),
-        ("truncate -s 5T misfit", "bytes per file"),
+        ("truncate -s 5T misfit-file", "bytes per file"),
+        // A removed file would count until it is freed.
+        (
+            "truncate -s 0 misfit-file; ln -s $(printf %02000d 0) misfit-link",
+            "1023 bytes per symlink",
+        ),
     ] {
         shell(script).ok();
         let refusal = host.mortar(&add).refused();
@@ -281,6 +285,5 @@ fn a_disk_that_cannot_hold_an_existing_object_is_refused() {
             refusal.contains(limit) && refusal.contains("misfit"),
             "{refusal}"
         );
-        shell("rm misfit").ok();
     }
 }

@@ -28,7 +28,8 @@ scenarios! {
     a_refusal_survives_its_primary as with_two_replicas { parts: &[QUICK_EVICTION] }
     a_refused_pointer_leaves_nothing_in_the_other_set { sets: 2, parts: &[SPREAD] }
     a_refused_log_leaves_a_prefix_and_fails { parts: BUFFERING, mount_options: FULL }
-    a_log_that_one_replica_refuses_is_kept { parts: BUFFERING, mount_options: FULL }
+    a_log_that_the_primary_refuses_is_kept { parts: BUFFERING, mount_options: FULL }
+    a_log_that_a_backup_refuses_is_kept { parts: BUFFERING, mount_options: FULL }
 }
 
 /// Holds about 40 of the names from [`long_name`], or 200 handles.
@@ -202,16 +203,17 @@ fn a_refused_log_leaves_a_prefix_and_fails(world: &World, _: &mut Random) {
     assert_eq!(evictions(), before);
 }
 
-fn a_log_that_one_replica_refuses_is_kept(world: &World, _: &mut Random) {
+fn a_log_that_the_primary_refuses_is_kept(world: &World, _: &mut Random) {
+    check_log_is_kept(world, hosts_of(world, 0)[0]);
+}
+
+fn a_log_that_a_backup_refuses_is_kept(world: &World, _: &mut Random) {
+    check_log_is_kept(world, hosts_of(world, 0)[1]);
+}
+
+fn check_log_is_kept(world: &World, limited: Host) {
     let [observer, _, app] = world.apps();
-    for rank in 0..2 {
-        let (limit, directory) = (
-            DirectoryLimit::on([hosts_of(world, 0)[rank]]),
-            format!("/top/{rank}"),
-        );
-        assert!(log_too_many(&app, &directory));
-        assert_eq!(observer.list(&directory).unwrap().len(), TOO_MANY);
-        drop(limit);
-        world.pool.wait_healed();
-    }
+    let _limit = DirectoryLimit::on([limited]);
+    assert!(log_too_many(&app, "/top/full"));
+    assert_eq!(observer.list("/top/full").unwrap().len(), TOO_MANY);
 }

@@ -17,7 +17,7 @@ mod page_cache;
 mod restart;
 mod snapshots;
 
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -36,6 +36,7 @@ use coherence::invalidations::{Invalidation, InvalidationQueue};
 use coherence::listing_cache::ListingCache;
 use file_io::handles::{File, Handles};
 use locking::lock_fence::{Fence, NeededLocks};
+use locking::takeovers::UntilTakeover;
 
 pub use coherence::invalidations;
 pub use coherence::recalls::RecallNotifier;
@@ -89,6 +90,8 @@ pub struct Settings {
     pub root_squash: RootSquash,
     /// Whether writes may be buffered.
     pub write_behind: WriteBehind,
+    /// The outage after which another host may have replaced this mount's programs.
+    pub takeover_after: Option<Duration>,
 }
 
 /// A directory entry as returned to the kernel.
@@ -130,6 +133,8 @@ pub struct Fs {
     dangling: distribution::dangling_pointers::Placeholders,
     lock_waiters: locking::lock::Waiters,
     callers: locking::service_locks::Callers,
+    /// How often this process has assumed a takeover.
+    takeovers: AtomicU64,
     pending_releases: Arc<PendingReleases>,
     failed_unlocks: locking::failed_unlocks::FailedUnlocks,
     set_space: distribution::placement::SetSpaceCache,
@@ -217,6 +222,7 @@ impl Fs {
             dangling: distribution::dangling_pointers::Placeholders::default(),
             lock_waiters: locking::lock::Waiters::default(),
             callers: locking::service_locks::Callers::default(),
+            takeovers: AtomicU64::new(0),
             pending_releases: Arc::default(),
             failed_unlocks: Default::default(),
             set_space: distribution::placement::SetSpaceCache::default(),
@@ -237,6 +243,12 @@ impl Fs {
                     // Called for every lost session, even one that held no locks.
                     fs.retries.session_lost();
                     fs.invalidate_after_lock_loss(files);
+                }
+            });
+            let of_timeouts = weak.clone();
+            session.set_timeout_callback(move |outage| {
+                if let Some(fs) = of_timeouts.upgrade() {
+                    fs.fence_after_outage(outage);
                 }
             });
             let releases = releases.clone();
@@ -348,6 +360,12 @@ impl Fs {
             return reply;
         }
         needs.check_handles(self)?;
+        let fence = Fence {
+            fs: self,
+            caller,
+            needs,
+        };
+        let fence = UntilTakeover::new(fence, effect);
         // A batch of buffered writes would wait for itself.
         ops.iter()
             .take_while(|op| !matches!(op, op::Op::Update(_)))
@@ -373,11 +391,6 @@ impl Fs {
         }
         let ops: Vec<Op> = ops.into_iter().map(|op| Op { op: Some(op) }).collect();
         let is_stat = distribution::dangling_pointers::is_stat(&ops);
-        let fence = Fence {
-            fs: self,
-            caller,
-            needs,
-        };
         let call = |ops| Call {
             payload,
             precondition: Some(&fence),

@@ -35,6 +35,8 @@ Mount options (-o), in addition to the generic ones (ro, noatime, nosuid, …):
   negative-timeout=SECONDS      how long negative lookups are cached [0]
   io-timeout=SECONDS            fail I/O after waiting this long for an unavailable
                                 volume [0: wait forever]
+  x-mortar.takeover-after=SECS  after being cut off for this long, fail the blocked changes and
+                                the descriptors that are open for writing [0: never]
   inode-limit=N                 maximum number of inodes in the kernel's cache [500000]
   write-behind=off              buffer no writes, even with performance.write-behind
   write-behind=full             with it, also buffer creates, renames and removals until fsync
@@ -257,6 +259,8 @@ pub struct MountOptions {
     pub negative_timeout: Duration,
     /// How long a request waits for an unavailable brick before it fails; `None` waits forever.
     pub io_timeout: Option<Duration>,
+    /// The outage after which another host may have replaced this mount's programs.
+    pub takeover_after: Option<Duration>,
     /// The log level: `error` to `trace`, or `off`.
     pub log_level: String,
     /// The log file. `None` means stderr in the foreground, and otherwise a file named after the
@@ -356,6 +360,7 @@ impl MountOptions {
             entry_timeout: Duration::from_secs(1),
             negative_timeout: Duration::ZERO,
             io_timeout: None,
+            takeover_after: None,
             log_level: if line.verbose { "debug" } else { "info" }.to_owned(),
             log_file: None,
             inode_limit: None,
@@ -413,6 +418,12 @@ impl MountOptions {
             Some((key, value)) => (key, Some(value)),
             None => (option, None),
         };
+        // Older releases ignore an option with this prefix, so they can continue such a mount.
+        if key == "x-mortar.takeover-after" {
+            let outage = parse_seconds(key, value.unwrap_or_default())?;
+            self.takeover_after = (!outage.is_zero()).then_some(outage);
+            return Ok(());
+        }
         if self.apply_flag(key) || ignored::is_harmless(key) {
             return Ok(());
         }

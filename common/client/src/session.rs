@@ -97,6 +97,7 @@ pub struct Session {
     renewal: Mutex<()>,
     /// Callback that receives the files whose locks were lost.
     on_lost_locks: OnceLock<OnLostLocks>,
+    on_timeout: OnceLock<OnTimeout>,
     idle: Mutex<Vec<IdleConnection>>,
     open_state: Arc<OpenState>,
     /// The number of the last epoch whose primary is known to have all opens.
@@ -143,6 +144,14 @@ type LostLocksCallback = dyn Fn(&[Gfid]) + Send + Sync;
 impl fmt::Debug for OnLostLocks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("OnLostLocks")
+    }
+}
+
+struct OnTimeout(Box<dyn Fn(Duration) + Send + Sync>);
+
+impl fmt::Debug for OnTimeout {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("OnTimeout")
     }
 }
 
@@ -243,6 +252,7 @@ impl Session {
             ))),
             renewal: Mutex::new(()),
             on_lost_locks: OnceLock::new(),
+            on_timeout: OnceLock::new(),
             idle: Mutex::default(),
             open_state,
             opens_confirmed_in: AtomicU64::new(0),
@@ -322,6 +332,18 @@ impl Session {
     /// for a reply on this session. Only the first registered callback is used.
     pub fn set_lost_locks_callback(&self, callback: impl Fn(&[Gfid]) + Send + Sync + 'static) {
         let _ = self.on_lost_locks.set(OnLostLocks(Box::new(callback)));
+    }
+
+    /// Registers a callback for the news that the session has timed out or was evicted. It gets the time for
+    /// which no primary has replied. It runs before any request is repeated, and must not wait for one.
+    pub fn set_timeout_callback(&self, callback: impl Fn(Duration) + Send + Sync + 'static) {
+        let _ = self.on_timeout.set(OnTimeout(Box::new(callback)));
+    }
+
+    fn report_timeout(&self) {
+        if let Some(callback) = self.on_timeout.get() {
+            (callback.0)(Duration::from_millis(self.route.primary_and_silence().1));
+        }
     }
 
     /// Returns whether the session has been resumed after a silence since the time `since_ms`.

@@ -7,3 +7,4 @@ mod lost_mappings;
 pub(super) mod pending_releases;
 mod processes;
 pub(super) mod service_locks;
+pub(super) mod takeovers;

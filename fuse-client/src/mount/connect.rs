@@ -191,6 +191,7 @@ fn settings(options: &MountOptions, view: &ViewWatch) -> Settings {
         inode_limit: options.inode_limit.or(inode_limit).unwrap_or(INODE_LIMIT),
         root_squash: options.root_squash,
         write_behind: options.write_behind,
+        takeover_after: options.takeover_after,
     }
 }
 

@@ -11,8 +11,8 @@ use mortar_admin::connect_unix;
 use mortar_proto::csi::mounter_client::MounterClient;
 use mortar_proto::csi::node_server::Node;
 use mortar_proto::csi::{
-    Amount, Capabilities, Condition, Empty, MountRequest, NodeFeature, NodeInfo, PublishRequest,
-    StageRequest, Statistics, Unit, VolumePath,
+    AccessMode, Amount, Capabilities, Condition, Empty, MountRequest, NodeFeature, NodeInfo,
+    PublishRequest, StageRequest, Statistics, Unit, VolumePath,
 };
 use rustix::fs::{StatVfs, StatVfsMountFlags};
 use tonic::{Request, Response, Status};
@@ -26,6 +26,8 @@ use super::{Role, RpcResult, capabilities};
 
 /// A mount that takes longer to answer is abnormal. A failover is shorter.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(10);
+/// Kubernetes gives a node up after 40 s at the earliest, and may then start its pods on another.
+const TAKEOVER_OPTION: &str = "x-mortar.takeover-after=30";
 const UNAVAILABLE: &str = "the volume does not respond: see 'mortar volume status'";
 
 pub struct NodePlugin {
@@ -126,8 +128,15 @@ fn mount_request(
         format!("key-dir={}", keys_link(log_file).display()),
         format!("log-file={}", log_file.display()),
     ];
-    let mount = request.access.and_then(|it| it.mount);
-    options.extend(mount.unwrap_or_default().flags);
+    let access = request.access.unwrap_or_default();
+    let mode = AccessMode::try_from(access.mode.unwrap_or_default().value);
+    if matches!(
+        mode,
+        Ok(AccessMode::OneNodeWrites | AccessMode::OneOfManyWrites)
+    ) {
+        options.push(TAKEOVER_OPTION.to_owned());
+    }
+    options.extend(access.mount.unwrap_or_default().flags);
     MountRequest {
         source: pool.hosts.join(",") + directory,
         target: request.staging_path,

@@ -147,8 +147,9 @@ impl Session {
         if let Some(callback) = self.on_lost_locks.get() {
             (callback.0)(&lost.files);
         }
-        if end == EndReason::UnknownSession {
-            self.caches.reset_loss_check(old.number());
+        match end {
+            EndReason::Expired => self.report_timeout(),
+            EndReason::UnknownSession => self.caches.reset_loss_check(old.number()),
         }
         let incarnation = self.establish(waiting).map_err(|problem| {
             tracing::debug!("cannot reopen the lost session: {problem}");
@@ -198,6 +199,7 @@ impl Session {
         }
         self.lease_cache().reset(mortar_sys::now_ms());
         self.opens_confirmed_in.store(0, Ordering::Release);
+        self.report_timeout();
         let resume = op::Op::Keepalive(KeepAlive {
             resume: true,
             locked_in: incarnation.locked_in(),

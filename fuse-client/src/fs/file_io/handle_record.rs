@@ -38,6 +38,11 @@ impl HandleRecord {
         self.0.lock().take_record();
     }
 
+    /// Returns the number by which the kernel knows the handle.
+    pub fn number(&self) -> u64 {
+        self.0.lock().number
+    }
+
     /// Returns the replica set whose losses are tracked.
     pub fn set(&self) -> SetIndex {
         SetIndex(self.get().loss_set)

@@ -27,6 +27,9 @@ scenarios! {
     a_buffered_write_does_not_follow_its_unlock { sets: 2, parts: &[SPREAD, Part::VolumeOption(WRITE_BEHIND)] }
     a_holder_that_cannot_reach_its_lock_changes_no_other_set { sets: 2, replicas: 1, parts: &[SPREAD] }
     a_blocked_write_is_not_repeated_after_a_takeover_in_another_set { sets: 2, replicas: 1, parts: &[SPREAD] }
+    a_write_in_a_send_buffer_does_not_outlive_its_lock { sets: 2, replicas: 1, parts: &[SPREAD] }
+    a_write_in_a_send_buffer_does_not_outlive_its_lock as with_relays { sets: 2, parts: &[SPREAD] }
+    a_long_outage_fences_the_writers_of_a_replaceable_mount { mount_options: "x-mortar.takeover-after=30" }
     a_mapped_page_of_another_file_ends_with_the_lock {}
     a_blocked_truncation_spares_the_file_that_has_been_renamed {}
     a_former_service_changes_nothing_and_its_neighbours_continue {}
@@ -126,6 +129,63 @@ fn a_blocked_write_is_not_repeated_after_a_takeover_in_another_set(world: &World
     );
     assert_fails(write, FsError::Io);
     assert_eq!(rival.load(&path).unwrap(), b"old");
+}
+
+/// The mount loses the lock's replica set, and after `delay` the rest of the network, with a write on its way.
+/// The data's set is reachable again at the moment of the takeover, perhaps before its own timeout.
+fn a_write_in_a_send_buffer_does_not_outlive_its_lock(world: &World, _: &mut Random) {
+    let ([app, rival, _], (lock_path, path)) = (world.apps(), files_in_two_sets(world));
+    let hosts_of_lock = Vec::from_iter(world.pool.replicas_of(0).iter().map(|it| it.host));
+    for delay in [0, 1_200, 2_400, 6_000].map(Duration::from_millis) {
+        let locked = lock(&app, &lock_path, LockKind::LockPosix);
+        let data = open(&app, &path);
+        data.write(0, b"old").unwrap();
+        let longer = both_ways(CLIENTS[0], &hosts_of_lock);
+        sleep(delay);
+        let cut = isolate(CLIENTS[0]);
+        let write = during(
+            || data.write(0, b"new"),
+            || {
+                let _successor = lock(&rival, &lock_path, LockKind::LockPosix);
+                drop(cut);
+                sleep(OUTAGE);
+                drop(longer);
+                sleep(5 * SECOND);
+            },
+        );
+        assert_fails(write, FsError::Io);
+        assert_eq!(rival.load(&path).unwrap(), b"old", "{delay:?}");
+        drop(locked);
+        sleep(5 * SECOND);
+    }
+}
+
+fn a_long_outage_fences_the_writers_of_a_replaceable_mount(world: &World, _: &mut Random) {
+    let [app, other, _] = world.apps();
+    let paths = ["/top/mapped", "/top/log"];
+    paths.iter().for_each(|it| app.store(it, b"old").unwrap());
+    let [mapped, log] = paths.map(|it| open(&app, it));
+    mapped.store(0, b'O').unwrap();
+    let cut = isolate(CLIENTS[0]);
+    let short_outage = || {
+        sleep(OUTAGE);
+        drop(cut);
+    };
+    during(|| log.write(0, b"OLD"), short_outage).unwrap();
+
+    let cut = isolate(CLIENTS[0]);
+    let long_outage = || {
+        sleep(3 * OUTAGE);
+        open(&other, paths[0]).write(0, b"new").unwrap();
+        drop(cut);
+    };
+    assert_fails(during(|| log.set_mode(0o600), long_outage), FsError::Io);
+    assert_fails(log.write(0, b"bad"), FsError::Io);
+    // The mount may have made the kernel write the page back already.
+    drop(mapped.write_back(0, Duration::ZERO));
+    assert_eq!(paths.map(|it| other.load(it).unwrap()), [b"new", b"OLD"]);
+    drop((mapped, log));
+    app.store(paths[1], b"restarted").unwrap();
 }
 
 fn a_mapped_page_of_another_file_ends_with_the_lock(world: &World, _: &mut Random) {

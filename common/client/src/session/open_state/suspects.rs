@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use mortar_sys::Mutex;
 
-use super::HeldLock;
+use super::{HeldLock, LostLocks};
 use crate::records::{Record, Store};
 use mortar_proto::mount;
 
@@ -58,10 +58,13 @@ impl Suspects {
     pub(super) fn lose(&self, lock: &HeldLock) {
         self.add(lock);
         self.record_loss();
+        self.fence_handle(lock.holder.handle, &lock.lost);
+    }
+
+    /// Sets the `flag` of `handle`, also for the successors of this process.
+    pub fn fence_handle(&self, handle: u64, flag: &LostLocks) {
         // The flag may be set already.
-        let _ = lock.lost.0.set(self.store.insert(&mount::LostLocks {
-            handle: lock.holder.handle,
-        }));
+        let _ = flag.0.set(self.store.insert(&mount::LostLocks { handle }));
     }
 
     /// Records that a lock is lost, or can no longer be confirmed.

@@ -1,0 +1,72 @@
+//! Fences a mount whose programs an orchestrator replaces without any lock, as Kubernetes does with the pod
+//! of a ReadWriteOnce claim. The mount assumes such a takeover after an outage of `x-mortar.takeover-after`.
+//!
+//! The primaries refuse every request of a session that has timed out. So the mount can fail the blocked
+//! calls, the buffers and the writable handles before any of them arrives.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use mortar_client::session::{Idempotency, Precondition};
+use mortar_common::FsError;
+use mortar_proto::data::ClaimRef;
+
+use super::lock_fence::Fence;
+use crate::fs::{Fs, FsResult};
+
+/// Adds to a [`Fence`] that a change fails if a takeover is assumed while it is blocked.
+#[derive(Debug)]
+pub(in crate::fs) struct UntilTakeover<'a> {
+    fence: Fence<'a>,
+    /// For a change: the number of takeovers before it.
+    takeovers: Option<u64>,
+}
+
+impl<'a> UntilTakeover<'a> {
+    pub fn new(fence: Fence<'a>, effect: Idempotency) -> Self {
+        let takeovers = effect.is_change().then(|| fence.fs.takeover_count());
+        UntilTakeover { fence, takeovers }
+    }
+}
+
+impl Precondition for UntilTakeover<'_> {
+    fn check(&self) -> FsResult<()> {
+        self.fence.check()?;
+        match self.takeovers {
+            Some(before) if before != self.fence.fs.takeover_count() => Err(FsError::Io),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    fn claims(&self) -> Vec<ClaimRef> {
+        self.fence.claims()
+    }
+}
+
+impl Fs {
+    fn takeover_count(&self) -> u64 {
+        self.takeovers.load(Ordering::SeqCst)
+    }
+
+    /// Fences the present writers if a session has timed out in an `outage` that is long enough for a takeover.
+    pub(in crate::fs) fn fence_after_outage(&self, outage: Duration) {
+        if self.settings.takeover_after.is_none_or(|it| outage < it) {
+            return;
+        }
+        self.takeovers.fetch_add(1, Ordering::SeqCst);
+        let suspects = self.router.open_table().suspects();
+        suspects.record_loss();
+        let mut files = self.handles.all_files();
+        files.retain(|it| it.is_writable && it.check_locks().is_ok());
+        for file in &files {
+            suspects.fence_handle(file.record.number(), &file.locks_lost);
+            self.invalidate_after_lock_loss(&[file.gfid]);
+        }
+        tracing::warn!(
+            "this mount was cut off for {} s, so another host may have taken over (x-mortar.takeover-after). \
+             Its blocked changes fail with EIO, and so do {} descriptors that are open for writing",
+            outage.as_secs(),
+            files.len()
+        );
+    }
+}

@@ -94,6 +94,10 @@ impl History<'_> {
                 .map(|it| it.offset..it.offset + it.len)
                 .collect(),
         };
+        if cursor == 0 && !kept.preallocated.is_empty() {
+            // A cached page makes its preallocated block count as data.
+            brick.drop_page_cache(gfid, 0, object.size);
+        }
         if kept.firsts.contains(&kept.versions.len()) {
             return self.save_attributes(name, &kept);
         }

@@ -33,6 +33,7 @@ scenarios! {
     a_kept_file_shrinks_after_a_failover_or_a_migration { sets: 2, parts: &[SPREAD] }
     a_snapshot_keeps_no_file_that_had_no_name {}
     old_data_can_be_cut_off_on_a_full_volume {}
+    a_truncation_that_has_begun_waits_for_space { replicas: 1 }
     a_refused_change_leaves_no_saved_blocks { reaches: &[Site::NeedlessCopies] }
     a_large_folder_is_divided { sets: 2 }
     a_round_finds_the_changes_in_a_divided_folder { parts: &[Geo] }
@@ -179,14 +180,6 @@ fn a_removed_file_keeps_only_what_snapshots_show(world: &World, _: &mut Random) 
 
     create(world, "before", "");
     let expected = image(&app, TOP).unwrap();
-    // Cached pages would make preallocated blocks count as data.
-    world.pool.while_stopped(&PEERS[..2], || {
-        PEERS[..2].iter().for_each(|it| {
-            Disk(*it).sync();
-            Disk(*it).lose_power()
-        })
-    });
-    world.pool.wait_healed();
     ["/top/unlinked", "/top/replaced"]
         .iter()
         .for_each(|it| append(world, it, MIB));
@@ -288,6 +281,30 @@ fn old_data_can_be_cut_off_on_a_full_volume(world: &World, _: &mut Random) {
     assert!(other.load(names[2]).unwrap() == expected);
     disk.sync();
     assert!(disk.free_bytes() + MIB > free_before);
+    verify();
+}
+
+fn a_truncation_that_has_begun_waits_for_space(world: &World, _: &mut Random) {
+    const BYTES: u64 = 20 * MIB;
+    let ([app, ..], brick) = (world.apps(), &world.pool.replicas_of(0)[0]);
+    app.store("/top/f", &data(1, BYTES)).unwrap();
+    let verify = take(world, "s");
+    let (disk, stored) = (Disk(brick.host), brick.path.join("top/f"));
+    disk.fill(200 * MIB);
+    sleep(Duration::from_secs(1));
+    std::thread::scope(|scope| {
+        let truncation = scope.spawn(|| app.open("/top/f", O_RDWR | O_TRUNC).map(drop));
+        while stored.metadata().unwrap().len() == BYTES && !truncation.is_finished() {
+            sleep(Duration::from_micros(50));
+        }
+        disk.free();
+        disk.fill(150 * MIB);
+        sleep(Duration::from_secs(3));
+        assert!(!truncation.is_finished());
+        disk.free();
+        truncation.join().unwrap().unwrap();
+    });
+    assert_eq!(app.load("/top/f").unwrap(), b"");
     verify();
 }
 

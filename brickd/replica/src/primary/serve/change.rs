@@ -175,6 +175,9 @@ impl Replica {
                     match self.resolve_delay(delay, others, saves) {
                         Ok(more) => keys = keys.union(&more),
                         Err(HistoryFailure::Refused(error)) => return Ok(Attempt::Refused(error)),
+                        Err(HistoryFailure::NotServed(status)) if saves.has_begun() => {
+                            return Err(status);
+                        }
                         Err(HistoryFailure::NotServed(status)) => return Err(unexecuted(status)),
                     }
                     continue;

@@ -99,8 +99,8 @@ impl AdminService {
         }
         let replica = replicas.iter().find(|it| it.online).ok_or_else(|| {
             Refusal(format!(
-                "the new disk has less room for extended attributes than the volume allows, and only \
-                 a running brick can check those of replica set {set}: start volume {} first",
+                "the new disk has lower limits than the volume, and only a running brick can check \
+                 the files of replica set {set}: start volume {} first",
                 volume.name
             ))
         })?;

@@ -128,7 +128,7 @@ impl Distributor {
                 is_inherited: own.is_some(),
                 // The counts for clients are corrected later.
                 links: directory.nlink,
-                target_bytes_max: 0,
+                target_bytes_max: self.replica.target_bytes_max(),
             }));
         }
     }

@@ -26,8 +26,8 @@ const SWEEP_INTERVAL_MS: u64 = 100;
 const RETRY_AFTER_MS: u64 = 500;
 /// Maximum number of refusals that are remembered. With more, no delegation is requested.
 const REFUSALS_MAX: usize = 32;
-/// The longest target of a symlink, if the primary does not state it. XFS stores no more.
-const ASSUMED_TARGET_BYTES_MAX: u32 = 1023;
+/// No longer target of a symlink is logged. XFS stores no more, and such a brick may join under a delegation.
+const LOGGED_TARGET_BYTES_MAX: u32 = 1023;
 
 #[derive(Debug, Default)]
 struct Delegation {
@@ -89,8 +89,8 @@ impl Delegation {
 
 fn target_bytes_max(terms: &DelegationTerms) -> u32 {
     match terms.target_bytes_max {
-        0 => ASSUMED_TARGET_BYTES_MAX,
-        stated => stated,
+        0 => LOGGED_TARGET_BYTES_MAX,
+        stated => stated.min(LOGGED_TARGET_BYTES_MAX),
     }
 }
 
@@ -370,7 +370,7 @@ mod tests {
 
     #[test]
     fn a_symlink_is_logged_only_if_the_bricks_can_store_it() {
-        for (stated, longest) in [(0, 1023), (500, 500), (4095, 4095)] {
+        for (stated, longest) in [(0, 1023), (500, 500), (4095, 1023)] {
             let mut delegations = granted(DelegationTerms {
                 target_bytes_max: stated,
                 ..DelegationTerms::default()

@@ -15,6 +15,7 @@ use crate::plan::Part::{self, Quota, VolumeOption};
 use crate::plan::{FULL, WRITE_BEHIND};
 use crate::pool::eventually;
 use crate::random::Random;
+use crate::workload::Workload;
 use crate::workload::bursts::Bursts;
 use crate::world::World;
 
@@ -43,6 +44,7 @@ scenarios! {
     no_change_overtakes_an_earlier_one { parts: BUFFERING, mount_options: FULL }
     a_mount_with_timeouts_opens_no_replaced_name { parts: BUFFERING, mount_options: FULL }
     a_new_primary_expects_cached_names { parts: BUFFERING, mount_options: FULL }
+    bursts_survive_their_own_crashes { parts: BUFFERING, seeds: 3 }
     a_merge_does_not_wait_for_a_holder { peers: 2, parts: BUFFERING, mount_options: FULL }
 }
 
@@ -627,4 +629,8 @@ fn a_new_primary_expects_cached_names(world: &World, _: &mut Random) {
     let primary = world.pool.primary_of(0);
     replace_cached_name(world, || world.pool.kill(primary));
     world.pool.start(primary);
+}
+
+fn bursts_survive_their_own_crashes(world: &World, random: &mut Random) {
+    world.run_flat_out(Workload::Bursts, 4 * SECOND, random);
 }

@@ -176,6 +176,11 @@ impl Replica {
         self.limits.lock().links
     }
 
+    /// Returns the length of the longest target that a symlink may have; 0 = unknown.
+    pub fn target_bytes_max(&self) -> u32 {
+        self.limits.lock().symlink_bytes
+    }
+
     /// Runs `execute`, the logged rmdir of `directory`. If its entry is a pointer, that sends a request to this
     /// set, which must not wait for the log.
     pub fn while_removing<T>(&self, directory: Gfid, execute: impl FnOnce() -> T) -> T {

@@ -10,6 +10,7 @@
 //! | a superseded directory | it is emptied and removed; entries that no pointer claims are quarantined |
 //! | `/.split-brain`, after the root has migrated | it is removed, and its entries are treated like those of a superseded directory |
 //! | an object that an authority has a pointer to | it gets that pointer's link |
+//! | a pointer without a name | it is freed, so its target is quarantined if that still exists |
 //! | a pointer that closes a directory cycle | it is removed, so its directory is quarantined |
 //!
 //! No object changes its owner meanwhile, because every cutover needs a reply from this set. Every step
@@ -74,6 +75,7 @@ pub(super) fn run(set: &Distributor) -> Result<(), SkipReason> {
             changed: 0,
         };
         reconciler.forget_renames()?;
+        reconciler.forget_deferred_unlinks()?;
         reconciler.repair_pointers()?;
         reconciler.dissolve_versions_dir()?;
         reconciler.repair_objects()?;

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use mortar_common::Gfid;
+
 use super::{SPREAD, scenarios};
 use crate::os::disk::{Backup, Disk};
 use crate::os::scheduler::sleep;
@@ -14,6 +16,7 @@ scenarios! {
     restored_pointers_follow_objects_that_migrated_between_other_sets { sets: 3, replicas: 1, parts: &[SPREAD] }
     the_root_returns_to_its_former_set_if_all_sets_are_restored { sets: 2, replicas: 1, parts: &[SPREAD] }
     a_backup_from_the_middle_of_a_migration_frees_no_file { sets: 2, replicas: 1, parts: &[SPREAD] }
+    a_backup_from_the_middle_of_a_link_frees_no_file { sets: 2, replicas: 1, parts: &[SPREAD] }
 }
 
 /// Copies the bricks of the first `sets` replica sets, calls `work`, and restores the copies.
@@ -98,4 +101,35 @@ fn a_backup_from_the_middle_of_a_migration_frees_no_file(world: &World, _: &mut 
         .while_stopped(&[source.host], || backup.unwrap().restore());
     sleep(Duration::from_secs(60));
     assert_eq!(world.contents(TOP).unwrap(), ["newer"]);
+}
+
+fn a_backup_from_the_middle_of_a_link_frees_no_file(world: &World, _: &mut Random) {
+    let ([app, ..], set) = (world.apps(), world.set_of(TOP));
+    let brick = world.pool.replicas_of(set).remove(0);
+    // Only the link of a file in the other set creates a pointer without a name.
+    let has_link_intent = || {
+        let mut orphans = std::fs::read_dir(brick.path.join(".mortar/orphan")).unwrap();
+        orphans.any(|it| {
+            let gfid = it.unwrap().file_name().to_str().unwrap().parse::<Gfid>();
+            gfid.unwrap().is_pointer()
+        })
+    };
+    let link_and_back_up = |number: u32| {
+        let file = app.open_unnamed(TOP).unwrap();
+        file.write(0, format!("file {number}").as_bytes()).unwrap();
+        file.fsync().unwrap();
+        std::thread::scope(|scope| {
+            let link = scope.spawn(|| file.link(&format!("{TOP}/{number}")).unwrap());
+            while !link.is_finished() && !has_link_intent() {
+                sleep(Duration::from_micros(20));
+            }
+            has_link_intent().then(|| (number, Backup::of(brick.path.clone())))
+        })
+    };
+    let (number, backup) = (0..40).find_map(link_and_back_up).unwrap();
+    // The set raises its generation, by which it recognizes the backup.
+    sleep(Duration::from_secs(5));
+    world.pool.while_stopped(&[brick.host], || backup.restore());
+    let quarantine = format!("/.mortar-quarantine-{}", 1 - set);
+    world.wait_for_contents(&quarantine, &[&format!("file {number}")]);
 }

@@ -3,8 +3,8 @@
 use brickd_namespace::plan::{RemoteObject, pointer_dir_of, read_pointer};
 use bytes::Bytes;
 use mortar_common::{Gfid, Pointer, pointer};
-use mortar_proto::data::SetXattrStep;
 use mortar_proto::data::change::Step;
+use mortar_proto::data::{FreeStep, SetXattrStep};
 
 use super::super::list_entries;
 use super::super::migration::{SkipReason, unlink_step};
@@ -31,6 +31,17 @@ impl Reconciler<'_> {
                     false,
                 ))?;
             }
+        }
+        Ok(())
+    }
+
+    /// Frees the pointers without a name, and leaves their targets to the quarantine. Such a pointer may
+    /// be a link intent, whose link was acknowledged after the backup.
+    pub(super) fn forget_deferred_unlinks(&self) -> Result<(), SkipReason> {
+        for pointer_id in self.set.sessions(|it| it.deferred_unlinks()) {
+            self.order(Step::Free(FreeStep {
+                gfid: Some(pointer_id),
+            }))?;
         }
         Ok(())
     }

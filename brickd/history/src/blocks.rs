@@ -12,7 +12,7 @@ pub(crate) use mortar_proto::snapshots::BLOCK_BYTES;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::version::{PAGE_BYTES, Version, Writer};
-use crate::{History, HistoryError, Reader, Result};
+use crate::{History, HistoryError, Reader, Result, Unchecked};
 
 /// Maximum number of table entries that are read or written at a time.
 pub(crate) const WINDOW_BLOCKS: u64 = 1 << 16;
@@ -99,6 +99,17 @@ impl Version {
             None => offset.checked_sub(self.entry_offset(0))? / ENTRY_BYTES,
         };
         (self.object().is_file() && block < self.block_count()).then_some(block)
+    }
+}
+
+impl Unchecked {
+    /// Adds the table entry of `block` in `version`. The blocks of one version must come in ascending order.
+    pub(crate) fn add(&mut self, version: &Version, block: u64) {
+        let entry = version.entry_offset(block)..version.entry_offset(block + 1);
+        match self.ranges.iter_mut().find(|it| it.0 == version.gfid) {
+            Some((_, range)) => range.end = entry.end,
+            None => self.ranges.push((version.gfid, entry)),
+        }
     }
 }
 

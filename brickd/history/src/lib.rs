@@ -12,7 +12,7 @@
 //! | History is read and changed only under the conflict key of its object. | A write lands between the test for a version and the read. |
 //! | History migrates with its object. | The new replica set saves a block again, with newer bytes. |
 //!
-//! This crate reads the brick and returns steps. It has no clock, and changes nothing itself.
+//! This crate reads the brick and returns steps. No decision depends on a clock, and it changes nothing itself.
 
 mod blocks;
 mod cache;
@@ -146,6 +146,18 @@ pub struct Round {
     pub next: Option<u64>,
     /// The folder in which the round records a block as lost.
     pub loses_in: Option<u32>,
+    /// What must be compared with the other replicas before the steps are ordered.
+    pub unchecked: Unchecked,
+}
+
+/// The table entries on which a round relies although they have no checksum. One flipped bit turns an unsaved
+/// block into a hole, and the steps would make that error permanent on all replicas.
+#[derive(Default)]
+pub struct Unchecked {
+    /// Ranges of versions. All in-sync replicas must agree on them.
+    pub ranges: Vec<(Gfid, Range<u64>)>,
+    /// Whether the round must wait while the other replicas are all out of sync.
+    pub needs_second_replica: bool,
 }
 
 impl Round {

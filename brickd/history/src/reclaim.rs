@@ -140,6 +140,10 @@ impl History<'_> {
                 next: Some(end),
                 ..writer.commit()
             };
+            // Waiting for a second replica would keep a degraded set from freeing deleted snapshots.
+            for (block, _) in (start..end).zip(&from).filter(|it| *it.1 == Entry::Hole) {
+                round.unchecked.add(newer, block);
+            }
             let last_data = from[..(end - start) as usize]
                 .iter()
                 .rposition(|it| matches!(it, Entry::Data(_)));

@@ -2,7 +2,8 @@
 //! snapshots, and the preallocated ones.
 //!
 //! A snapshot shows a block of the kept file if the block is below its size, and none of its versions has it.
-//! That takes only durable versions, so a crash between any two steps is harmless.
+//! That takes only durable versions, so a crash between any two steps is harmless. A saved block is verified by its
+//! checksum. A saved hole has none, so another replica must confirm it.
 
 use std::ops::Range;
 
@@ -17,7 +18,7 @@ use mortar_proto::data::{Object, SetAttrStep};
 
 use crate::blocks::{BLOCK_BYTES, Content, Entry, bytes_of};
 use crate::version::{PAGE_BYTES, Version};
-use crate::{History, HistoryError, Result, Round};
+use crate::{History, HistoryError, Result, Round, Unchecked};
 
 /// Number of blocks that one round examines.
 const WINDOW_BLOCKS: u64 = 4096;
@@ -182,6 +183,7 @@ impl History<'_> {
         if start >= size {
             return Ok(round);
         }
+        round.unchecked.needs_second_replica = true;
         let first = start / BLOCK_BYTES;
         let window = first..size.div_ceil(BLOCK_BYTES).min(first + WINDOW_BLOCKS);
         let tables = kept.versions.iter().map(|it| self.entries(it, &window));
@@ -199,7 +201,7 @@ impl History<'_> {
                 true => continue,
                 false => {
                     let entries = Vec::from_iter(tables.iter().map(|it| it[at]));
-                    self.shown_end(kept, block, &entries)?
+                    self.shown_end(kept, block, &entries, &mut round.unchecked)?
                 }
             };
             let unseen =
@@ -216,7 +218,14 @@ impl History<'_> {
     }
 
     /// Returns the offset up to which a snapshot shows `block` of the kept file. `entries` has one for each version.
-    fn shown_end(&self, kept: &Kept, block: u64, entries: &[Entry]) -> Result<u64> {
+    /// Adds those on which the result relies to `unchecked`, unless they are verified.
+    fn shown_end(
+        &self,
+        kept: &Kept,
+        block: u64,
+        entries: &[Entry],
+        unchecked: &mut Unchecked,
+    ) -> Result<u64> {
         let (mut end, mut verified) = (block * BLOCK_BYTES, None);
         for first in kept.firsts.iter().copied() {
             let shown = bytes_of(block, kept.size_at(first));
@@ -225,10 +234,14 @@ impl History<'_> {
                 None => false,
                 Some(_) if shown.is_empty() || source == verified => true,
                 // A corrupt entry must not cost the only copy of a block.
-                Some(at) => matches!(
-                    self.saved_block(&kept.versions[at], block, entries[at])?,
-                    Some(Content::Data(..) | Content::Hole)
-                ),
+                Some(at) => match self.saved_block(&kept.versions[at], block, entries[at])? {
+                    Some(Content::Data(..)) => true,
+                    Some(Content::Hole) => {
+                        unchecked.add(&kept.versions[at], block);
+                        true
+                    }
+                    Some(Content::Lost) | None => false,
+                },
             };
             match is_saved {
                 true if !shown.is_empty() => verified = source,

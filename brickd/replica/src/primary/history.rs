@@ -7,9 +7,9 @@ mod saves;
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
-use brickd_history::{Cache, Catalog, History, HistoryError, Round};
+use brickd_history::{Cache, Catalog, History, HistoryError, Round, Unchecked};
 use brickd_namespace::keys::{Key, Keys, Mode, keys_of_all};
 use brickd_namespace::lease_table::{Author, broken_by};
 use brickd_namespace::plan::{OtherSets, PlanError};
@@ -18,10 +18,11 @@ use mortar_common::history::FileKind;
 use mortar_common::{FsError, Gfid, ProjectId};
 use mortar_proto::data::FsyncStep;
 use mortar_proto::data::change::Step;
+use mortar_sys::now_ms;
 use tracing::warn;
 
 use super::order::ChangeError;
-use super::scrub::ScrubError;
+use super::scrub::{ScrubError, Verifier};
 use super::serve::{NotServed, error_result};
 use crate::{Replica, Tenure};
 
@@ -35,6 +36,8 @@ const DISTRUST_RECORD: &str = "snapshots-damaged";
 const REPAIRS_MAX: usize = 4;
 /// A write of one page saves a whole block.
 const PAGES_PER_BLOCK: u64 = 16;
+/// Minimum time between two warnings about versions that differ, which every retry finds again.
+const WARNING_INTERVAL_MS: u64 = 600_000;
 
 /// A primary's state for snapshots. It ends with the tenure.
 #[derive(Default)]
@@ -43,6 +46,8 @@ pub(super) struct HistoryState {
     cache: Arc<Cache>,
     /// The last folder that was reported as full.
     full_folder: AtomicU32,
+    /// When a version that differs between the replicas may be reported again.
+    next_warning_ms: AtomicU64,
 }
 
 /// Why work on the history has failed.
@@ -253,7 +258,7 @@ impl Replica {
         others: Option<OtherSets<'_>>,
         plan: impl Fn(&History<'_>, u64) -> brickd_history::Result<Round>,
     ) -> Outcome<()> {
-        let mut cursor = Some(0);
+        let (mut cursor, mut verifier) = (Some(0), Verifier::default());
         while let Some(at) = cursor {
             let plan = |history: &History<'_>| {
                 plan(history, at).and_then(|round| {
@@ -264,7 +269,10 @@ impl Replica {
             };
             let loses_in;
             (cursor, loses_in) =
-                self.with_history((others, ProjectId::NONE), plan, |_, round| {
+                self.with_history((others, ProjectId::NONE), plan, |tenure, round| {
+                    if !round.steps.is_empty() {
+                        self.confirm_entries(&round.unchecked, &mut verifier, tenure)?;
+                    }
                     let _charge = self.charge(round.space());
                     round.steps.into_iter().try_for_each(|(step, payload)| {
                         self.order_with_payload(step, payload).map(drop)
@@ -272,6 +280,32 @@ impl Replica {
                     Ok((round.next, round.loses_in))
                 })?;
             self.record_loss(others, loses_in)?;
+        }
+        Ok(())
+    }
+
+    /// Fails with EAGAIN unless the other replicas have the same table entries. The only brick of a replica set
+    /// is trusted, because nothing could correct it.
+    fn confirm_entries(
+        self: &Arc<Self>,
+        entries: &Unchecked,
+        verifier: &mut Verifier,
+        tenure: &Tenure,
+    ) -> Result<(), FsError> {
+        for (version, range) in &entries.ranges {
+            match verifier.compare(self, *version, range.clone()) {
+                Ok(Some(true)) => {}
+                Ok(None) if !entries.needs_second_replica || self.partner_bricks().is_empty() => {}
+                Ok(None) | Err(_) => return Err(FsError::Again),
+                Ok(Some(false)) => {
+                    let next_ms = &tenure.history.next_warning_ms;
+                    if now_ms() >= next_ms.load(Ordering::Relaxed) {
+                        next_ms.store(now_ms() + WARNING_INTERVAL_MS, Ordering::Relaxed);
+                        warn!(gfid = %version, "the replicas of a file in .mortar-history differ, so the space that depends on it is not freed: run 'mortar volume check'");
+                    }
+                    return Err(FsError::Again);
+                }
+            }
         }
         Ok(())
     }

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::Read;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -28,6 +29,8 @@ scenarios! {
     a_drain_does_not_copy_a_hole_that_only_the_primary_has { sets: 2, replicas: 3, parts: &[SPREAD] }
     a_drain_lists_the_damage_that_it_finds { sets: 2, parts: &[SPREAD] }
     a_kept_file_that_fails_its_checksum_is_listed {}
+    a_rotten_hole_entry_frees_no_kept_block {}
+    a_rotten_hole_entry_is_not_merged {}
     a_restore_copies_no_truncated_file {}
     a_restore_copies_no_hole_that_only_the_primary_has { replicas: 3 }
 }
@@ -242,6 +245,65 @@ fn a_kept_file_that_fails_its_checksum_is_listed(world: &World, _: &mut Random) 
     pool.wait_for_text(PEERS[2], "snapshot info", "s is damaged");
     pool.wait_for_text(PEERS[2], "volume heal v info", "data of snapshots");
     run(world, "delete s");
+}
+
+/// Turns the first entry of a version's table from "unsaved" into "hole", or back.
+fn flip_hole_bit(version: &Path) {
+    let table = table_of(version);
+    let flipped = fs::read(version).unwrap()[table as usize] ^ 1;
+    let file = fs::File::options().write(true).open(version).unwrap();
+    let mtime = file.metadata().unwrap().modified().unwrap();
+    file.write_all_at(&[flipped], table).unwrap();
+    file.set_modified(mtime).unwrap();
+}
+
+fn overwrite_last_byte(world: &World, path: &str) {
+    let file = world.apps()[0].open(path, libc::O_RDWR).unwrap();
+    file.write(BYTES as u64 - 1, b"x").unwrap();
+    file.close().unwrap();
+}
+
+fn a_rotten_hole_entry_frees_no_kept_block(world: &World, _: &mut Random) {
+    let (pool, path) = (&world.pool, file_in_a_snapshot(world));
+    overwrite_last_byte(world, &path);
+    let versions = saved_copies(world);
+    let kept = Vec::from_iter(versions.iter().map(|it| it.with_extension("kept")));
+    let assert_kept = || {
+        sleep(Duration::from_secs(10));
+        for file in &kept {
+            assert!(fs::read(file).unwrap()[..1 << 16] == content(1, BYTES)[..1 << 16]);
+        }
+    };
+    flip_hole_bit(&versions[0]);
+    world.apps()[0].remove(&path).unwrap();
+    assert_kept();
+    pool.while_stopped(&[pool.replicas_of(0)[1].host], assert_kept);
+    flip_hole_bit(&versions[0]);
+    pool.wait_healed();
+    eventually("the last block is freed", || {
+        let is_freed = |it: &PathBuf| fs::read(it).unwrap().ends_with(&[0; 100]);
+        kept.iter().all(is_freed).then_some(()).ok_or(())
+    });
+    assert_intact(world, &path);
+}
+
+fn a_rotten_hole_entry_is_not_merged(world: &World, _: &mut Random) {
+    let path = file_in_a_snapshot(world);
+    overwrite_last_byte(world, &path);
+    let older = saved_copies(world).swap_remove(0);
+    create(world, "newer", "");
+    overwrite_last_byte(world, &path);
+    let folder = world.pool.replicas_of(0)[0].path.join(".mortar-history/2");
+    let newer = folder.join(older.file_name().unwrap());
+    flip_hole_bit(&newer);
+    run(world, "delete newer");
+    sleep(Duration::from_secs(10));
+    assert!(newer.exists(), "the rotten version has been merged");
+    flip_hole_bit(&newer);
+    eventually("the folder is removed", || {
+        (!folder.exists()).then_some(()).ok_or(())
+    });
+    assert_intact(world, &path);
 }
 
 /// Removes `/top/f` after the snapshot `s`, and returns its content. Its data follows a hole, which a restore skips.

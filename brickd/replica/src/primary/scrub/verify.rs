@@ -120,6 +120,24 @@ impl Verifier {
         Ok(are_equal)
     }
 
+    /// Returns whether `range` of a file is the same on all in-sync replicas, or `None` if there is no other.
+    /// Repairs nothing and takes no conflict key, so the caller must hold off changes.
+    ///
+    /// # Errors
+    /// Fails if the replica set has changed, or a replica cannot read the range.
+    pub(crate) fn compare(
+        &mut self,
+        replica: &Arc<Replica>,
+        gfid: Gfid,
+        range: Range<u64>,
+    ) -> Result<Option<bool>, ScrubError> {
+        let scrubber = self.scrubber(replica);
+        match scrubber.clients.is_empty() {
+            true => Ok(None),
+            false => are_equal(&scrubber, gfid, range).map(Some),
+        }
+    }
+
     /// Returns the first offset in `range` at which any in-sync replica of a file has data.
     ///
     /// # Errors

@@ -126,6 +126,13 @@ impl HistoryName {
         self.owner
             .pointer(name_hash(Gfid::HISTORY, self.link().as_bytes()))
     }
+
+    /// Like [`HistoryName::new_gfid`], with the timestamp `clock_us` in place of the owner's.
+    pub fn new_gfid_at(self, clock_us: u64) -> Gfid {
+        let gfid = self.new_gfid();
+        // The gfids with a lower timestamp and no slot are reserved.
+        Gfid::new(gfid.slot(), clock_us.max(Gfid::HISTORY.hi + 1), gfid.lo)
+    }
 }
 
 #[cfg(test)]

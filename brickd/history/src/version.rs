@@ -16,9 +16,11 @@
 use std::ops::{Range, RangeBounds};
 
 use brickd_namespace::keys::{Key, Keys, Mode};
+use brickd_store::brick::store::bucket_start_us;
 use bytes::Bytes;
 use mortar_common::Gfid;
 use mortar_common::history::{FileKind, HistoryName};
+use mortar_common::ids::GfidGenerator;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{
     CreateStep, FsyncStep, HealObjectStep, Object, SetAttrStep, WriteStep, Xattr,
@@ -220,7 +222,10 @@ impl History<'_> {
             nlink: object.nlink.saturating_sub(removed_links),
             ..object
         });
-        let gfid = torn.unwrap_or(name.new_gfid());
+        // In the owner's bucket, the versions of all snapshots would add up. The gfid is a conflict key, so it must
+        // rarely change between two plans.
+        let clock_us = bucket_start_us(GfidGenerator::clock_us());
+        let gfid = torn.unwrap_or(name.new_gfid_at(clock_us));
         let mut writer = self.extend(Version {
             name,
             gfid,

@@ -21,6 +21,7 @@ mod delegation;
 mod fallocate;
 mod link;
 mod lock;
+mod orphans;
 mod project;
 mod read;
 mod rename;
@@ -396,6 +397,15 @@ impl Planned {
 /// operations fail with EINVAL, since they belong in [`read()`]. A blocking `SetLock` that
 /// conflicts fails with EAGAIN; the caller waits and plans it again.
 pub fn plan(op: &Op, context: &Context<'_>) -> Result<Plan, PlanError> {
+    let plan = plan_acknowledged(op, context)?;
+    if let Plan::Ready(planned) = &plan {
+        orphans::check_limit(op, planned, context)?;
+    }
+    Ok(plan)
+}
+
+/// Like [`plan`], for a change that a mount has logged. It may exceed the limit of orphans by the size of a log.
+fn plan_acknowledged(op: &Op, context: &Context<'_>) -> Result<Plan, PlanError> {
     match plan_op(op, context) {
         Err(PlanError::Prerequisite(prerequisite)) => {
             let more_keys = match &*prerequisite {

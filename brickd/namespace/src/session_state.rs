@@ -378,6 +378,11 @@ impl SessionTable {
         self.orphans.extend(orphans);
     }
 
+    /// Returns the number of orphans, including the deferred unlinks.
+    pub fn orphan_count(&self) -> usize {
+        self.orphans.len()
+    }
+
     /// Returns whether object `gfid` has no directory entry left and is waiting to be freed.
     pub fn is_orphan(&self, gfid: Gfid) -> bool {
         self.orphans.contains(&gfid)

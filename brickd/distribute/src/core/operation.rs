@@ -16,7 +16,9 @@ use mortar_common::placement::Layout;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{EndMove, Fsync, FsyncStep, Object, Op, Recorded, RenameMode, Request};
+use mortar_proto::data::{
+    EndMove, Fsync, FsyncStep, Object, Op, Recorded, Rename, RenameMode, Request,
+};
 
 use super::declined::{must_complete, remove_remote_part};
 use super::recovery::IntentKind;
@@ -68,8 +70,14 @@ pub fn execute(
     // The client may give up on its rename, or be killed and lose the locks for which the rename is then
     // refused. Either would leave the entry in both sets.
     let has_failed = executed.as_ref().map_or(true, |it| it.result.errno != 0);
-    if has_failed && layout.is_some() && matches!(operation.op.op, Some(OpKind::Rename(_))) {
+    if has_failed
+        && layout.is_some()
+        && let Some(OpKind::Rename(rename)) = &operation.op.op
+    {
         set.recovery.request(IntentKind::Rename);
+        if may_have_detached(set, rename) {
+            set.recovery.request(IntentKind::Pointer);
+        }
     }
     executed
 }
@@ -438,6 +446,18 @@ fn cross_set_rename_source(set: &Distributor, op: &Op) -> Option<Gfid> {
         return None;
     };
     inspect(set, &Keys::none(), |it| it.destination_set(rename)).and(rename.from_parent)
+}
+
+/// Returns whether the old name of the failed `rename` may be a pointer to a directory in this set.
+fn may_have_detached(set: &Distributor, rename: &Rename) -> bool {
+    let store = set.store();
+    let is_local = |gfid| store.object(gfid).is_ok_and(|it| it.is_dir());
+    let has_pointer = |parent: Gfid| {
+        store
+            .lookup(parent.pointer_dir(), &rename.from_name)
+            .is_ok()
+    };
+    rename.gfid.is_none_or(is_local) && rename.from_parent.is_some_and(has_pointer)
 }
 
 /// Returns whether `op` is part of an exchange, which leaves pointers to collapse even if it fails.

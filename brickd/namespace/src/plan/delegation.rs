@@ -13,7 +13,7 @@ use mortar_sys::HashSet;
 
 use super::context::{DIRECTORY_OBJECTS, PERMISSIONS, S_IFDIR, S_IFMT, S_IFREG, object_of};
 use super::update::write_steps;
-use super::{Context, Plan, PlanError, Planned, check_keys, is_internal, plan};
+use super::{Context, Plan, PlanError, Planned, check_keys, is_internal, plan_acknowledged};
 use crate::session_state::SessionTable;
 
 /// The most disk space that one entry needs.
@@ -97,7 +97,7 @@ pub fn plan_logged(op: &Op, logged: &Logged, context: &Context<'_>) -> Result<Pl
                     ..create.clone()
                 }))
             });
-            match plan(unopened.as_ref().unwrap_or(op), &context)? {
+            match plan_acknowledged(unopened.as_ref().unwrap_or(op), &context)? {
                 Plan::Ready(planned) => Ok(check_keys(
                     amend(&planned, create, logged, &context)?,
                     &context,
@@ -106,10 +106,10 @@ pub fn plan_logged(op: &Op, logged: &Logged, context: &Context<'_>) -> Result<Pl
             }
         }
         Some(OpKind::Write(write)) if write.len as usize <= UPDATE_BYTES_MAX && !write.sync => {
-            plan(op, &context)
+            plan_acknowledged(op, &context)
         }
         Some(OpKind::Setattr(_) | OpKind::Unlink(_) | OpKind::Rmdir(_) | OpKind::Rename(_)) => {
-            plan(op, &context)
+            plan_acknowledged(op, &context)
         }
         _ => Err(FsError::Invalid.into()),
     }

@@ -166,7 +166,9 @@ pub(super) fn undo_step(change: &Change) -> Option<Step> {
     // Other replica sets act on these records as soon as they see them.
     let is_record = |parent| matches!(parent, Some(Gfid::RENAME_INTENTS | Gfid::DECISIONS));
     if let Some(Step::Rename(step)) = &change.step {
-        let is_plain = step.replaced.is_none() && step.whiteout.is_none() && !step.unseen;
+        let is_detach = step.to_parent.is_some_and(Gfid::is_link_dir);
+        let is_plain =
+            step.replaced.is_none() && step.whiteout.is_none() && (!step.unseen || is_detach);
         let is_phase = step.to_parent == Some(Gfid::MIGRATIONS);
         return (is_plain && !is_phase && !is_record(step.to_parent)).then(|| {
             Step::Rename(RenameStep {

@@ -154,6 +154,11 @@ pub fn handle_bucket(gfid: Gfid) -> u32 {
     (gfid.clock_us() >> CLOCK_BITS_IN_BUCKET) as u32
 }
 
+/// Returns the first gfid timestamp of the handle bucket that contains `clock_us`.
+pub fn bucket_start_us(clock_us: u64) -> u64 {
+    clock_us >> CLOCK_BITS_IN_BUCKET << CLOCK_BITS_IN_BUCKET
+}
+
 /// Returns the sort key that defines the order in which `volume check` lists a brick's objects.
 /// Objects sort first by their subdirectory in the gfid index `.mortar/handle`. Within a
 /// subdirectory they sort by gfid, or oldest first if `order` is by age.

@@ -407,6 +407,24 @@ pub fn drop_sockets(process: Process) {
     }
 }
 
+/// Resets the connections on which `from` has packets on their way to `to`. Those packets are lost.
+pub fn reset_busy_connections(from: Host, to: Host) {
+    let mut network = lock();
+    let is_busy = |end: &End| {
+        (end.local.ip(), end.remote.ip()) == (address_of(from), address_of(to))
+            && !end.in_flight.is_empty()
+    };
+    let busy = network.ends.iter().filter(|it| is_busy(it.1));
+    for id in Vec::from_iter(busy.flat_map(|it| [*it.0, it.0.peer()])) {
+        if network.ends.contains_key(&id) {
+            network.fail(id, ErrorKind::ConnectionReset);
+        }
+    }
+    let to_wake = std::mem::take(&mut network.to_wake);
+    drop(network);
+    to_wake.into_iter().for_each(Waker::wake);
+}
+
 /// Blocks until `count` more packets of at least `len_min` bytes have been sent, or for `timeout`.
 pub fn wait_for_packets(count: u64, len_min: usize, timeout: Duration) {
     let mut network = lock();

@@ -1,6 +1,8 @@
-//! A directory that the disks of all or of some replicas cannot grow, although they have free space.
+//! Changes that the disks of all or of some replicas refuse, mostly because a directory cannot grow.
 
 use std::ffi::CString;
+use std::fs;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use libc::{O_CREAT, O_EXCL, O_WRONLY};
@@ -8,14 +10,16 @@ use mortar_common::FsError;
 use mortar_common::destruction::Site;
 use rustix::mount::MountFlags;
 
+use super::snapshots;
 use super::{BUFFERING, QUICK_EVICTION, SPREAD, assert_fails, scenarios};
 use crate::kernel::{App, Failed};
 use crate::os::Host;
 use crate::os::disk::Disk;
 use crate::os::log::evictions;
-use crate::os::network::wait_for_packets;
-use crate::os::scheduler::sleep;
-use crate::plan::{FULL, Part};
+use crate::os::network::{Cut, reset_busy_connections, wait_for_packets};
+use crate::os::scheduler::{set_clock_error, sleep};
+use crate::plan::{FULL, PEERS, Part};
+use crate::pool::eventually;
 use crate::random::Random;
 use crate::world::World;
 
@@ -30,6 +34,11 @@ scenarios! {
     a_refused_log_leaves_a_prefix_and_fails { parts: BUFFERING, mount_options: FULL }
     a_log_that_the_primary_refuses_is_kept { parts: BUFFERING, mount_options: FULL }
     a_log_that_a_backup_refuses_is_kept { parts: BUFFERING, mount_options: FULL }
+    a_backup_repeats_a_failure_whose_answer_was_lost {}
+    versions_do_not_fill_the_handle_bucket_of_their_files {}
+    a_full_list_of_pointer_directories_blocks_no_rename { sets: 2, parts: &[SPREAD] }
+    a_full_link_directory_refuses_a_rename_between_sets { sets: 2 }
+    a_detached_directory_survives_its_primary { sets: 2, parts: &[QUICK_EVICTION] }
 }
 
 /// Holds about 40 of the names from [`long_name`], or 200 handles.
@@ -61,6 +70,56 @@ impl Drop for DirectoryLimit {
     fn drop(&mut self) {
         self.set(0);
     }
+}
+
+/// Names that stand in for the millions that fill one of Mortar's own directories. Dropping it removes them.
+struct Padding(Vec<(PathBuf, Vec<PathBuf>)>);
+
+impl Padding {
+    /// Makes the `directory` on the bricks of set 0 larger than one block.
+    fn enlarge(world: &World, directory: &str) -> Self {
+        Padding::add(world, directory, (0..130).map(|it| format!("{it:0>30}")))
+    }
+
+    /// Leaves no room in the `directory` on the bricks of set 0, which must have a [`DirectoryLimit`].
+    fn exhaust(world: &World, directory: &str) -> Self {
+        let long = (0..600).map(|it| format!("{it:0>31}"));
+        Padding::add(
+            world,
+            directory,
+            long.chain((0..100).map(|it| format!("p{it}"))),
+        )
+    }
+
+    fn add(world: &World, directory: &str, names: impl Iterator<Item = String> + Clone) -> Self {
+        let bricks = world.pool.replicas_of(0).into_iter();
+        Padding(Vec::from_iter(bricks.map(|brick| {
+            let directory = brick.path.join(directory);
+            let mut paths = Vec::from_iter(names.clone().map(|it| directory.join(it)));
+            keeping_mtime(&directory, || {
+                paths.retain(|it| fs::File::create(it).is_ok())
+            });
+            (directory, paths)
+        })))
+    }
+}
+
+impl Drop for Padding {
+    fn drop(&mut self) {
+        for (directory, paths) in &self.0 {
+            keeping_mtime(directory, || {
+                paths.iter().for_each(|it| fs::remove_file(it).unwrap())
+            });
+        }
+    }
+}
+
+/// `volume check` compares the mtime between the replicas.
+fn keeping_mtime(directory: &Path, change: impl FnOnce()) {
+    let directory = fs::File::open(directory).unwrap();
+    let mtime = directory.metadata().unwrap().modified().unwrap();
+    change();
+    directory.set_modified(mtime).unwrap();
 }
 
 /// Returns the hosts of a replica set, the primary first.
@@ -216,4 +275,125 @@ fn check_log_is_kept(world: &World, limited: Host) {
     let _limit = DirectoryLimit::on([limited]);
     assert!(log_too_many(&app, "/top/full"));
     assert_eq!(observer.list("/top/full").unwrap().len(), TOO_MANY);
+}
+
+fn a_backup_repeats_a_failure_whose_answer_was_lost(world: &World, _: &mut Random) {
+    let ([app, ..], bricks) = (world.apps(), world.pool.replicas_of(0));
+    let (primary, backup) = (bricks[0].host, bricks[1].host);
+    app.mkdir("/top/old").unwrap();
+    sleep(Duration::from_secs(2));
+    let [old, aside, new] = ["top/old", "top/aside", "top/new"].map(|it| bricks[1].path.join(it));
+    fs::rename(&old, &aside).unwrap();
+    std::thread::scope(|scope| {
+        let _cut = Cut::new([(backup, primary)]);
+        scope.spawn(|| app.rename("/top/old", "/top/new").unwrap());
+        sleep(Duration::from_millis(20));
+        fs::rename(&aside, &old).unwrap();
+        reset_busy_connections(backup, primary);
+    });
+    eventually("the backup is healed", || fs::metadata(&new));
+}
+
+/// Files that were created together share a directory of handles, which has room for about 200 here.
+fn versions_do_not_fill_the_handle_bucket_of_their_files(world: &World, _: &mut Random) {
+    const BUCKET_SECS: i64 = 269;
+    let ([app, ..], before) = (world.apps(), evictions());
+    let paths = Vec::from_iter((0..50).map(|it| format!("/top/{it}")));
+    paths.iter().for_each(|it| app.store(it, &[0]).unwrap());
+    let _limit = DirectoryLimit::on(hosts_of(world, 0));
+    for round in 1..=6 {
+        for host in PEERS {
+            set_clock_error(host, i64::from(round) * BUCKET_SECS);
+        }
+        snapshots::create(world, &round.to_string(), "");
+        paths.iter().for_each(|it| app.store(it, &[round]).unwrap());
+    }
+    app.empty("/top").unwrap();
+    assert_eq!(app.load("/top/.snaps/4/7").unwrap(), [3]);
+    assert_eq!(evictions(), before);
+}
+
+fn a_full_list_of_pointer_directories_blocks_no_rename(world: &World, _: &mut Random) {
+    const POINTERS: &str = ".mortar-pointers";
+    let ([app, observer, _], before) = (world.apps(), evictions());
+    let [listed, unlisted, far] = [(0, "/listed"), (0, "/unlisted"), (1, "/far")]
+        .map(|(set, prefix)| world.create_in(set, prefix, |it| app.mkdir(it).unwrap()));
+    let file = world.store_in(1, &format!("{far}/file"), b"data");
+    let _some = Padding::enlarge(world, POINTERS);
+    let remote = world.store_in(1, &format!("{listed}/remote"), b"");
+    let _limit = DirectoryLimit::on(hosts_of(world, 0));
+    let _more = Padding::exhaust(world, POINTERS);
+
+    let (refused, moved) = (format!("{unlisted}/file"), format!("{listed}/file"));
+    assert_fails(app.link(&file, &refused), FsError::NoSpace);
+    assert_fails(app.rename(&file, &refused), FsError::NoSpace);
+    app.rename(&file, &moved).unwrap();
+    app.rename(&moved, &file).unwrap();
+    assert_eq!(observer.load(&file).unwrap(), b"data");
+    for path in [file, remote, listed, unlisted, far] {
+        app.remove(&path).unwrap();
+    }
+    assert_eq!(evictions(), before);
+}
+
+/// The directory of set 0 that links the objects whose entries are in the root.
+const TOP_LINKS: &str = ".mortar-set-0";
+
+/// Returns a directory in set 1, and the directory of set 0 that links the objects whose entries are in it.
+fn far_directory(world: &World) -> (String, String) {
+    let [app, ..] = world.apps();
+    let links = world.pool.replicas_of(0)[0].path.join(TOP_LINKS);
+    let far = world.create_in(1, "/far", |it| app.mkdir(it).unwrap());
+    world.mkdir_in(0, &format!("{far}/first"));
+    let groups = fs::read_dir(links).unwrap().map(Result::unwrap);
+    let mut groups = groups.filter(|it| it.file_name().len() == 2);
+    let group = groups.find(|it| fs::read_dir(it.path()).unwrap().count() == 1);
+    let group = group.unwrap().file_name();
+    (far, format!("{TOP_LINKS}/{}", group.display()))
+}
+
+fn a_full_link_directory_refuses_a_rename_between_sets(world: &World, _: &mut Random) {
+    let ([app, observer, _], before) = (world.apps(), evictions());
+    let (far, group) = far_directory(world);
+    let directory = world.create_in(0, "/directory", |it| app.mkdir(it).unwrap());
+    let file = world.store_in(0, "/file", b"data");
+    let (new_name, hosts) = (format!("{far}/new"), hosts_of(world, 0));
+    for limited in [&hosts[..], &hosts[1..]] {
+        let _limit = DirectoryLimit::on(hosts.iter().copied());
+        let _padding = [TOP_LINKS, &group].map(|it| Padding::exhaust(world, it));
+        let unlimited = hosts.iter().copied().filter(|it| !limited.contains(it));
+        drop(DirectoryLimit::on(unlimited));
+        for old_name in [&directory, &file] {
+            assert_fails(app.rename(old_name, &new_name), FsError::NoSpace);
+            assert_eq!(world.set_of(old_name), 0);
+            assert_fails(observer.stat(&new_name), FsError::NotFound);
+        }
+    }
+    assert_eq!(observer.stat(&file).unwrap().nlink, 1);
+    app.rename(&directory, &new_name).unwrap();
+    assert_fails(observer.stat(&directory), FsError::NotFound);
+    assert!(observer.list(&new_name).unwrap().is_empty());
+    assert_eq!(evictions(), before);
+}
+
+/// Kills the source's primary at several points of a rename that first moves the directory to its link.
+fn a_detached_directory_survives_its_primary(world: &World, _: &mut Random) {
+    let [app, observer, _] = world.apps();
+    let (far, group) = far_directory(world);
+    drop(Padding::enlarge(world, &group));
+    for packets in (4..44).step_by(5) {
+        let old_name = world.create_in(0, &format!("/{packets}-"), |it| app.mkdir(it).unwrap());
+        let (new_name, primary) = (format!("{far}{old_name}"), world.pool.primary_of(0));
+        app.store(&format!("{old_name}/file"), b"data").unwrap();
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                wait_for_packets(packets, 1, Duration::from_secs(1));
+                world.pool.kill_and_restart(primary);
+            });
+            app.rename(&old_name, &new_name).unwrap();
+        });
+        world.pool.wait_healed();
+        assert_fails(observer.stat(&old_name), FsError::NotFound);
+        assert_eq!(observer.load(&format!("{new_name}/file")).unwrap(), b"data");
+    }
 }

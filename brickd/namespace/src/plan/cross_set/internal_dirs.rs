@@ -2,17 +2,29 @@
 
 use bytes::Bytes;
 use mortar_common::link_dir::LinkDir;
+use mortar_common::migration::MIGRATIONS_DIR;
 use mortar_common::name::{POINTERS_DIR, REMOTE_DIR, check_entry_name};
 use mortar_common::{FsError, Gfid};
-use mortar_proto::data::CreateStep;
 use mortar_proto::data::change::Step;
+use mortar_proto::data::{CreateStep, Object};
 use mortar_proto::wire::LEVEL_MIGRATIONS;
 
 use super::remote::{INTERNAL_DIR_MODE, Prerequisite, pointer_dir_of};
 use crate::plan::context::{S_IFDIR, lookup};
 use crate::plan::{Context, PlanError};
 
+/// A directory of up to this size is far from every limit of a file system.
+const SMALL_DIRECTORY_BYTES: u64 = 4096;
+
 impl Context<'_> {
+    /// Returns whether a disk might refuse a new name in the internal `directory`, and all peers know the
+    /// precautions. Only the disk can tell: the limit depends on its type and on the hashes of the names.
+    pub(super) fn may_become_full(&self, directory: Gfid) -> bool {
+        let is_large = |it: Object| it.size > SMALL_DIRECTORY_BYTES;
+        self.others.is_some_and(|it| it.level >= LEVEL_MIGRATIONS)
+            && self.store.object(directory).is_ok_and(is_large)
+    }
+
     /// Returns the gfid of the internal directory for those entries of `directory` that point to
     /// other replica sets. If it is missing, returns a `Prerequisite` error, which makes the caller
     /// create it and plan again.
@@ -22,6 +34,13 @@ impl Context<'_> {
     pub fn ensure_pointer_dir(&self, directory: Gfid) -> Result<Gfid, PlanError> {
         super::versions_dir::check_takes_pointers(directory)?;
         let dir = pointer_dir_of(directory);
+        if self.store.object(dir).is_err() && self.may_become_full(Gfid::POINTERS) {
+            // A new pointer can be refused. Without these, no rename between sets and no drain could end.
+            self.ensure_intent_dir()?;
+            self.ensure_staging_dir()?;
+            self.ensure_decision_dir()?;
+            self.ensure_pointers_subdir(MIGRATIONS_DIR, Gfid::MIGRATIONS)?;
+        }
         self.ensure_pointers_subdir(&directory.to_string(), dir)?;
         Ok(dir)
     }

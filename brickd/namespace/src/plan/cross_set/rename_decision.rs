@@ -128,7 +128,7 @@ impl Decision {
     /// intent is gone.
     pub(in crate::plan) fn begin(self, context: &Context<'_>) -> Result<(), PlanError> {
         match self.has_intent(context)? {
-            true => context.ensure_pointers_subdir("decisions", Gfid::DECISIONS),
+            true => context.ensure_decision_dir(),
             false => Err(FsError::Stale.into()),
         }
     }
@@ -146,6 +146,10 @@ impl Decision {
 }
 
 impl Context<'_> {
+    pub(super) fn ensure_decision_dir(&self) -> Result<(), PlanError> {
+        self.ensure_pointers_subdir("decisions", Gfid::DECISIONS)
+    }
+
     /// Returns whether this set has the pointer `id`. An obsolete decision that holds it is
     /// a `Prerequisite` to remove, and a current one fails with EAGAIN.
     pub(in crate::plan) fn has_pointer(&self, id: Gfid) -> Result<bool, PlanError> {

@@ -10,6 +10,9 @@
 //! Both entries exist for a moment, but never neither. The destination records its decision, so a
 //! retrying client or a later primary can resume at any step.
 //!
+//! A local directory moves to its link in step 3, when the rename can no longer fail. If the link's directory might be
+//! full, it is detached before step 1 instead ([`super::detach`]), and step 3 only removes a pointer.
+//!
 //! Two opposing renames between two sets would deadlock, so one of them is aborted and retried
 //! (`brickd/distribute/src/core/operation.rs`).
 //!
@@ -88,8 +91,11 @@ pub(in crate::plan) fn plan_source(op: &Rename, context: &Context<'_>) -> Result
     };
     context.check_space(METADATA_BYTES, 1)?;
     context.ensure_intent_dir()?;
-    if let (Dentry::Local(..), Some(to)) = (&dentry, context.destination_set(op)) {
-        context.ensure_link_dir(&intent.new_link(to))?;
+    if let (Dentry::Local(_, found), Some(to)) = (&dentry, context.destination_set(op)) {
+        let link_dir = context.ensure_link_dir(&intent.new_link(to))?;
+        if found.is_dir() && from_parent != Gfid::SPLIT && context.may_become_full(link_dir) {
+            context.detached(from_parent, &op.from_name)?;
+        }
     }
     Err(Prerequisite::Local(vec![Step::Create(intent.create_step())]).into())
 }
@@ -350,7 +356,7 @@ impl Context<'_> {
         (!is_here).then_some(expected)
     }
 
-    fn ensure_intent_dir(&self) -> Result<(), PlanError> {
+    pub(super) fn ensure_intent_dir(&self) -> Result<(), PlanError> {
         self.ensure_pointers_subdir("leaving", Gfid::RENAME_INTENTS)
     }
 

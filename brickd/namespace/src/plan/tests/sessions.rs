@@ -242,3 +242,29 @@ fn closed_session_holds_nothing_and_cannot_be_reopened() {
     };
     set.run_err(OpKind::Open(open), FsError::NotConnected);
 }
+
+#[test]
+fn the_limit_of_orphans_refuses_only_further_orphans() {
+    let mut set = TestSet::new();
+    let [last, refused, _] = ["last", "refused", "closed"].map(|it| set.file(it, b""));
+    set.open(last);
+    set.open(refused);
+    let others = (1..orphans::ORPHANS_MAX as u64).map(|lo| Gfid { hi: u64::MAX, lo });
+    set.memory.add_orphans(others);
+    set.run_ok(unlink_op("last", None));
+    set.run_err(unlink_op("refused", None), FsError::NoSpace);
+    let unnamed = Create {
+        open: true,
+        ..create_op(Gfid::ROOT, "", FILE | 0o600)
+    };
+    set.run_err(OpKind::Create(unnamed), FsError::NoSpace);
+    let replace = mortar_proto::data::Rename {
+        from_parent: Some(Gfid::ROOT),
+        from_name: "closed".into(),
+        to_parent: Some(Gfid::ROOT),
+        to_name: "refused".into(),
+        ..Default::default()
+    };
+    set.run_err(OpKind::Rename(replace), FsError::NoSpace);
+    set.run_ok(unlink_op("closed", None));
+}

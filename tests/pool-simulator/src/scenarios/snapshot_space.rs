@@ -34,6 +34,7 @@ scenarios! {
     a_snapshot_keeps_no_file_that_had_no_name {}
     old_data_can_be_cut_off_on_a_full_volume {}
     a_truncation_that_has_begun_waits_for_space { replicas: 1 }
+    a_truncation_that_has_begun_follows_a_rename {}
     a_refused_change_leaves_no_saved_blocks { reaches: &[Site::NeedlessCopies] }
     a_large_folder_is_divided { sets: 2 }
     a_round_finds_the_changes_in_a_divided_folder { parts: &[Geo] }
@@ -305,6 +306,28 @@ fn a_truncation_that_has_begun_waits_for_space(world: &World, _: &mut Random) {
         truncation.join().unwrap().unwrap();
     });
     assert_eq!(app.load("/top/f").unwrap(), b"");
+    verify();
+}
+
+fn a_truncation_that_has_begun_follows_a_rename(world: &World, _: &mut Random) {
+    const BYTES: u64 = 48 * MIB;
+    let ([app, other, _], brick) = (world.apps(), &world.pool.replicas_of(0)[0]);
+    app.store("/top/log", &data(1, BYTES)).unwrap();
+    let verify = take(world, "s");
+    let stored = brick.path.join("top/log");
+    PEERS[..2].iter().for_each(|it| Disk(*it).fill(200 * MIB));
+    sleep(Duration::from_secs(1));
+    std::thread::scope(|scope| {
+        let truncation = scope.spawn(|| app.open("/top/log", O_RDWR | O_TRUNC).map(drop));
+        while stored.metadata().unwrap().len() == BYTES && !truncation.is_finished() {
+            sleep(Duration::from_micros(50));
+        }
+        other.rename("/top/log", "/top/rotated").unwrap();
+        assert!(!truncation.is_finished());
+        truncation.join().unwrap().unwrap();
+    });
+    assert_eq!(app.stat("/top/rotated").unwrap().size, 0);
+    PEERS[..2].iter().for_each(|it| Disk(*it).free());
     verify();
 }
 

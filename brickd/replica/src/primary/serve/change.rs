@@ -146,11 +146,11 @@ impl Replica {
                 continue;
             }
             let context = self.plan_context(operation, &keys, others);
-            let mut next = self.plan_change(operation, &context, &mut retries)?;
+            let mut next = self.plan_change(operation, &context, &mut retries, saves)?;
             let mut recalled = vec![self.recall_for(&next, operation)];
             if recalled[0].had_holders {
                 // Only now is it known whether a former holder has a removed file open.
-                next = self.plan_change(operation, &context, &mut retries)?;
+                next = self.plan_change(operation, &context, &mut retries, saves)?;
                 recalled.push(self.recall_for(&next, operation));
             }
             if let Next::Order(planned) = &next
@@ -165,6 +165,7 @@ impl Replica {
             if let Next::Order(planned) = &next
                 && let Some(piece) = saves.take_piece(planned, &context)
             {
+                operation.check_passes()?;
                 next = Next::Prepare(vec![piece]);
                 recalled.push(self.recall_for(&next, operation));
             }
@@ -243,7 +244,12 @@ impl Replica {
             }
             let context = self.plan_context(operation, &keys, others);
             let mut next = self
-                .plan_change(operation, &context, &mut Retries::new(operation))
+                .plan_change(
+                    operation,
+                    &context,
+                    &mut Retries::new(operation),
+                    &Saves::default(),
+                )
                 .ok()?;
             let recalled = Some(self.recall_for(&next, operation)).filter(|it| !it.had_holders)?;
             match (self.admit_next(&mut next, &context), next) {
@@ -342,6 +348,7 @@ impl Replica {
         operation: &Operation<'_>,
         context: &Context<'_>,
         retries: &mut Retries,
+        saves: &Saves,
     ) -> Result<Next, NotServed> {
         let refuse = |error| Next::Return(Attempt::Refused(error));
         let plan = match (
@@ -370,8 +377,11 @@ impl Replica {
             Ok(Plan::Prerequisite(Prerequisite::CompleteRename(object))) => {
                 Next::Return(Attempt::NeedsRename(object))
             }
-            // The name may refer to another file by now, to which no outcome below applies.
-            _ if self.may_use_stale_dentry(operation) => refuse(FsError::Stale),
+            // The name may refer to another file by now, to which no outcome below applies. A change
+            // that proceeds in pieces has taken effect before that, and must complete.
+            _ if !saves.has_begun() && self.may_use_stale_dentry(operation) => {
+                refuse(FsError::Stale)
+            }
             Ok(Plan::Prerequisite(Prerequisite::Remote(request))) => {
                 Next::Return(Attempt::NeedsReply(request))
             }

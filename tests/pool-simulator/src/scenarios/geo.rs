@@ -273,7 +273,9 @@ fn a_full_secondary_says_so_and_can_be_promoted(world: &World, random: &mut Rand
         .unwrap();
     world.pool.geo("config bandwidth-limit 0");
     world.pool.geo("start");
-    wait_for_stall(&world.pool, "the secondary is full");
+    wait_for_stall(&world.pool, "the secondary is full: wait ten minutes");
+    let refusal = world.pool.volume("geo-replication v demote").unwrap_err();
+    assert!(refusal.contains("once a round has succeeded"), "{refusal}");
     secondary.pool.geo("promote force");
     eventually("the mount is writable", || {
         secondary.app().open("/top/0/file", O_RDWR).map(drop)

@@ -17,6 +17,7 @@ use mortar_proto::registry::{
 
 use super::link::{endpoint, explain};
 use super::session::adopt;
+use super::status::SECONDARY_FULL;
 use crate::admin::snapshots::schedule::now_secs;
 use crate::admin::{AdminService, Refusal};
 use crate::registry::check_primary;
@@ -446,6 +447,12 @@ impl AdminService {
             "the first copy is incomplete: wait until 'status' shows when the secondary was last synced",
         )?;
         if session.role() == GeoPrimary {
+            // It could not take the last changes, so neither site would accept writes.
+            let failure = session.report().failure;
+            require(
+                session.other_role() != GeoSecondary || !failure.starts_with(SECONDARY_FULL),
+                format!("{failure}. Demote the volume once a round has succeeded"),
+            )?;
             self.check_no_conflict(volume).await?;
             self.rehearse_demotion(&volume.name, &session).await?;
         }

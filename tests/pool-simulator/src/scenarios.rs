@@ -64,6 +64,8 @@ const UNREACHABLE: [Site; 1] = [Site::ForwardedCopy];
 
 /// Spreads the files of a directory over all replica sets.
 const SPREAD: Part = Part::VolumeOption("cluster.placement file");
+/// Keeps the files of a full replica set where they are.
+const NO_SPILL: Part = Part::VolumeOption("cluster.spill-files off");
 const QUICK_EVICTION: Part = Part::VolumeOption("network.ping-timeout 2");
 const NO_SILENCE: Part = Part::VolumeOption("client.silence-timeout 0");
 const BUFFERING: &[Part] = &[Part::VolumeOption(WRITE_BEHIND)];

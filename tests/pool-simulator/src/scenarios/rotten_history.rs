@@ -15,6 +15,7 @@ use crate::os::scheduler::sleep;
 use crate::plan::PEERS;
 use crate::pool::eventually;
 use crate::random::Random;
+use crate::snapshot_restores::outcome_of;
 use crate::workload::content;
 use crate::world::World;
 
@@ -323,9 +324,13 @@ fn a_restore_copies_no_truncated_file(world: &World, _: &mut Random) {
     let ([app, ..], data) = (world.apps(), remove_sparse_file(world));
     resize(&saved_copies(world)[0], &[2 << 20]);
     run(world, "restore s --directory /top --no-wait");
-    sleep(Duration::from_secs(10));
+    let job = outcome_of(world, "s").unwrap();
+    assert_eq!(job["state"], "failed");
+    let message = job["message"].as_str().unwrap();
+    assert!(message.starts_with("/top/f cannot be copied"), "{message}");
     assert_fails(app.stat("/top/f"), FsError::NotFound);
     refill(world, 0);
+    run(world, "restore s --directory /top");
     assert!(eventually("the file is back", || app.load("/top/f")) == data);
 }
 

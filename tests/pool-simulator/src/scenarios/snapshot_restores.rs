@@ -8,7 +8,7 @@ use mortar_common::destruction::Site;
 
 use super::disasters::{REGISTRY_BACKUP, restore_registry};
 use super::snapshots::{churn, create, run};
-use super::{SPREAD, assert_fails, scenarios};
+use super::{NO_SPILL, SPREAD, assert_fails, scenarios};
 use crate::faults::{Fault, isolate};
 use crate::kernel::{App, Mount};
 use crate::os::disk::{Backup, home};
@@ -41,7 +41,7 @@ scenarios! {
     a_restore_spares_the_file_of_another_quota { parts: &[Quota] }
     a_removed_directory_returns_with_its_quota { sets: 2, parts: &[SPREAD, Quota] }
     a_restore_overwrites_no_file_with_a_name_outside { parts: &[Quota] }
-    a_restore_needs_space_in_the_set_of_each_changed_file { sets: 2, replicas: 1, parts: &[SPREAD, Quota] }
+    a_restore_needs_space_in_the_set_of_each_changed_file { sets: 2, replicas: 1, parts: &[SPREAD, NO_SPILL, Quota] }
     a_restore_reads_no_holes { parts: &[Quota] }
     a_restore_to_a_path_spares_the_renamed_directory { parts: &[Quota] }
     a_restore_does_not_stop_auto_delete { parts: &[Quota] }

@@ -73,12 +73,13 @@ impl Walk {
             (BTreeSet::new(), DiskSpace::default(), 0_u64);
         let mut pending = vec![(node_of(&self.job.from)?, self.job.path.clone())];
         while let Some((directory, path)) = pending.pop() {
-            self.subject.clone_from(&path);
-            self.source.each_entry(directory, |entry, mut from| {
+            let mut subject = path.clone();
+            let counted = self.source.each_entry(directory, |entry, mut from| {
+                subject = join(&path, &entry.name);
                 let Some(wanted) = self.header(&mut from)?.and_then(|it| it.object) else {
                     return Ok(());
                 };
-                pending.extend(entry.is_dir().then(|| (from, join(&path, &entry.name))));
+                pending.extend(entry.is_dir().then(|| (from, subject.clone())));
                 // A file counts once, and in full: its other names may be outside the job's tree.
                 let is_linked = !wanted.is_dir() && wanted.nlink > 1;
                 if is_linked && linked.len() < LINKED_FILES_MAX && !linked.insert(from.gfid) {
@@ -102,7 +103,8 @@ impl Walk {
                 self.count(|it| {
                     (it.objects, it.bytes) = (it.objects + 1, it.bytes.saturating_add(space.bytes))
                 })
-            })?;
+            });
+            counted.inspect_err(|_| self.subject = subject)?;
         }
         for set in self.target.layout()?.sets() {
             let (own, (left, sharers)) = (

@@ -89,6 +89,11 @@ fn note_of(volume: &Volume, job: &Mirror) -> String {
             "what was there, if anything, is now in {}.{kept}",
             job.path
         )),
+        (MirrorKind::MirrorBeside, "aborted") => notes.push(format!(
+            "after 'abort force', {0} may mix old and restored files: the replaced ones are then in \
+             {0}.{kept}, and the rest of the copy is in .restoring-{1:016x} beside it",
+            job.path, job.id
+        )),
         (MirrorKind::MirrorClone, "failed" | "aborted") if job.is_aborted => notes.push(format!(
             "remove the clone with 'mortar volume delete {}'",
             volume.name

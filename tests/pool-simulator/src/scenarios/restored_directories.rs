@@ -21,6 +21,7 @@ scenarios! {
     a_restore_reaches_the_mounts_of_its_directories {}
     a_restore_reaches_the_mounts_of_its_directories as spread { sets: 3, parts: &[SPREAD, Quota] }
     a_restore_moves_its_files_in_across_a_power_loss { sets: 2, parts: &[SPREAD], seeds: 2 }
+    a_late_abort_names_the_mix_that_it_leaves {}
 }
 
 /// Returns the path of the directory that has what the restore has replaced.
@@ -115,4 +116,32 @@ fn a_restore_moves_its_files_in_across_a_power_loss(world: &World, random: &mut 
         files.retain(|path, _| path.matches('/').count() == 2);
     }
     assert_same(&kept, &found, &replaced);
+}
+
+fn a_late_abort_names_the_mix_that_it_leaves(world: &World, _: &mut Random) {
+    let [app, watcher, _] = world.apps();
+    let paths = Vec::from_iter((0..80).map(|it| format!("{OWN}/{it}")));
+    let fill = |data: &[u8]| paths.iter().for_each(|it| app.store(it, data).unwrap());
+    app.mkdir(OWN).unwrap();
+    fill(b"good");
+    create(world, "s", "");
+    fill(b"damaged");
+
+    run(world, "restore s --directory /top/own --no-wait");
+    let has_begun = || {
+        let names = watcher.list(TOP).unwrap();
+        names.iter().any(|it| it.starts_with("own.before-restore-"))
+    };
+    (0..100_000)
+        .inspect(|_| sleep(Duration::from_millis(1)))
+        .find(|_| has_begun())
+        .unwrap();
+    let refusal = world.pool.mortar("snapshot abort v").unwrap_err();
+    assert!(refusal.contains("is replacing the files"), "{refusal}");
+    run(world, "abort v force");
+    let job = outcome_of(world, "s").unwrap();
+    let note = job["message"].as_str().unwrap();
+    for name in app.list(TOP).unwrap() {
+        assert!(note.contains(&name), "{name}: {note}");
+    }
 }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use mortar_proto::registry::MirrorKind::{MirrorInPlace, MirrorUnknown};
+use mortar_proto::registry::MirrorKind::{MirrorBeside, MirrorInPlace, MirrorUnknown};
 use mortar_proto::registry::MirrorState::{
     MirrorChecking, MirrorCopying, MirrorDone, MirrorEnding, MirrorUndoing,
 };
@@ -94,6 +94,13 @@ pub(super) fn abort(all: &mut [Mirror], order: AbortMirror) -> Result<(), String
     let next = match job.state() {
         MirrorChecking | MirrorCopying | MirrorUndoing | MirrorEnding if order.leaves_changes => {
             MirrorEnding
+        }
+        MirrorEnding if job.kind() == MirrorBeside && !job.is_aborted => {
+            return Err(
+                "the job is replacing the files, and cannot be undone: wait for its end, or add \
+                 'force', which leaves a mix of old and restored files"
+                    .to_owned(),
+            );
         }
         MirrorEnding | MirrorDone => return Err(TOO_LATE.to_owned()),
         MirrorChecking | MirrorCopying | MirrorUndoing if job.kind() == MirrorUnknown => {

@@ -222,7 +222,8 @@ fn a_refused_pointer_leaves_nothing_in_the_other_set(world: &World, _: &mut Rand
     let count = fill(&directory, |path| app.link(&original, path));
     let links = count as u32 + 1;
     assert_eq!(observer.stat(&original).unwrap().nlink, links);
-    let refused = (count..2 * TOO_MANY).filter(|number| {
+    // Local objects still fit, so this spares the name that the rename needs to be free.
+    let refused = (count + 1..2 * TOO_MANY).filter(|number| {
         let path = long_name(&directory, *number);
         match number % 2 {
             0 => create(&app, &path).is_err(),

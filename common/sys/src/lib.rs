@@ -24,6 +24,7 @@ pub use lock::{Mutex, MutexGuard, RwLock};
 pub use process_local::ProcessLocal;
 pub use random::{HashMap, HashSet, random, random_below};
 pub use signal::Signal;
+pub use simulation::is_planted;
 pub use thread::{
     runtime, sleep, spawn, spawn_scoped, spawn_with_stack, status_of_thread, title_of_process,
 };

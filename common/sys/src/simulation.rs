@@ -19,6 +19,8 @@ pub type Connecting = Pin<Box<dyn Future<Output = io::Result<Box<dyn AsyncStream
 pub trait Simulator: Sync {
     /// May run other threads before it returns.
     fn preempt(&self);
+    /// Implements [`is_planted`].
+    fn is_planted(&self, bug: &str) -> bool;
     /// Implements [`crate::since_boot`].
     fn since_boot(&self) -> Duration;
     /// Implements [`crate::file_clock`].
@@ -47,6 +49,15 @@ pub trait Simulator: Sync {
 /// Replaces the operating system for the rest of this process. Only the first call has an effect.
 pub fn install(simulator: &'static dyn Simulator) {
     SIMULATOR.get_or_init(|| simulator);
+}
+
+/// Returns whether the simulator has turned on the planted bug of this name.
+///
+/// A planted bug is one condition that disables a safeguard. The time that the simulator needs to
+/// find it measures the simulator. The release build contains neither the bug nor its name.
+#[inline(always)]
+pub fn is_planted(bug: &str) -> bool {
+    cfg!(debug_assertions) && simulator().is_some_and(|it| it.is_planted(bug))
 }
 
 #[inline]

@@ -11,6 +11,7 @@ mod kernel;
 mod maintenance;
 mod os;
 mod plan;
+mod planted_bugs;
 mod pool;
 mod quotas;
 mod random;

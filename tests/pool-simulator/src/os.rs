@@ -77,6 +77,10 @@ impl Simulator for Os {
         scheduler::preempt();
     }
 
+    fn is_planted(&self, bug: &str) -> bool {
+        crate::planted_bugs::selected() == Some(bug)
+    }
+
     fn since_boot(&self) -> Duration {
         scheduler::read_clock()
     }

@@ -39,6 +39,7 @@ impl Distributor {
             // Buffered changes were acknowledged under a write lease, which the option revokes.
             && operation.op.op.as_ref().map(OpClass::of) == Some(OpClass::Change)
             && !self.was_executed(operation)
+            && !self.replica.has_lost_piece(operation)
             && !(request.again && self.layout.get().is_some() && changes_names(operation))
     }
 }

@@ -8,6 +8,7 @@ mod duplicate_requests;
 mod keyed_mutex;
 mod not_served;
 mod operation;
+mod pieces;
 mod pipeline;
 mod read;
 mod reply_size;

@@ -240,7 +240,7 @@ fn a_blocked_truncation_spares_the_file_that_has_been_renamed(world: &World, _: 
 
 /// Does what `mortar lock` does on `peer` before it starts its command. First breaks the lock, whose holder
 /// has the number before `holder`.
-fn take_service_lock(peer: Host, holder: u64) -> ClaimRef {
+pub(super) fn take_service_lock(peer: Host, holder: u64) -> ClaimRef {
     let claim = Claim {
         id: holder,
         name: "service".to_owned(),

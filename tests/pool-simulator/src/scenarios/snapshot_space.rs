@@ -12,13 +12,17 @@ use libc::{
 use mortar_common::FsError;
 use mortar_common::destruction::Site;
 
+use super::former_holders::take_service_lock;
+use super::sessions::during;
 use super::snapshots::{create, run};
 use super::{SPREAD, assert_fails, scenarios};
+use crate::faults::isolate;
 use crate::geo::exact_image;
 use crate::os::disk::Disk;
+use crate::os::network::slow_down_link;
 use crate::os::scheduler::sleep;
-use crate::plan::PEERS;
 use crate::plan::Part::Geo;
+use crate::plan::{CLIENTS, PEERS};
 use crate::pool::eventually;
 use crate::random::Random;
 use crate::snapshots::{assert_same, image};
@@ -35,6 +39,10 @@ scenarios! {
     old_data_can_be_cut_off_on_a_full_volume {}
     a_truncation_that_has_begun_waits_for_space { replicas: 1 }
     a_truncation_that_has_begun_follows_a_rename {}
+    a_truncation_that_has_begun_survives_a_failover {}
+    a_truncation_that_waits_holds_up_no_service_lock { replicas: 1 }
+    a_lost_service_lock_stops_the_next_piece {}
+    a_lost_service_lock_stops_a_change_that_has_its_keys { replicas: 1 }
     a_refused_change_leaves_no_saved_blocks { reaches: &[Site::NeedlessCopies] }
     a_large_folder_is_divided { sets: 2 }
     a_round_finds_the_changes_in_a_divided_folder { parts: &[Geo] }
@@ -45,6 +53,11 @@ const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
 /// With this much free space, a disk has used the part of its reserve that removals may take.
 const TOO_FULL_FOR_REMOVALS: u64 = 190 * MIB;
+/// With this much, nothing can be saved any more.
+const TOO_FULL_FOR_PIECES: u64 = 150 * MIB;
+/// The size of a file that a full volume cuts off in about ten pieces.
+const LOG_BYTES: u64 = 48 * MIB;
+const LOG: &str = "/top/log";
 /// Enough changed files to divide a folder.
 const MANY_FILES: usize = 240;
 
@@ -285,50 +298,147 @@ fn old_data_can_be_cut_off_on_a_full_volume(world: &World, _: &mut Random) {
     verify();
 }
 
-fn a_truncation_that_has_begun_waits_for_space(world: &World, _: &mut Random) {
-    const BYTES: u64 = 20 * MIB;
-    let ([app, ..], brick) = (world.apps(), &world.pool.replicas_of(0)[0]);
-    app.store("/top/f", &data(1, BYTES)).unwrap();
+/// Fills the disks of the only replica set until they have `bytes` left. No simulated time passes.
+fn leave(world: &World, bytes: u64) {
+    free(world);
+    let hosts = &PEERS[..world.plan.replicas];
+    hosts.iter().for_each(|it| Disk(*it).fill(bytes));
+}
+
+fn free(world: &World) {
+    let hosts = &PEERS[..world.plan.replicas];
+    hosts.iter().for_each(|it| Disk(*it).free());
+}
+
+/// Stores [`LOG`], takes a snapshot, and fills the volume. Returns the check of that snapshot.
+fn store_log_and_fill(world: &World) -> impl Fn() + '_ {
+    world.apps()[0].store(LOG, &data(1, LOG_BYTES)).unwrap();
     let verify = take(world, "s");
-    let (disk, stored) = (Disk(brick.host), brick.path.join("top/f"));
-    disk.fill(200 * MIB);
+    leave(world, 200 * MIB);
     sleep(Duration::from_secs(1));
+    verify
+}
+
+/// Runs `change`, and `meanwhile` as soon as that has freed a piece of [`LOG`]. The change must not have ended by
+/// the time at which `meanwhile` calls its argument.
+fn after_first_piece<T: Send>(
+    world: &World,
+    change: impl FnOnce() -> T + Send,
+    meanwhile: impl FnOnce(&dyn Fn()),
+) -> T {
+    let stored = world.pool.replicas_of(0)[0].path.join(&LOG[1..]);
     std::thread::scope(|scope| {
-        let truncation = scope.spawn(|| app.open("/top/f", O_RDWR | O_TRUNC).map(drop));
-        while stored.metadata().unwrap().len() == BYTES && !truncation.is_finished() {
+        let change = scope.spawn(change);
+        let is_whole = || stored.metadata().unwrap().blocks() * 512 > LOG_BYTES - MIB;
+        while is_whole() && !change.is_finished() {
             sleep(Duration::from_micros(50));
         }
-        disk.free();
-        disk.fill(150 * MIB);
+        meanwhile(&|| assert!(!change.is_finished(), "the change has ended"));
+        change.join().unwrap()
+    })
+}
+
+fn a_truncation_that_has_begun_waits_for_space(world: &World, _: &mut Random) {
+    let ([app, ..], verify) = (world.apps(), store_log_and_fill(world));
+    let truncate = || app.open(LOG, O_RDWR | O_TRUNC).map(drop);
+    let truncated = after_first_piece(world, truncate, |assert_running| {
+        leave(world, TOO_FULL_FOR_PIECES);
         sleep(Duration::from_secs(3));
-        assert!(!truncation.is_finished());
-        disk.free();
-        truncation.join().unwrap().unwrap();
+        assert_running();
+        free(world);
     });
-    assert_eq!(app.load("/top/f").unwrap(), b"");
+    truncated.unwrap();
+    assert_eq!(app.load(LOG).unwrap(), b"");
     verify();
 }
 
 fn a_truncation_that_has_begun_follows_a_rename(world: &World, _: &mut Random) {
-    const BYTES: u64 = 48 * MIB;
-    let ([app, other, _], brick) = (world.apps(), &world.pool.replicas_of(0)[0]);
-    app.store("/top/log", &data(1, BYTES)).unwrap();
-    let verify = take(world, "s");
-    let stored = brick.path.join("top/log");
-    PEERS[..2].iter().for_each(|it| Disk(*it).fill(200 * MIB));
-    sleep(Duration::from_secs(1));
-    std::thread::scope(|scope| {
-        let truncation = scope.spawn(|| app.open("/top/log", O_RDWR | O_TRUNC).map(drop));
-        while stored.metadata().unwrap().len() == BYTES && !truncation.is_finished() {
-            sleep(Duration::from_micros(50));
-        }
-        other.rename("/top/log", "/top/rotated").unwrap();
-        assert!(!truncation.is_finished());
-        truncation.join().unwrap().unwrap();
+    let ([app, other, _], verify) = (world.apps(), store_log_and_fill(world));
+    let truncate = || app.open(LOG, O_RDWR | O_TRUNC).map(drop);
+    let truncated = after_first_piece(world, truncate, |assert_running| {
+        other.rename(LOG, "/top/rotated").unwrap();
+        assert_running();
     });
+    truncated.unwrap();
     assert_eq!(app.stat("/top/rotated").unwrap().size, 0);
-    PEERS[..2].iter().for_each(|it| Disk(*it).free());
+    free(world);
     verify();
+}
+
+fn a_truncation_that_has_begun_survives_a_failover(world: &World, _: &mut Random) {
+    let ([app, ..], verify) = (world.apps(), store_log_and_fill(world));
+    let (file, primary) = (app.open(LOG, O_RDWR).unwrap(), world.pool.primary_of(0));
+    let punch = || file.fallocate(FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE, 0, LOG_BYTES);
+    let punched = after_first_piece(world, punch, |assert_running| {
+        leave(world, TOO_FULL_FOR_PIECES);
+        world.pool.while_killed(&[primary], || {
+            sleep(Duration::from_secs(15));
+            assert_running();
+            world.pool.run("set v features.read-only on");
+            sleep(Duration::from_secs(5));
+            assert_running();
+            free(world);
+        });
+    });
+    punched.unwrap();
+    world.pool.run("set v features.read-only off");
+    assert!(app.load(LOG).unwrap() == vec![0; LOG_BYTES as usize]);
+    verify();
+}
+
+fn a_truncation_that_waits_holds_up_no_service_lock(world: &World, _: &mut Random) {
+    let ([app, other, _], verify) = (world.apps(), store_log_and_fill(world));
+    let service = app.fork_service(take_service_lock(PEERS[0], 1));
+    let truncate = || service.open(LOG, O_RDWR | O_TRUNC).map(drop);
+    let truncated = after_first_piece(world, truncate, |assert_running| {
+        leave(world, TOO_FULL_FOR_PIECES);
+        sleep(Duration::from_secs(10));
+        assert_running();
+        let successor = other.fork_service(take_service_lock(PEERS[1], 2));
+        free(world);
+        eventually("there is room", || {
+            successor.open(LOG, O_RDWR)?.write(0, b"new")
+        });
+    });
+    assert_fails(truncated, FsError::Io);
+    assert_eq!(other.load(LOG).unwrap()[..3], *b"new");
+    verify();
+}
+
+fn a_lost_service_lock_stops_the_next_piece(world: &World, _: &mut Random) {
+    let ([app, other, _], verify) = (world.apps(), store_log_and_fill(world));
+    let service = app.fork_service(take_service_lock(PEERS[0], 1));
+    let link = [PEERS[0], PEERS[1]];
+    // A piece takes many more round trips than a takeover.
+    slow_down_link(link, Duration::from_millis(10));
+    let truncate = || service.open(LOG, O_RDWR | O_TRUNC).map(drop);
+    let truncated = after_first_piece(world, truncate, |_| {
+        take_service_lock(PEERS[2], 2);
+    });
+    slow_down_link(link, Duration::ZERO);
+    assert_fails(truncated, FsError::Io);
+    assert!(other.stat(LOG).unwrap().size > LOG_BYTES / 2);
+    free(world);
+    verify();
+}
+
+/// The change has passed its first check, and waits for the lease of an unreachable reader.
+fn a_lost_service_lock_stops_a_change_that_has_its_keys(world: &World, _: &mut Random) {
+    let [app, reader, other] = world.apps();
+    let service = app.fork_service(take_service_lock(PEERS[0], 1));
+    service.store(LOG, b"old").unwrap();
+    let file = service.open(LOG, O_RDWR).unwrap();
+    (0..3).for_each(|_| drop(reader.load(LOG).unwrap()));
+    let cut = isolate(CLIENTS[1]);
+    let truncated = during(
+        || file.truncate(0),
+        || {
+            take_service_lock(PEERS[1], 2);
+        },
+    );
+    drop(cut);
+    assert_fails(truncated, FsError::Io);
+    assert_eq!(other.load(LOG).unwrap(), b"old");
 }
 
 fn a_refused_change_leaves_no_saved_blocks(world: &World, _: &mut Random) {

@@ -2,12 +2,11 @@
 //!
 //! A truncation or a hole frees as much as it must save. If there is no space for the whole copy, it proceeds in
 //! *pieces*, from the end: each is saved into the reserve, and then cut off. Readers may see the file between two
-//! pieces, but a snapshot cannot. A lack of space refuses the change only before its first piece.
+//! pieces. A snapshot cannot, unless the attempt is interrupted. See `serve/pieces.rs` for what happens then.
 
 use std::cell::Cell;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
 use brickd_history::{Part, Round};
 use brickd_namespace::plan::{Context, OtherSets, Planned, ReserveUse};
@@ -18,11 +17,6 @@ use tracing::debug;
 
 use super::{HistoryFailure, Outcome, Pass};
 use crate::Replica;
-use crate::core::Role;
-use crate::primary::serve::NotServed;
-
-/// Delay between the attempts to save a piece whose space another program has taken.
-const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// What one attempt of a change has saved.
 #[derive(Default)]
@@ -30,6 +24,8 @@ pub(in crate::primary) struct Saves {
     /// The ranges that it has begun to copy. There is one for each step.
     ranges: Vec<(Gfid, Range<u64>)>,
     pieces: Option<Pieces>,
+    /// A piece has been freed, perhaps by an earlier transmission. So the change must complete.
+    pub has_begun: bool,
 }
 
 /// The state of a change that proceeds in pieces.
@@ -37,17 +33,10 @@ struct Pieces {
     file: Gfid,
     /// The offset from which on the file has just been saved, and can be freed.
     saved_from: Option<u64>,
-    /// A piece may have been freed, so the change must complete.
-    has_begun: bool,
     _holds_off_snapshots: Option<Pass>,
 }
 
 impl Saves {
-    /// Returns whether a piece of the change may have taken effect.
-    pub fn has_begun(&self) -> bool {
-        self.pieces.as_ref().is_some_and(|it| it.has_begun)
-    }
-
     /// Returns the step that must be ordered instead of `planned` to free the piece that has just been saved.
     pub fn take_piece(&mut self, planned: &Planned, context: &Context<'_>) -> Option<Step> {
         let pieces = self.pieces.as_mut()?;
@@ -100,33 +89,24 @@ impl Replica {
         };
         if saves.pieces.as_ref().is_none_or(|it| it.file != gfid) {
             match save_whole() {
-                Err(HistoryFailure::Refused(FsError::NoSpace)) => {}
+                Err(HistoryFailure::Refused(FsError::NoSpace))
+                    if !mortar_sys::is_planted("cut-no-pieces") => {}
                 other => return other,
             }
-            self.read_history(others, ProjectId::NONE, |it| it.check_movable(gfid, range))?;
+            if !saves.has_begun {
+                self.read_history(others, ProjectId::NONE, |it| it.check_movable(gfid, range))?;
+            }
             saves.pieces = None;
         }
         let pieces = saves.pieces.get_or_insert_with(|| Pieces {
             file: gfid,
             saved_from: None,
-            has_begun: false,
             _holds_off_snapshots: self.pass_for_compound_change(),
         });
         let start = self.read_history(others, ProjectId::NONE, |it| it.last_piece(gfid, range))?;
         let piece = Part::Freed(start.unwrap_or(range.start)..range.end);
-        let save_piece = || self.save(others, gfid, &piece, Some(ReserveUse::Move));
-        match self.with_fresh_space(save_piece) {
-            // Like a change that is already ordered, it waits for space. The next plan leads here again.
-            Err(HistoryFailure::Refused(FsError::NoSpace)) if pieces.has_begun => {
-                if self.stop.sleep(RETRY_DELAY) || self.role().0 != Role::Primary {
-                    return Err(NotServed::not_ready("this replica is no longer primary").into());
-                }
-                return Ok(());
-            }
-            other => other?,
-        }
+        self.with_fresh_space(|| self.save(others, gfid, &piece, Some(ReserveUse::Move)))?;
         pieces.saved_from = start;
-        pieces.has_begun = true;
         Ok(())
     }
 
@@ -171,6 +151,9 @@ impl Replica {
         saves: Saves,
         others: Option<OtherSets<'_>>,
     ) {
+        if mortar_sys::is_planted("keep-refused-copies") {
+            return;
+        }
         for (file, range) in saves.ranges {
             if let Err(failure) = self.run_rounds(others, |it, at| it.unsave(file, &range, at)) {
                 debug!(%file, ?failure, "the blocks that were saved for a refused change stay with the snapshot");

@@ -15,7 +15,7 @@ use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{Recorded, ReplyStatus, SplitWork};
-use mortar_sys::now_ms;
+use mortar_sys::{is_planted, now_ms};
 
 use super::operation::{Lease, Operation};
 use super::pipeline::{Guards, Pipeline};
@@ -57,6 +57,8 @@ enum Next {
     Acquire(Keys),
     /// Order these preparatory steps, and plan again.
     Prepare(Vec<Step>),
+    /// Order this piece of a truncation or a hole, and plan again.
+    Piece(Box<Step>),
     /// Release the keys, try to remove this obstacle, and plan again.
     Remove(Obstacle),
 }
@@ -112,7 +114,12 @@ impl Replica {
         usage: &dyn OtherUsage,
     ) -> Result<Attempt, NotServed> {
         let mut saves = Saves::default();
-        let attempt = self.attempt_with_saves(operation, others, usage, &mut saves)?;
+        saves.has_begun = self.has_lost_piece(operation);
+        let outcome = self.attempt_with_saves(operation, others, usage, &mut saves);
+        if saves.has_begun {
+            return operation.after_pieces(outcome);
+        }
+        let attempt = outcome?;
         if matches!(attempt, Attempt::Refused(_)) {
             self.take_back(saves, others);
         }
@@ -165,8 +172,7 @@ impl Replica {
             if let Next::Order(planned) = &next
                 && let Some(piece) = saves.take_piece(planned, &context)
             {
-                operation.check_passes()?;
-                next = Next::Prepare(vec![piece]);
+                next = Next::Piece(Box::new(piece));
                 recalled.push(self.recall_for(&next, operation));
             }
             let pass = match self.admit_next(&mut next, &context) {
@@ -176,9 +182,6 @@ impl Replica {
                     match self.resolve_delay(delay, others, saves) {
                         Ok(more) => keys = keys.union(&more),
                         Err(HistoryFailure::Refused(error)) => return Ok(Attempt::Refused(error)),
-                        Err(HistoryFailure::NotServed(status)) if saves.has_begun() => {
-                            return Err(status);
-                        }
                         Err(HistoryFailure::NotServed(status)) => return Err(unexecuted(status)),
                     }
                     continue;
@@ -187,7 +190,9 @@ impl Replica {
             match next {
                 Next::Order(planned) => {
                     // A change that has begun in another set is completed.
-                    if others.is_none_or(|it| it.replies.is_empty()) {
+                    if others.is_none_or(|it| it.replies.is_empty())
+                        && !is_planted("order-under-lost-lock")
+                    {
                         operation.check_passes()?;
                     }
                     match self.check_quota(&mut admission, &planned, operation, &context) {
@@ -212,6 +217,16 @@ impl Replica {
                             ordered => ordered?,
                         }
                     }
+                }
+                Next::Piece(piece) => {
+                    if !is_planted("cut-pieces-under-lost-lock") {
+                        operation.check_passes()?;
+                    }
+                    match self.order_piece(*piece, operation) {
+                        Err(ChangeError::Declined(error)) => return Ok(Attempt::Declined(error)),
+                        ordered => ordered?,
+                    }
+                    saves.has_begun = true;
                 }
                 Next::Remove(obstacle) => {
                     drop(guard);
@@ -267,7 +282,14 @@ impl Replica {
                         },
                     ));
                 }
-                (_, Next::Order(_) | Next::Return(_) | Next::Prepare(_) | Next::Remove(_)) => {
+                (
+                    _,
+                    Next::Order(_)
+                    | Next::Return(_)
+                    | Next::Prepare(_)
+                    | Next::Piece(_)
+                    | Next::Remove(_),
+                ) => {
                     return None;
                 }
             }
@@ -290,6 +312,10 @@ impl Replica {
                 &mut planned.next_steps,
             ),
             Next::Prepare(steps) => (self.admit_steps(steps.iter_mut(), context)?, steps),
+            // It unlinks nothing, so no step must follow it.
+            Next::Piece(step) => {
+                return Ok(self.admit_steps([&mut **step].into_iter(), context)?.1);
+            }
             Next::Return(_) | Next::Acquire(_) | Next::Remove(_) => return Ok(None),
         };
         steps.extend(keeps);
@@ -327,12 +353,12 @@ impl Replica {
             None => Author::Server,
             Some(_) => author_of(operation.request),
         };
+        // No reply describes the steps that precede the operation's own.
+        let without_reply = author.session().map_or(author, Author::Session);
         match next {
             Next::Order(plan) => self.recall(broken_by(plan.steps()), author),
-            Next::Prepare(steps) => self.recall(
-                broken_by(steps),
-                author.session().map_or(author, Author::Session),
-            ),
+            Next::Prepare(steps) => self.recall(broken_by(steps), without_reply),
+            Next::Piece(step) => self.recall(broken_by([&**step]), without_reply),
             Next::Return(_) | Next::Acquire(_) | Next::Remove(_) => self.recall(Vec::new(), author),
         }
     }
@@ -379,9 +405,7 @@ impl Replica {
             }
             // The name may refer to another file by now, to which no outcome below applies. A change
             // that proceeds in pieces has taken effect before that, and must complete.
-            _ if !saves.has_begun() && self.may_use_stale_dentry(operation) => {
-                refuse(FsError::Stale)
-            }
+            _ if !saves.has_begun && self.may_use_stale_dentry(operation) => refuse(FsError::Stale),
             Ok(Plan::Prerequisite(Prerequisite::Remote(request))) => {
                 Next::Return(Attempt::NeedsReply(request))
             }
@@ -577,7 +601,7 @@ impl Replica {
         Ok(numbered.change.number)
     }
 
-    fn order_recalled(
+    pub(super) fn order_recalled(
         self: &Arc<Self>,
         step: Step,
         origin: Origin,

@@ -1,0 +1,77 @@
+//! Completes a truncation or a hole that has lost its first piece (`history/saves.rs`), on any primary.
+//!
+//! | rule | the failure that it prevents |
+//! |---|---|
+//! | Each piece is an entry of the reply cache. | The next primary refuses the rest, as if nothing had happened. |
+//! | After the first piece, a refusal makes the client send the request again. | A call fails although a part of the file is gone. |
+//! | The primary waits for nothing but fresh figures of the free space. | The change holds up snapshots, fences and the next holder of its service lock for ever. |
+//!
+//! Only a fence stops it for good, with EIO: what follows a fence must not be undone by the rest of the change.
+
+use std::sync::Arc;
+
+use brickd_namespace::Origin;
+use brickd_namespace::session_state::OPS_PER_REQUEST_MAX;
+use mortar_common::FsError;
+use mortar_proto::data::SplitWork;
+use mortar_proto::data::change::Step;
+use mortar_sys::is_planted;
+
+use super::{Attempt, NotServed, Operation};
+use crate::Replica;
+use crate::primary::order::ChangeError;
+
+impl Operation<'_> {
+    /// Returns the identity of its pieces in the reply cache. They count down from the last index, so they
+    /// meet no operation of the request, and replicas of any release store them.
+    fn origin_of_pieces(&self) -> Option<Origin> {
+        let index = (OPS_PER_REQUEST_MAX - 1).checked_sub(self.origin.index)?;
+        let is_free = index as usize >= self.request.ops.len() && self.requester().is_some();
+        is_free.then_some(Origin {
+            index,
+            ..self.origin
+        })
+    }
+
+    /// Returns what the sender gets for the `outcome` of an attempt that has lost a piece.
+    pub(super) fn after_pieces(
+        &self,
+        outcome: Result<Attempt, NotServed>,
+    ) -> Result<Attempt, NotServed> {
+        // A job or a merge reports the cause, and compares the file again.
+        let is_of_user = self.requester().is_some()
+            && !self.request.for_set
+            && self.request.split_work() == SplitWork::SplitNone;
+        match outcome {
+            // After ESTALE, the file is gone or has migrated.
+            Ok(Attempt::Refused(error) | Attempt::Declined(error))
+                if is_of_user && error != FsError::Stale && !is_planted("refuse-later-pieces") =>
+            {
+                Err(NotServed::not_ready(format!(
+                    "a truncation or a hole has begun, and waits until the rest can be saved for a snapshot: {error}"
+                )))
+            }
+            outcome => outcome.map_err(NotServed::with_partial_effect),
+        }
+    }
+}
+
+impl Replica {
+    /// Returns whether an earlier transmission of `operation` has freed a piece of its file.
+    pub fn has_lost_piece(&self, operation: &Operation<'_>) -> bool {
+        let is_recorded = |it: Origin| matches!(self.cached_outcome(it), Ok(Some(recorded)) if recorded.errno == 0);
+        operation.request.again
+            && operation.origin_of_pieces().is_some_and(is_recorded)
+            && !is_planted("forget-pieces")
+    }
+
+    /// Orders `piece`, whose keys are held and whose leases are recalled.
+    pub(super) fn order_piece(
+        self: &Arc<Self>,
+        piece: Step,
+        operation: &Operation<'_>,
+    ) -> Result<(), ChangeError> {
+        let origin = operation.origin_of_pieces().unwrap_or_default();
+        self.order_recalled(piece, origin, None)
+    }
+}

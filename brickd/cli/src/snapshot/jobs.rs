@@ -164,8 +164,12 @@ async fn follow(
             .view()
             .await
             .map_err(|it| Failure(format!("{it}. {CONTINUES}")))?;
-        let volume = volumes(&view, Some(name))?[0];
-        let job = volume.mirror(id).ok_or_else(|| {
+        // A failed clone is listed with its source.
+        let mut jobs = view
+            .volumes
+            .values()
+            .flat_map(|it| Some((it, it.mirror(id)?)));
+        let (volume, job) = jobs.next().ok_or_else(|| {
             Failure("the job is no longer listed: see 'mortar snapshot jobs'".to_owned())
         })?;
         if wait == Wait::ForStart || !job.is_running() {
@@ -297,7 +301,7 @@ pub async fn clone(
         return Err(Failure(done.message));
     }
     let last = follow(&clone, job, wait, session).await?;
-    // A job that has given up has removed all that it had copied.
+    // While a peer runs release 0.4.0, a job that has given up only empties its volume.
     if state_of(&last.1) == "failed" && last.1.is_aborted {
         let deletion = async {
             let volume = clone.clone();

@@ -21,7 +21,8 @@ use mortar_proto::control::Empty;
 use mortar_proto::control::pool_client::PoolClient;
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{
-    ChangeQuotas, ChangeSecurity, Command, Peer, change_quotas, change_security,
+    ChangeQuotas, ChangeSecurity, ChangeSnapshots, Command, Peer, change_quotas, change_security,
+    change_snapshots,
 };
 use mortar_proto::wire::{self, VersionSupport};
 use mortar_sys::{Mutex, MutexGuard};
@@ -67,23 +68,8 @@ pub fn level_of(command: &Command) -> u32 {
             | What::NewGeneration(_)
             | What::ReplaceBrick(_),
         ) => 0,
-        Some(What::ChangeSnapshots(it))
-            if matches!(
-                it.what,
-                Some(mortar_proto::registry::change_snapshots::What::Session(_))
-            ) =>
-        {
-            wire::LEVEL_GEO
-        }
-        Some(What::ChangeSnapshots(it))
-            if matches!(
-                &it.what,
-                Some(mortar_proto::registry::change_snapshots::What::Begin(new)) if new.divides_folders
-            ) =>
-        {
-            wire::LEVEL_DIVIDED_FOLDERS
-        }
-        Some(What::ChangeSnapshots(_) | What::SetSnapshotSettings(_)) => wire::LEVEL_SNAPSHOTS,
+        Some(What::ChangeSnapshots(it)) => level_of_snapshots(it),
+        Some(What::SetSnapshotSettings(_)) => wire::LEVEL_SNAPSHOTS,
         Some(What::AllowFileMoves(_)) => wire::LEVEL_SPILL,
         Some(What::RollForward(_)) => wire::LEVEL_REVISIONS,
         Some(What::ChangeQuotas(ChangeQuotas {
@@ -122,6 +108,32 @@ pub fn level_of(command: &Command) -> u32 {
             | What::RaiseGeneration(_)
             | What::MoveRoot(_),
         ) => wire::LEVEL_MIGRATIONS,
+    }
+}
+
+fn level_of_snapshots(command: &ChangeSnapshots) -> u32 {
+    use change_snapshots::What;
+    match &command.what {
+        Some(What::Session(_)) => wire::LEVEL_GEO,
+        Some(What::Begin(new)) if new.divides_folders => wire::LEVEL_DIVIDED_FOLDERS,
+        Some(What::Mirror(swap)) if swap.new.as_ref().is_some_and(|it| it.takes_over) => {
+            wire::LEVEL_DIVIDED_FOLDERS
+        }
+        Some(What::DiscardClone(_)) => wire::LEVEL_DIVIDED_FOLDERS,
+        None
+        | Some(
+            What::Begin(_)
+            | What::Commit(_)
+            | What::Delete(_)
+            | What::Activate(_)
+            | What::Deactivate(_)
+            | What::Correct(_)
+            | What::Schedule(_)
+            | What::HardLimit(_)
+            | What::BeginMirror(_)
+            | What::Mirror(_)
+            | What::AbortMirror(_),
+        ) => wire::LEVEL_SNAPSHOTS,
     }
 }
 

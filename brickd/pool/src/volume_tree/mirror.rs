@@ -14,6 +14,7 @@ mod ending;
 mod entries;
 mod estimate;
 mod placement;
+mod route;
 mod stall;
 mod takeover;
 
@@ -54,6 +55,8 @@ pub struct Walk {
     granted: BTreeMap<SetIndex, u64>,
     /// The path of what the walk is working on, for messages.
     pub subject: String,
+    /// The live directories in which a takeover is working, from the top down.
+    route: Vec<route::Link>,
 }
 
 /// A directory of the snapshot, and the one that is made equal to it.
@@ -83,6 +86,7 @@ impl Walk {
             copies: BTreeMap::new(),
             claimed: BTreeSet::new(),
             granted: BTreeMap::new(),
+            route: Vec::new(),
         }
     }
 
@@ -98,6 +102,10 @@ impl Walk {
             },
             path: self.job.path.clone(),
         };
+        self.copy_tree(&top)
+    }
+
+    fn copy_tree(&mut self, top: &Pair) -> Result<(), FsError> {
         for visit in [Self::add_entries, Self::finish_directory] {
             let mut pending = vec![top.clone()];
             while let Some(pair) = pending.pop() {
@@ -134,8 +142,13 @@ impl Walk {
         self.job.kind() == MirrorKind::MirrorBeside
     }
 
-    /// Returns whether the entry belongs to Mortar's own repairs, which a restore leaves alone.
+    /// Returns whether the entry belongs to Mortar's own repairs, or is the kept tree of a takeover. A walk leaves
+    /// those alone.
     fn is_exempt(&self, directory: Node, name: &[u8]) -> bool {
+        if self.is_beside() && self.job.takes_over {
+            return name == self.transient_name()
+                && node_of(&self.job.to).is_ok_and(|it| it.gfid == directory.gfid);
+        }
         self.is_in_place()
             && directory.gfid == Gfid::ROOT
             && (name == SPLIT_DIR.as_bytes() || name.starts_with(QUARANTINE_DIR.as_bytes()))

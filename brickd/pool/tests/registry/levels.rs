@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use brickd_pool::registry::{ProbeOutcome, RegistryError};
+use mortar_proto::Program;
 use mortar_proto::control::pool_server::{Pool, PoolServer};
 use mortar_proto::control::{
     BarrierReply, CheckPage, CheckRequest, Done, Empty, Examined, History, Identity, JoinReply,
@@ -11,7 +12,10 @@ use mortar_proto::control::{
     RecallReply, RecallRequest, RegistryStatusReply, RootNames, RootNamesRequest, SessionsReply,
     SessionsRequest, VolumeHealReply, VolumeHealRequest, VolumeName, WatchViewRequest,
 };
-use mortar_proto::registry::{Command, Outcome, View};
+use mortar_proto::registry::change_snapshots::What;
+use mortar_proto::registry::{
+    ChangeSnapshots, Command, Mirror, Outcome, SwapMirror, View, command,
+};
 use mortar_proto::wire;
 use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
@@ -28,6 +32,8 @@ type RpcResult<T> = Result<Response<T>, Status>;
 #[derive(Clone, Default)]
 struct OldPeer {
     upgraded: Arc<AtomicBool>,
+    /// The level to which it is upgraded, instead of this release's.
+    level: Option<u32>,
 }
 
 const OLD_PEER: u64 = 0x0_1_0;
@@ -46,7 +52,10 @@ impl Pool for OldPeer {
             peer: OLD_PEER,
             wire_version: 1,
             version: "0.1.0".to_owned(),
-            program: upgraded.then(wire::ours),
+            program: upgraded.then(|| Program {
+                level: self.level.unwrap_or(wire::LEVEL),
+                ..wire::ours()
+            }),
             ..Identity::default()
         }))
     }
@@ -138,6 +147,49 @@ async fn a_new_level_is_rejected_until_the_old_peer_is_upgraded() {
     server.abort();
     assert!(server.await.unwrap_err().is_cancelled());
     registry.require_level(wire::LEVEL).await.unwrap();
+    kill_all(hosts).await;
+}
+
+/// Release 0.4.0 could continue neither job, even if it is offline when that begins.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_takeover_and_the_discard_of_a_clone_wait_for_an_offline_peer() {
+    let hosts = pool(3, slow()).await;
+    let registry = &hosts[0].registry;
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = listener.local_addr().unwrap().port();
+    let old = OldPeer {
+        upgraded: Arc::new(AtomicBool::new(true)),
+        level: Some(wire::LEVEL_DELEGATIONS),
+    };
+    let server = Server::builder().add_service(PoolServer::new(old));
+    let server = tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
+    registry.invite("127.0.0.1", port, None).await.unwrap();
+    registry.require_level(wire::LEVEL_GEO).await.unwrap();
+    server.abort();
+
+    let swap = |takes_over| {
+        What::Mirror(SwapMirror {
+            new: Some(Mirror {
+                takes_over,
+                ..Mirror::default()
+            }),
+            ..SwapMirror::default()
+        })
+    };
+    for (what, cause) in [
+        (swap(false), "does not exist"),
+        (swap(true), "upgrade Mortar"),
+        (What::DiscardClone(1), "upgrade Mortar"),
+    ] {
+        let change = ChangeSnapshots {
+            volume: "v".to_owned(),
+            what: Some(what),
+        };
+        let what = Some(command::What::ChangeSnapshots(change));
+        let outcome = registry.propose(Command { what }).await;
+        let refusal = outcome.map_or_else(|it| it.to_string(), |it| it.refusal);
+        assert!(refusal.contains(cause), "{refusal}");
+    }
     kill_all(hosts).await;
 }
 

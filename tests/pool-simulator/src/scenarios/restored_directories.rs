@@ -22,6 +22,8 @@ scenarios! {
     a_restore_reaches_the_mounts_of_its_directories as spread { sets: 3, parts: &[SPREAD, Quota] }
     a_restore_moves_its_files_in_across_a_power_loss { sets: 2, parts: &[SPREAD], seeds: 2 }
     a_late_abort_names_the_mix_that_it_leaves {}
+    a_restore_spares_a_directory_that_is_moved_away {}
+    a_restore_spares_a_directory_that_is_moved_away as spread { sets: 2, parts: &[SPREAD] }
 }
 
 /// Returns the path of the directory that has what the restore has replaced.
@@ -128,10 +130,7 @@ fn a_late_abort_names_the_mix_that_it_leaves(world: &World, _: &mut Random) {
     fill(b"damaged");
 
     run(world, "restore s --directory /top/own --no-wait");
-    let has_begun = || {
-        let names = watcher.list(TOP).unwrap();
-        names.iter().any(|it| it.starts_with("own.before-restore-"))
-    };
+    let has_begun = || watcher.stat(&paths[0]).is_ok_and(|it| it.size == 4);
     (0..100_000)
         .inspect(|_| sleep(Duration::from_millis(1)))
         .find(|_| has_begun())
@@ -141,7 +140,80 @@ fn a_late_abort_names_the_mix_that_it_leaves(world: &World, _: &mut Random) {
     run(world, "abort v force");
     let job = outcome_of(world, "s").unwrap();
     let note = job["message"].as_str().unwrap();
-    for name in app.list(TOP).unwrap() {
-        assert!(note.contains(&name), "{name}: {note}");
+    let names = app.list(TOP).unwrap();
+    for name in &names {
+        assert!(note.contains(name), "{name}: {note}");
+    }
+    // Each old file is where the note says.
+    let kept = names
+        .iter()
+        .find(|it| it.starts_with("own.before-restore-"));
+    let kept = format!("{TOP}/{}", kept.expect("the replaced files are hidden"));
+    for name in (0..paths.len()).map(|it| it.to_string()) {
+        let old = app.load(&format!("{kept}/{name}"));
+        assert_eq!(
+            old.or_else(|_| app.load(&format!("{OWN}/{name}"))).unwrap(),
+            b"damaged"
+        );
+    }
+    assert!(
+        app.list(OWN)
+            .unwrap()
+            .iter()
+            .any(|it| app.load(&format!("{OWN}/{it}")).unwrap() == b"damaged")
+    );
+}
+
+fn a_restore_spares_a_directory_that_is_moved_away(world: &World, _: &mut Random) {
+    const FILES: usize = 30;
+    let [app, user, _] = world.apps();
+    let fill = |directory: &str, data: &[u8]| {
+        drop(app.mkdir(directory));
+        (0..FILES).for_each(|it| app.store(&format!("{directory}/{it:02}"), data).unwrap());
+    };
+    let (inner, newer) = ("/top/own/outer/inner", "/top/own/outer/newer");
+    app.mkdir(OWN).unwrap();
+    app.mkdir("/top/own/outer").unwrap();
+    fill(inner, b"good");
+    create(world, "s", "");
+    let wanted = image(&app, OWN).unwrap();
+
+    // The directory in which the job is working, and the one that the user takes away.
+    let cases = [
+        (inner, inner),
+        (inner, "/top/own/outer"),
+        (inner, OWN),
+        (newer, newer),
+    ];
+    for (at, (busy, taken)) in cases.into_iter().enumerate() {
+        fill(busy, b"damaged");
+        let stored = |name: usize| format!("{busy}/{name:02}");
+        run(world, "restore s --directory /top/own --no-wait");
+        let has_begun = || {
+            user.stat(&stored(2)).is_ok_and(|it| it.size == 4)
+                || user.list(busy).unwrap().len() < FILES - 2
+        };
+        (0..100_000)
+            .inspect(|_| sleep(Duration::from_millis(1)))
+            .find(|_| has_begun())
+            .unwrap();
+        let saved = format!("/top/saved{at}");
+        user.rename(taken, &saved).unwrap();
+        let saved = busy.replacen(taken, &saved, 1);
+        let mut names = user.list(&saved).unwrap();
+        assert!(names.len() > FILES / 2, "the move comes too late");
+        names.push("work".to_owned());
+        user.store(&format!("{saved}/work"), b"work").unwrap();
+
+        assert_eq!(outcome_of(world, "s").unwrap()["state"], "completed");
+        let left = Vec::from_iter(
+            names
+                .iter()
+                .map(|it| app.load(&format!("{saved}/{it}")).unwrap()),
+        );
+        let old = left.iter().filter(|it| *it == b"damaged").count();
+        assert!(old > FILES / 2, "{taken} has only {old} of its files");
+        let restored = image(&app, OWN).unwrap();
+        assert_same(taken, &restored, &wanted);
     }
 }

@@ -5,7 +5,7 @@
 //! | checking | looks for conflicts, and estimates the space |
 //! | copying | raises the fences (`brickd/distribute/src/fence.rs`), takes the safety snapshot, copies and syncs |
 //! | undoing | after an abort: the same, from the safety snapshot. A new copy is emptied instead. |
-//! | ending | puts a copy in its place or revokes old opens, lifts the fences, and updates the quotas |
+//! | ending | puts a copy in its place or revokes old opens, lifts the fences, and updates the quotas. A clone that has given up is deleted instead. |
 //!
 //! A walk counts only if no replica set has changed its epoch until the sync. Otherwise a power loss may
 //! have dropped its writes.
@@ -23,7 +23,9 @@ use mortar_proto::data::SnapshotAction::{
     self, SnapshotFence, SnapshotHolders, SnapshotLift, SnapshotList, SnapshotRevoke,
 };
 use mortar_proto::data::{Fence, FolderList, SnapshotOrder};
-use mortar_proto::registry::MirrorKind::{MirrorBeside, MirrorClaim, MirrorInPlace, MirrorUnknown};
+use mortar_proto::registry::MirrorKind::{
+    MirrorBeside, MirrorClaim, MirrorClone, MirrorInPlace, MirrorUnknown,
+};
 use mortar_proto::registry::MirrorState::{
     MirrorChecking, MirrorCopying, MirrorDone, MirrorEnding, MirrorUndoing,
 };
@@ -34,6 +36,7 @@ use mortar_proto::registry::{
 use mortar_proto::wire::LEVEL_DIVIDED_FOLDERS;
 
 use super::{Replies, order};
+use crate::admin::provisioning::Provisioning;
 use crate::admin::quota::jobs::responsible_peer;
 use crate::admin::{AdminService, Refusal};
 use crate::volume_tree::Tree;
@@ -50,6 +53,8 @@ const REVOKE_TICKS_MAX: u32 = 120;
 const OBSTACLES_MAX: u32 = 5;
 /// Peers of this level can continue each other's takeovers.
 const LEVEL_TAKEOVERS: u32 = LEVEL_DIVIDED_FOLDERS;
+/// Peers of this level can delete the volume of a failed clone together with its job.
+const LEVEL_DISCARDED_CLONES: u32 = LEVEL_DIVIDED_FOLDERS;
 
 /// The work of one host on one state.
 struct Attempt<'a> {
@@ -126,9 +131,14 @@ impl AdminService {
         }
     }
 
-    /// Returns whether a restore beside a directory can keep that directory, and so reach its mounts.
-    pub(super) async fn can_take_over(&self) -> bool {
-        self.registry.view().level >= LEVEL_TAKEOVERS || !self.has_peer_below(LEVEL_TAKEOVERS).await
+    /// Returns whether a restore beside a directory can keep that directory, and so reach its mounts. A peer that is
+    /// offline counts too, because it may return and continue the job.
+    pub(super) fn can_take_over(&self) -> bool {
+        self.all_peers_have(LEVEL_TAKEOVERS)
+    }
+
+    fn all_peers_have(&self, level: u32) -> bool {
+        self.registry.view().level >= level || self.registry.min_peer_level() >= level
     }
 
     /// Sends `action` with `fence` to all replica sets. Each must succeed.
@@ -321,7 +331,10 @@ impl Attempt<'_> {
             }
             MirrorEnding => {
                 self.update(|it| it.run = run.saturating_add(1)).await?;
-                self.end(is_raised).await
+                match self.can_discard_clone() {
+                    true => self.discard_clone().await,
+                    false => self.end(is_raised).await,
+                }
             }
             MirrorDone => Ok(()),
         }
@@ -537,11 +550,45 @@ impl Attempt<'_> {
             .map(|_| true)
     }
 
+    /// Returns whether the job has created its volume, and has given up.
+    fn can_discard_clone(&self) -> bool {
+        self.job.kind() == MirrorClone
+            && !self.job.refusal.is_empty()
+            && self.volume.geo_sessions().is_empty()
+            && self.volume.all_snapshots().is_empty()
+            && self.admin.all_peers_have(LEVEL_DISCARDED_CLONES)
+            && !mortar_sys::is_planted("keep-failed-clone")
+    }
+
+    /// Ends the job together with its volume. The fence stays, so no mount gets in between.
+    async fn discard_clone(&self) -> Result<(), Refusal> {
+        let (admin, name) = (self.admin, &self.volume.name);
+        let bricks = Provisioning::of_existing_bricks(&admin.registry.view(), &self.volume)?;
+        admin.stop_volume(name).await?;
+        admin
+            .change_snapshots(name, What::DiscardClone(self.job.id))
+            .await?;
+        let left = admin.release_brick_dirs(&bricks).await;
+        if !left.is_empty() {
+            tracing::warn!(volume = name, "after a failed clone, {left}");
+        }
+        events::record(
+            Kind::Command,
+            &format!(
+                "{name}: {} has failed, and the volume was deleted",
+                self.job.title()
+            ),
+        );
+        Ok(())
+    }
+
     async fn end(&mut self, has_fence: bool) -> Result<(), Refusal> {
         let mut still_open = 0;
         if self.job.kind() == MirrorBeside {
             self.order(SnapshotFence).await?;
-            let end = if self.admin.can_take_over().await {
+            let end = if self.job.takes_over || self.admin.can_take_over() {
+                // This raises the pool level. Release 0.4.0 would take the rest of the copy for the whole.
+                self.update(|it| it.takes_over = true).await?;
                 Walk::end_by_takeover
             } else {
                 Walk::end_by_exchange

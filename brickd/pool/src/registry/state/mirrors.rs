@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use mortar_proto::registry::MirrorKind::{MirrorBeside, MirrorInPlace, MirrorUnknown};
+use mortar_proto::registry::MirrorKind::{MirrorBeside, MirrorClone, MirrorInPlace, MirrorUnknown};
 use mortar_proto::registry::MirrorState::{
     MirrorChecking, MirrorCopying, MirrorDone, MirrorEnding, MirrorUndoing,
 };
@@ -45,6 +45,12 @@ pub(super) fn begin(view: &View, all: &mut Vec<Mirror>, new: &Mirror) -> Result<
             .find(|it| it.id == new.source_id)
             .ok_or("the snapshot has just been deleted: choose another")?;
     }
+    list(all, new);
+    Ok(())
+}
+
+/// Gives `new` the next number, and appends it.
+fn list(all: &mut Vec<Mirror>, new: &Mirror) {
     let number = all
         .iter()
         .map(|it| it.number)
@@ -61,6 +67,31 @@ pub(super) fn begin(view: &View, all: &mut Vec<Mirror>, new: &Mirror) -> Result<
         number,
         ..new.clone()
     });
+}
+
+/// Deletes `clone`, whose job `id` has given up, and lists that job with its source. Until a job has ended, no mount
+/// can use its volume.
+pub(super) fn discard_clone(view: &mut View, clone: &Volume, id: u64) -> Result<(), String> {
+    let job = clone
+        .mirror(id)
+        .filter(|it| it.kind() == MirrorClone && it.state() == MirrorEnding && it.is_aborted)
+        .ok_or("the job has ended, so its volume may be in use")?;
+    let failed = Mirror {
+        state: MirrorDone.into(),
+        refusal: format!("{}; the volume {} was deleted", job.refusal, clone.name),
+        failure: String::new(),
+        // The CLI advises to delete the volume that lists an aborted clone.
+        is_aborted: false,
+        stops_volume: false,
+        number: 0,
+        ..job.clone()
+    };
+    super::delete_volume(view, &clone.name)?;
+    if let Some(source) = view.volumes.get_mut(&job.source_volume) {
+        let all = source.snapshots.get_or_insert_default();
+        list(&mut all.mirrors, &failed);
+        all.version = all.version.saturating_add(1);
+    }
     Ok(())
 }
 

@@ -88,6 +88,7 @@ pub(super) fn change(view: &mut View, command: &ChangeSnapshots) -> Result<(), S
                 end_opens(&mut volume, &mut all, projects);
             }
         }
+        What::DiscardClone(id) => return super::mirrors::discard_clone(view, &volume, *id),
         What::AbortMirror(order) => super::mirrors::abort(&mut all.mirrors, *order)?,
         What::Delete(named) => update(&named.ids, |it| {
             it.set_state(SnapshotState::SnapshotDeleting)
@@ -125,9 +126,14 @@ pub(super) fn is_revision(command: &ChangeSnapshots) -> bool {
             What::Activate(_) | What::Deactivate(_) | What::HardLimit(_) | What::AbortMirror(_),
         ) => true,
         Some(What::BeginMirror(new)) => new.source_id != 0,
-        Some(What::Commit(_) | What::Delete(_) | What::Correct(_) | What::Mirror(_)) | None => {
-            false
-        }
+        Some(
+            What::Commit(_)
+            | What::Delete(_)
+            | What::Correct(_)
+            | What::Mirror(_)
+            | What::DiscardClone(_),
+        )
+        | None => false,
     }
 }
 

@@ -4,7 +4,7 @@ use mortar_common::FsError;
 use mortar_proto::data::Object;
 use mortar_proto::data::RenameMode::{RenameExchange, RenameNoreplace};
 
-use super::{Walk, node_of};
+use super::{Pair, Walk, node_of};
 use crate::volume_tree::Node;
 use crate::volume_tree::editing::is_user_xattr;
 use crate::volume_tree::tagging::unless_removed;
@@ -48,6 +48,14 @@ impl Walk {
                     return self.remove_copy(parent, &made);
                 }
                 old => {
+                    if has_begun {
+                        self.refill(&Pair {
+                            from: node_of(&self.job.from)?,
+                            to: copy,
+                            live: None,
+                            path: self.job.path.clone(),
+                        })?;
+                    }
                     self.publish_kept(parent, copy)?;
                     let header = self.source.header(&mut node_of(&self.job.from)?)?;
                     self.target.copy_attributes(
@@ -62,15 +70,18 @@ impl Walk {
             }
         }
         match unless_removed(self.target.find(parent, &transient))? {
-            Some(old) => {
-                self.move_to_free_name(&old, (parent, &transient), (parent, &self.kept_name()?))
-            }
+            Some(old) => self
+                .move_to_free_name(&old, (parent, &transient), (parent, &self.kept_name()?))
+                .map(drop),
             None => Ok(()),
         }
     }
 
     /// Moves the kept tree of a takeover, if any, out of `copy`.
     fn publish_kept(&self, parent: Node, copy: Node) -> Result<(), FsError> {
+        if self.job.is_aborted && mortar_sys::is_planted("hide-replaced-files") {
+            return Ok(());
+        }
         let transient = self.transient_name();
         let Some(kept) = self.target.find(copy, &transient)? else {
             return Ok(());

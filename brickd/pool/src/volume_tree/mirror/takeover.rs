@@ -11,6 +11,7 @@
 //! | the copy has the kept tree, where no user reaches it | the takeover has begun |
 //! | a kept directory has its name | it has the old attributes of the live one |
 //! | an entry has left the copy | it is in its place |
+//! | a directory is both in the copy and kept, but not live | a user has taken it away, perhaps with restored files |
 //! | a directory of the copy is gone | all below it is durably in place, and later changes there are left alone |
 
 use std::collections::BTreeSet;
@@ -23,7 +24,8 @@ use mortar_proto::Client;
 use mortar_proto::data::RenameMode::RenameNoreplace;
 use mortar_proto::data::{Create, Object, ReadDir, Time};
 
-use super::{Walk, node_of};
+use super::route::Link;
+use super::{Pair, Walk, node_of};
 use crate::volume_tree::editing::is_user_xattr;
 use crate::volume_tree::search::join;
 use crate::volume_tree::tagging::unless_removed;
@@ -43,6 +45,17 @@ struct Level {
     path: String,
     /// The subdirectories that have yet to be visited, in the snapshot.
     below: Vec<(Bytes, Node)>,
+}
+
+impl Level {
+    fn pair(&self) -> Pair {
+        Pair {
+            from: self.from,
+            to: Node::of(&self.copy),
+            live: None,
+            path: self.path.clone(),
+        }
+    }
 }
 
 /// A live directory that the snapshot lacks.
@@ -102,15 +115,17 @@ impl Walk {
     }
 
     /// Moves `object` from the entry `from` to the entry `to` or, if that name is taken, to one with a random suffix.
+    /// Returns its new name.
     pub(super) fn move_to_free_name(
         &self,
         object: &Object,
         from: (Node, &Bytes),
         (parent, name): (Node, &Bytes),
-    ) -> Result<(), FsError> {
+    ) -> Result<Bytes, FsError> {
         let move_to = |name: &Bytes| {
             self.target
                 .rename(object, from, (parent, name), (RenameNoreplace, None))
+                .map(|()| name.clone())
         };
         match move_to(name) {
             Err(FsError::Exists) => move_to(&with_suffix(name, &format!("{:x}", random_id()))),
@@ -120,6 +135,11 @@ impl Walk {
 
     /// Moves the entries of `copy` into `live`. Idempotent.
     pub(super) fn take_over(&mut self, copy: Object, live: Object) -> Result<(), FsError> {
+        let moved = self.move_levels(copy, live);
+        moved.and(self.leave_route())
+    }
+
+    fn move_levels(&mut self, copy: Object, live: Object) -> Result<(), FsError> {
         let kept = self.kept_directory(Node::of(&copy), &self.transient_name(), &live)?;
         let top = Level {
             from: node_of(&self.job.from)?,
@@ -129,7 +149,8 @@ impl Walk {
             path: self.job.path.clone(),
             below: Vec::new(),
         };
-        let mut levels = vec![(Bytes::new(), self.enter_level(top)?)];
+        let top = self.enter_level((node_of(&self.job.parent)?, &self.top_name()?), top)?;
+        let mut levels = vec![(Bytes::new(), top)];
         while let Some((name, mut level)) = levels.pop() {
             if let Some((inner_name, from)) = level.below.pop() {
                 let inner = self.level_below(&level, &inner_name, from)?;
@@ -138,6 +159,7 @@ impl Walk {
                 continue;
             }
             self.finish_level(&level)?;
+            self.route.pop();
             if let Some((_, above)) = levels.last() {
                 self.target
                     .remove(Node::of(&above.copy), &name, &level.copy)?;
@@ -160,6 +182,15 @@ impl Walk {
         };
         let live = self.target.find(Node::of(&above.live), name)?;
         let Some(live) = live.filter(Object::is_dir) else {
+            if self.live_directory(above.kept, name)?.is_some() {
+                let to = Node::of(&copy);
+                self.refill(&Pair {
+                    from,
+                    to,
+                    live: None,
+                    path,
+                })?;
+            }
             return Ok(None);
         };
         let level = Level {
@@ -170,12 +201,23 @@ impl Walk {
             path,
             below: Vec::new(),
         };
-        self.enter_level(level).map(Some)
+        self.enter_level((Node::of(&above.live), name), level)
+            .map(Some)
     }
 
     /// Gives the live directory its restored permissions before any restored file, and lists its subdirectories.
-    fn enter_level(&mut self, mut level: Level) -> Result<Level, FsError> {
+    fn enter_level(
+        &mut self,
+        (parent, name): (Node, &Bytes),
+        mut level: Level,
+    ) -> Result<Level, FsError> {
         self.count(|_| ())?;
+        self.route.push(Link {
+            parent,
+            name: name.clone(),
+            live: Node::of(&level.live),
+            copy: Some(level.pair()),
+        });
         self.restore_attributes(&level)?;
         let entries = self.wanted(level.from, Node::of(&level.live))?;
         let directories = entries.into_iter().filter(|it| it.0.is_dir());
@@ -184,8 +226,10 @@ impl Walk {
     }
 
     fn restore_attributes(&self, level: &Level) -> Result<(), FsError> {
+        let header = self.source.header(&mut { level.from })?;
+        self.check_route()?;
         self.target.copy_attributes(
-            &self.source.header(&mut { level.from })?,
+            &header,
             &self.target.attributes(Node::of(&level.live))?,
             is_user_xattr,
         )
@@ -216,7 +260,7 @@ impl Walk {
     }
 
     /// Gives `restored` the place of the live entry `name`.
-    fn move_in(&self, restored: &Object, name: &Bytes, level: &Level) -> Result<(), FsError> {
+    fn move_in(&mut self, restored: &Object, name: &Bytes, level: &Level) -> Result<(), FsError> {
         let (copy, live) = (Node::of(&level.copy), Node::of(&level.live));
         for _ in 0..RACES_MAX {
             self.move_out(live, name, level.kept)?;
@@ -233,7 +277,7 @@ impl Walk {
     }
 
     /// Moves the entry `name` of `live`, if any, into `kept`. A directory is rebuilt there, and removed.
-    fn move_out(&self, live: Node, name: &Bytes, kept: Node) -> Result<(), FsError> {
+    fn move_out(&mut self, live: Node, name: &Bytes, kept: Node) -> Result<(), FsError> {
         let mut pending = Vec::from_iter(self.move_file_out(live, name, kept)?);
         while let Some(mut surplus) = pending.pop() {
             let directory = Node::of(&surplus.live);
@@ -244,6 +288,7 @@ impl Walk {
                 continue;
             }
             self.finish_kept(surplus.kept, surplus.live.mtime)?;
+            self.check_route()?;
             match self
                 .target
                 .remove(surplus.parent, &surplus.name, &surplus.live)
@@ -253,36 +298,56 @@ impl Walk {
                     races: surplus.races + 1,
                     ..surplus
                 }),
-                removed => removed?,
+                removed => {
+                    removed?;
+                    self.route.pop();
+                }
             }
         }
         Ok(())
     }
 
-    /// Like [`Walk::move_out`], but leaves a directory to the caller.
+    /// Like [`Walk::move_out`], but adds a directory to the route, and leaves it to the caller.
     fn move_file_out(
-        &self,
+        &mut self,
         parent: Node,
         name: &Bytes,
         kept: Node,
     ) -> Result<Option<Surplus>, FsError> {
         self.count(|_| ())?;
-        match self.target.find(parent, name)? {
-            None => Ok(None),
-            Some(live) if live.is_dir() => Ok(Some(Surplus {
-                parent,
-                name: name.clone(),
-                live,
-                kept: self.kept_directory(kept, name, &live)?,
-                names: self.names_in(Node::of(&live))?,
-                races: 0,
-            })),
-            Some(file) => match self.move_to_free_name(&file, (parent, name), (kept, name)) {
-                // A mount has just removed or renamed it.
-                Err(FsError::NotFound) => Ok(None),
-                moved => moved.map(|()| None),
-            },
+        let Some(live) = self.target.find(parent, name)? else {
+            return self.check_route().map(|()| None);
+        };
+        if !live.is_dir() {
+            return self.keep_file(&live, (parent, name), kept).map(|()| None);
         }
+        self.route.push(Link {
+            parent,
+            name: name.clone(),
+            live: Node::of(&live),
+            copy: None,
+        });
+        Ok(Some(Surplus {
+            parent,
+            name: name.clone(),
+            live,
+            kept: self.kept_directory(kept, name, &live)?,
+            names: self.names_in(Node::of(&live))?,
+            races: 0,
+        }))
+    }
+
+    /// Moves `file` from its `entry` into `kept`, unless its directory may have left the target.
+    fn keep_file(&self, file: &Object, entry: (Node, &Bytes), kept: Node) -> Result<(), FsError> {
+        let kept_name = match self.move_to_free_name(file, entry, (kept, entry.1)) {
+            // A mount has just removed or renamed it.
+            Err(FsError::NotFound) => return self.check_route(),
+            moved => moved?,
+        };
+        self.check_route().or_else(|error| {
+            self.move_to_free_name(file, (kept, &kept_name), entry)?;
+            self.target.fsync(entry.0).and(Err(error))
+        })
     }
 
     fn finish_kept(&self, kept: Node, mtime: Option<Time>) -> Result<(), FsError> {
@@ -297,7 +362,7 @@ impl Walk {
             // An earlier attempt has found a file of that name.
             Some(file) => {
                 let other = with_suffix(name, &self.job.safety_name());
-                self.move_to_free_name(&file, (parent, name), (parent, &other))?
+                self.move_to_free_name(&file, (parent, name), (parent, &other))?;
             }
             None => {}
         }

@@ -9,6 +9,7 @@ use brickd_options::Options;
 use brickd_pool::registry::GenerationStatus;
 use brickd_replica::core::Role;
 use brickd_replica::{Replica, SelfFenceReason};
+use brickd_store::brick::SpaceClass;
 use mortar_common::BrickId;
 use mortar_common::destruction::Site;
 use mortar_common::placement::SetIndex;
@@ -61,6 +62,12 @@ fn state(host: &BrickHost, volume: &Volume, brick: &reg::Brick, me: &reg::Peer) 
         Some(distributor) => {
             let replica = distributor.replica();
             describe_replica(&mut state, &distributor);
+            // A running brick has allocated a part of the reserve as ballast, which is not free any more.
+            if let Ok(usable) = replica.store().free_space(SpaceClass::Users)
+                && !mortar_sys::is_planted("count-ballast-twice")
+            {
+                state.bytes_reserved = state.bytes_free.saturating_sub(usable.bytes);
+            }
             if replica.is_fenced_by_split_brain()
                 && let Some(why) = host.split_brain_status_note(volume, BrickId(brick.id))
             {

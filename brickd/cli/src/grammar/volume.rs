@@ -112,7 +112,7 @@ pub enum VolumeCommand {
        mortar volume geo-replication <NAME> <HOST::VOLUME> create --token <TOKEN> [force]
        mortar volume geo-replication <NAME> [<HOST::VOLUME>] {start | stop | pause | resume | delete} [force]
        mortar volume geo-replication <NAME> [<HOST::VOLUME>] config [[!]<KEY> [<VALUE>]]
-       mortar volume geo-replication <NAME> [<HOST::VOLUME>] {demote | promote [force | as-is]}"
+       mortar volume geo-replication <NAME> [<HOST::VOLUME>] {demote [force] | promote [force | as-is]}"
     )]
     GeoReplication {
         /// The volume in this pool, the volume at the other site, the action and its arguments

@@ -10,7 +10,7 @@ use super::administration::send_for_claim;
 use super::merges::diverge;
 use super::snapshots::{create, run};
 use super::{SPREAD, scenarios};
-use crate::geo::{Secondary, exact_image};
+use crate::geo::{Secondary, cut_link, exact_image};
 use crate::os::Host;
 use crate::os::disk::{Disk, home};
 use crate::os::network::address_of;
@@ -30,13 +30,16 @@ scenarios! {
     a_job_puts_large_files_where_there_is_room { sets: 2, replicas: 1, parts: &[SPREAD] }
     a_job_removes_the_copy_for_which_the_space_has_run_out {}
     a_job_leaves_no_clone_that_does_not_fit {}
+    a_job_deletes_a_failed_clone_that_nobody_waits_for {}
     a_job_is_refused_for_a_conflict { peers: 2, parts: &[Quota] }
     a_job_of_a_secondary_is_refused_for_a_conflict { peers: 2, parts: &[Geo] }
     a_job_does_not_demote_a_volume_without_room { parts: &[Geo] }
+    a_job_does_not_demote_without_a_successor { parts: &[Geo] }
     a_job_that_demotes_can_be_taken_back { parts: &[Geo] }
     a_job_names_the_file_that_the_secondary_cannot_store { parts: &[Geo] }
     a_job_frees_a_full_secondary { parts: &[Geo] }
     a_job_frees_a_full_volume {}
+    the_space_that_is_reported_as_left_can_be_used {}
     a_job_expires_a_snapshot_that_can_have_no_successor {}
 }
 
@@ -164,6 +167,26 @@ fn a_job_leaves_no_clone_that_does_not_fit(world: &World, _: &mut Random) {
     run(world, "clone copy smaller force");
 }
 
+fn a_job_deletes_a_failed_clone_that_nobody_waits_for(world: &World, _: &mut Random) {
+    let file = world.apps()[0].open("/top/file", O_CREAT | O_RDWR).unwrap();
+    file.fallocate(0, 0, 200 * MIB).unwrap();
+    create(world, "s", "");
+    let bricks = || PEERS.map(|it| Disk(it).bricks().len());
+    let before = bricks();
+    leave(&PEERS, 120 * MIB);
+    run(world, "clone copy s force --no-wait");
+    let job = outcome_of(world, "s").unwrap();
+    assert_eq!(world.pool.run_on(PEERS[0], "volume list").trim(), "v");
+    assert_eq!([&job["volume"], &job["state"]], ["v", "failed"]);
+    let note = job["message"].as_str().unwrap();
+    assert!(note.contains("MiB are free"), "{note}");
+    assert!(note.ends_with("the volume copy was deleted"), "{note}");
+    eventually("its bricks are gone", || {
+        (bricks() == before).then_some(()).ok_or_else(bricks)
+    });
+    free(&PEERS);
+}
+
 /// Returns when both sides of a partition have changed `path`, and are merged.
 fn cause_conflict(world: &World, path: &str) {
     diverge(world, |app, side| {
@@ -229,6 +252,28 @@ fn a_job_does_not_demote_a_volume_without_room(world: &World, _: &mut Random) {
     eventually("the open file is still valid", || open.write(0, b"F"));
 }
 
+fn a_job_does_not_demote_without_a_successor(world: &World, _: &mut Random) {
+    let ([app, ..], secondary) = (world.apps(), &far(world).pool);
+    app.commit("file");
+    world.pool.checkpoint();
+    let open = app.open("/top/file", O_RDWR).unwrap();
+    let assert_unchanged = |cause| {
+        assert_refused(world, "volume geo-replication v demote", cause);
+        assert_eq!(world.pool.session()["role"], "primary");
+        open.write(0, b"F").unwrap();
+    };
+    secondary.run("stop v");
+    assert_unchanged("mortar volume start v");
+    secondary.run("start v");
+    let cut = cut_link();
+    assert_unchanged("is unreachable");
+    world.pool.volume("geo-replication v demote force").unwrap();
+    assert_eq!(world.pool.session()["role"], "secondary");
+    world.pool.geo("promote force");
+    drop(cut);
+    eventually("the mount is writable", || app.store("/top/file", b"new"));
+}
+
 fn a_job_that_demotes_can_be_taken_back(world: &World, _: &mut Random) {
     let [app, ..] = world.apps();
     app.commit("file");
@@ -289,6 +334,7 @@ fn a_job_names_the_file_that_the_secondary_cannot_store(world: &World, _: &mut R
         near.geo("config checkpoint now");
         let stall = near.wait_for_text(PEERS[0], "volume geo-replication status", path);
         assert!(stall.contains(cause), "{stall}");
+        assert_refused(world, "volume geo-replication v demote", path);
         app.remove(path).unwrap();
         near.checkpoint();
     };
@@ -334,6 +380,24 @@ fn a_job_frees_a_full_volume(world: &World, _: &mut Random) {
     send_for_claim(QuotaAction::QuotaDelete, "/claim", claim.id);
     eventually("the space has returned", || app.store("/top/new", b"data"));
     run(world, "schedule delete often v");
+    free(&PEERS);
+}
+
+fn the_space_that_is_reported_as_left_can_be_used(world: &World, _: &mut Random) {
+    const LEFT: u64 = 30 * MIB;
+    leave(&PEERS, LEFT);
+    let disk = rustix::fs::statvfs(Disk(PEERS[0]).path()).unwrap();
+    let percent = LEFT * 100 / (disk.f_blocks * disk.f_frsize);
+    let report = world
+        .pool
+        .wait_for_text(PEERS[0], "volume status v --check", "of its space left");
+    assert!(
+        percent > 0 && report.contains(&format!("has {percent} % of its space")),
+        "{report}"
+    );
+    let file = world.apps()[0].open("/top/file", O_CREAT | O_RDWR).unwrap();
+    file.fallocate(0, 0, LEFT - 2 * MIB).unwrap();
+    assert!(file.fallocate(0, LEFT, 4 * MIB).is_err());
     free(&PEERS);
 }
 

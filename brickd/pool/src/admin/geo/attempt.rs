@@ -28,7 +28,6 @@ use prost::Message;
 
 use super::link::{self, Link};
 use super::session::TICK;
-use super::status::SECONDARY_FULL;
 use crate::admin::snapshots::explain;
 use crate::admin::snapshots::schedule::now_secs;
 use crate::admin::{AdminService, Refusal};
@@ -373,7 +372,7 @@ impl Attempt<'_> {
         let (name, known) = (self.name, self.progress.failure.lock().take());
         Refusal(known.unwrap_or_else(|| match error {
             FsError::NoSpace => format!(
-                "{SECONDARY_FULL}: wait ten minutes for its old rounds to expire, add bricks to {name} there and rebalance, or delete snapshots of {name}"
+                "the secondary is full: wait ten minutes for its old rounds to expire, add bricks to {name} there and rebalance, or delete snapshots of {name}"
             ),
             FsError::Stale | FsError::NotFound | FsError::Exists => {
                 "a round was disturbed: wait for the next one".to_owned()

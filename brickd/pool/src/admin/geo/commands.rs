@@ -17,7 +17,6 @@ use mortar_proto::registry::{
 
 use super::link::{endpoint, explain};
 use super::session::adopt;
-use super::status::SECONDARY_FULL;
 use crate::admin::snapshots::schedule::now_secs;
 use crate::admin::{AdminService, Refusal};
 use crate::registry::check_primary;
@@ -38,6 +37,24 @@ fn check_started(volume: &Volume) -> Result<(), Refusal> {
         format!(
             "Volume {0} is not started: run 'mortar volume start {0}'",
             volume.name
+        ),
+    )
+}
+
+/// Refuses a demotion whose last changes the other site could not take. Neither site would then accept writes.
+fn check_successor(session: &GeoSession) -> Result<(), Refusal> {
+    let stall = match session.other_role() {
+        GeoPrimary | GeoPromoting | GeoOpening => return Ok(()),
+        GeoDemoting | GeoDemoted | GeoSecondary if session.link_failure.is_empty() => {
+            session.report().failure
+        }
+        GeoDemoting | GeoDemoted | GeoSecondary => session.link_failure.clone(),
+    };
+    require(
+        stall.is_empty() || mortar_sys::is_planted("demote-despite-stall"),
+        format!(
+            "{stall}. Demote the volume once a round has succeeded, or add 'force' to make it read-only although {} cannot take over",
+            session.other()
         ),
     )
 }
@@ -147,7 +164,7 @@ impl AdminService {
                 "delete",
                 self.delete_session(&volume, session?, force).await,
             ),
-            What::Demote(_) => ("demote", self.begin_demote(&volume, session?).await),
+            What::Demote(_) => ("demote", self.begin_demote(&volume, session?, force).await),
             What::Promote(_) => {
                 return self
                     .begin_promote(&volume, session?, force)
@@ -436,7 +453,12 @@ impl AdminService {
         .await
     }
 
-    async fn begin_demote(&self, volume: &Volume, session: &GeoSession) -> Result<(), Refusal> {
+    async fn begin_demote(
+        &self,
+        volume: &Volume,
+        session: &GeoSession,
+        force: bool,
+    ) -> Result<(), Refusal> {
         check_started(volume)?;
         let (session, number) = (
             self.refreshed(&volume.name, session).await?,
@@ -447,12 +469,9 @@ impl AdminService {
             "the first copy is incomplete: wait until 'status' shows when the secondary was last synced",
         )?;
         if session.role() == GeoPrimary {
-            // It could not take the last changes, so neither site would accept writes.
-            let failure = session.report().failure;
-            require(
-                session.other_role() != GeoSecondary || !failure.starts_with(SECONDARY_FULL),
-                format!("{failure}. Demote the volume once a round has succeeded"),
-            )?;
+            if !force {
+                check_successor(&session)?;
+            }
             self.check_no_conflict(volume).await?;
             self.rehearse_demotion(&volume.name, &session).await?;
         }

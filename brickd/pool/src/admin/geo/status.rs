@@ -8,9 +8,6 @@ use serde_json::{Value, json};
 
 use crate::admin::snapshots::schedule::now_secs;
 
-/// The start of the failure that a secondary reports when a round does not fit. Every release uses these words.
-pub(super) const SECONDARY_FULL: &str = "the secondary is full";
-
 /// Returns the age of the secondary's data, unless that is not yet a copy of the primary's.
 pub fn age_secs(session: &GeoSession) -> Option<i64> {
     let is_own = matches!(

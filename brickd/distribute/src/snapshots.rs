@@ -54,6 +54,7 @@ pub struct Reclaimer {
 /// Returns the part of the reserve that the folder of `snapshot` may use.
 fn reserve_for(snapshot: &Snapshot) -> ReserveUse {
     match snapshot.round {
+        Some(_) if mortar_sys::is_planted("no-reserve-for-rounds") => ReserveUse::Removal,
         Some(_) => ReserveUse::Round,
         None => ReserveUse::Snapshot,
     }

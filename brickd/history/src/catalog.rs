@@ -253,7 +253,7 @@ impl Catalog {
     /// Returns whether a snapshot has raised the pool level, so that every peer can read divided folders.
     pub(crate) fn may_divide(&self) -> bool {
         let mut snapshots = self.folders.values().flat_map(|it| &it.snapshot);
-        snapshots.any(|it| it.divides_folders)
+        snapshots.any(|it| it.divides_folders) && !mortar_sys::is_planted("flat-folders")
     }
 
     /// Returns the snapshot, if it can be read here.

@@ -1,7 +1,7 @@
 //! The files whose state on the brick differs from what mounts saw when a snapshot was taken.
 
 use mortar_common::Gfid;
-use mortar_sys::{HashMap, Mutex};
+use mortar_sys::{HashMap, Mutex, is_planted};
 
 /// What a primary has noted for its snapshots. Each snapshot replaces the notes, so they are bounded by the open
 /// files and the deferred unlinks.
@@ -29,7 +29,8 @@ impl CutNotes {
 
     /// Returns the first of the snapshots that lack `file`, which has no name now.
     pub(crate) fn unnamed_since(&self, file: Gfid) -> Option<u32> {
-        self.unnamed.lock().get(&file).copied()
+        let since = self.unnamed.lock().get(&file).copied();
+        since.filter(|_| !is_planted("keep-unnamed-files"))
     }
 
     /// Must be called before `file` loses a name, because it may have got that after it was noted.
@@ -55,7 +56,7 @@ impl CutNotes {
         let count = removed
             .counts
             .get(&file)
-            .filter(|_| removed.number == number);
+            .filter(|_| removed.number == number && !is_planted("count-removed-links"));
         count.copied().unwrap_or(0)
     }
 }

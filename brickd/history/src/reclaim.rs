@@ -72,8 +72,11 @@ impl History<'_> {
                 .transpose()?
         {
             round = self.merge(&version, older, cursor)?;
-            self.context
-                .check_reserve(ReserveUse::Move, round.space())?;
+            let reserve = match mortar_sys::is_planted("no-reserve-for-merges") {
+                true => ReserveUse::Removal,
+                false => ReserveUse::Move,
+            };
+            self.context.check_reserve(reserve, round.space())?;
             if round.next.is_none() {
                 round.push(unlink(name, found));
             }

@@ -63,7 +63,8 @@ impl History<'_> {
 
     fn plan_trim(&self, name: HistoryName, brick: &dyn HealSource, cursor: u64) -> Result<Round> {
         self.lock(name.owner, Mode::Change)?;
-        let Some(object) = self.file(name)? else {
+        let is_wanted = !mortar_sys::is_planted("keep-unseen-blocks");
+        let Some(object) = self.file(name)?.filter(|_| is_wanted) else {
             return Ok(Round::default());
         };
         let newest = self.catalog.target(&object, ..=name.number);

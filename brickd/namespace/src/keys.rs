@@ -17,7 +17,7 @@
 //! |---|---|---|
 //! | create, link | the entry, if any: Change | parent: Use; the object: Change |
 //! | unlink, rmdir | the entry: Change | parent: Use; the object: Remove |
-//! | rename | both entries: Change | parents: Use; moved and whiteout: Change; replaced: Remove |
+//! | rename | both entries: Change | parents: Use; moved, whiteout and its parent: Change; replaced: Remove |
 //! | write, setattr, xattrs, fallocate | | the object: Change |
 //! | copy of a range | | source: Use; target: Change |
 //! | fsync | | the object: Sync |
@@ -260,6 +260,7 @@ pub fn keys_of_op(op: &Op, session: Option<SessionId>, previous: Option<Gfid>) -
             keys.add_entry(op.to_parent.or(previous), &op.to_name);
             keys.add_object(op.gfid, Mode::Change);
             keys.add_object(op.whiteout, Mode::Change);
+            keys.add_object(op.whiteout.and(op.from_parent.or(previous)), Mode::Change);
         }
         OpKind::CopyRange(op) => {
             keys.add_object(op.from.or(previous), Mode::Use);
@@ -378,6 +379,10 @@ pub fn keys_of_all<'a>(
 }
 
 fn add_keys_of(keys: &mut Keys, step: &Step, requester: Option<SessionId>) {
+    if let Step::Rename(step) = step {
+        // In a full directory, a create would take the place that the rename frees for its whiteout.
+        keys.add_object(step.whiteout.and(step.from_parent), Mode::Change);
+    }
     for effect in step_info(step).effects() {
         match effect {
             Effect::Name { parent, name, .. } => keys.add_entry(Some(*parent), name),

@@ -440,7 +440,10 @@ impl Replica {
     }
 
     fn disk_failed(self: &Arc<Self>, failure: &BrickError) {
-        let reason = failure.to_string();
+        self.take_offline(failure.to_string(), SelfFenceReason::of(failure));
+    }
+
+    fn take_offline(self: &Arc<Self>, reason: String, restart: Option<SelfFenceReason>) {
         tracing::error!(
             brick = self.ports.name_of(self.setting.me),
             reason,
@@ -448,7 +451,7 @@ impl Replica {
         );
         // The first failure determines whether the brick restarts automatically.
         if !matches!(self.role().0, Role::Stopped(_)) {
-            self.space.record_fence_reason(failure);
+            self.space.record_fence_reason(restart);
         }
         self.event(|core, now| core.disk_failed(reason, now));
         // Send a goodbye so that the partners need not wait for the heartbeat timeout.

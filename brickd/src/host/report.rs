@@ -148,7 +148,7 @@ fn describe_replica(state: &mut BrickState, distributor: &Distributor) {
                          disk has free space"
                     )
                 }
-                Some(SelfFenceReason::MissingFiles) => {
+                Some(SelfFenceReason::MissingFiles | SelfFenceReason::Refusal) => {
                     format!("{words}; the brick will restart and be healed automatically")
                 }
                 None => format!(

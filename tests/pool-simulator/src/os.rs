@@ -2,6 +2,7 @@
 
 pub mod bad_blocks;
 pub mod disk;
+pub mod group_quota;
 mod libc_overrides;
 pub mod log;
 pub mod network;
@@ -114,7 +115,10 @@ impl Simulator for Os {
         file: BorrowedFd<'_>,
         bytes: Range<u64>,
     ) -> rustix::io::Result<()> {
-        disk::delay(access);
+        if !bytes.is_empty() {
+            disk::delay(access);
+        }
+        group_quota::access(access, file, &bytes)?;
         bad_blocks::access(access, file, bytes)
     }
 

@@ -39,7 +39,7 @@ pub(super) fn remove_remote_part(
     };
     // A rename may find such a link from an earlier attempt, which is not its own to remove.
     let adds_name = matches!(operation.op.op, Some(OpKind::Create(_) | OpKind::Link(_)));
-    if !adds_name || operation.requester().is_none() {
+    if !adds_name || operation.requester().is_none() || mortar_sys::is_planted("keep-remote-part") {
         return Ok(());
     }
     // A retransmission must fail too. It would reuse the link, which a delayed removal then destroys.

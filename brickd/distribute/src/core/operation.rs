@@ -179,9 +179,14 @@ fn resolve_and_apply(
                 set.recovery.request(IntentKind::Pointer);
                 return Err(back_off(set));
             }
-            // The destination of a rename must record its refusal, and undo its preparation.
+            // The destination of a rename must record its refusal, and undo its preparation. The source
+            // ends it without a whiteout.
             Attempt::Declined(error)
-                if declined.is_none() && matches!(operation.op.op, Some(OpKind::Arrive(_))) =>
+                if declined.is_none()
+                    && matches!(
+                        operation.op.op,
+                        Some(OpKind::Arrive(_) | OpKind::EndMove(_))
+                    ) =>
             {
                 declined = Some(error);
             }
@@ -293,6 +298,11 @@ fn replay(
     operation: &Operation<'_>,
     recorded: &Recorded,
 ) -> Result<Executed, NotServed> {
+    // The failure was recorded while this transmission waited for its conflict keys.
+    if recorded.errno != 0 {
+        let error = FsError::from_errno(recorded.errno);
+        return Ok(Executed::unconfirmed(plan::error_reply(error)));
+    }
     let op = operation.op;
     let synced = match requires_durability(op) {
         true => recorded.gfid,

@@ -290,6 +290,7 @@ impl Replica {
         let numbered = Arc::new(OrderedChange {
             change,
             payload: frame.payload,
+            restore: None,
         });
         self.tail.push(&numbered, ordered.complete);
         Ok(self.dispatch_received(numbered, connection.buffer().len()))

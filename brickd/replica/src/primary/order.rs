@@ -44,6 +44,8 @@ pub(super) struct Provenance<'a> {
     pub origin: Origin,
     pub logged: Option<LogStamp>,
     pub revocation: Option<&'a Revocation>,
+    /// See [`OrderedChange::restore`].
+    pub restore: Option<&'a Step>,
 }
 
 /// An ordered change and the metadata sent with it on the replication streams.
@@ -75,6 +77,7 @@ impl Replica {
             origin,
             logged: None,
             revocation: None,
+            restore: None,
         };
         self.order_with(step_at, payload, provenance, wait, timeout)
     }
@@ -136,6 +139,7 @@ impl Replica {
                 step,
             },
             payload: payload.clone(),
+            restore: provenance.restore.cloned().map(Box::new),
         });
         let mut commands = ordered.commands;
         let synced = self.heal_tracker.sync_points();
@@ -235,7 +239,7 @@ impl Replica {
         self.apply_when_held(numbered, waiter)?;
         let change = &numbered.change;
         let _guard = guard
-            .filter(|_| undo_step(change).is_some() || self.own_refusal(change.number).is_some());
+            .filter(|_| undo_step(numbered).is_some() || self.own_refusal(change.number).is_some());
         self.wait_for_backups(waiter)?;
         self.decide_refusals([(change.number, Origin::default())].into_iter())
     }
@@ -258,7 +262,7 @@ impl Replica {
         let change = &numbered.change;
         match self.apply_as_primary(numbered)? {
             Applied::Yes => self.event(|core, now| core.on_applied(change.number, now)),
-            Applied::Declined(error) => self.on_declined(self.setting.me, change, error),
+            Applied::Declined(error) => self.on_declined(self.setting.me, numbered, error),
         }
         Ok(())
     }
@@ -285,14 +289,14 @@ impl Replica {
         let memory_only = change.step.as_ref().is_some_and(is_memory_only);
         if !memory_only {
             self.heal_tracker.record_change(change)?;
-            if let Some(declined) = self.decline_if_dependent(change) {
+            if let Some(declined) = self.decline_if_dependent(numbered) {
                 return Ok(declined);
             }
             self.invalidated_dentries.record_change(change, now_ms());
             if let Err(failure) = self.store.apply(change, &numbered.payload)
                 && !self.space.record_if_failed_reservation(change, &failure)
             {
-                if let Some(declined) = self.decline_if_beyond_limit(change, &failure) {
+                if let Some(declined) = self.decline_if_beyond_limit(numbered, &failure) {
                     return Ok(declined);
                 }
                 self.log_apply_failure(change.number, &failure);

@@ -184,7 +184,11 @@ impl Replica {
                 return Ok(changes);
             };
             let payload = frame.payload;
-            changes.push(Arc::new(OrderedChange { change, payload }));
+            changes.push(Arc::new(OrderedChange {
+                change,
+                payload,
+                restore: None,
+            }));
         }
     }
 
@@ -252,6 +256,7 @@ mod tests {
                 ..Default::default()
             },
             payload: bytes::Bytes::new(),
+            restore: None,
         })
     }
 

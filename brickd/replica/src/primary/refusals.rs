@@ -6,7 +6,7 @@
 //! | declined by | outcome |
 //! |---|---|
 //! | all | A revocation voids the change, and the operation fails with the errno. |
-//! | some, and it only adds or moves a name | The same. The revocation undoes that where it was applied. |
+//! | some, and one step can undo it ([`undo`]) | The same. The revocation is that step. |
 //! | some, otherwise | The change stands. Those replicas leave the epoch, and are healed. |
 //!
 //! Two ext4 disks hash names differently, so they rarely fill a directory at the same name. Without the second row,
@@ -19,6 +19,8 @@
 //! - If the primary changes, nobody knows the other answers. A replica with an undecided refusal then
 //!   leaves the epoch, unless it is the only one.
 
+mod undo;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,18 +29,21 @@ use std::time::Duration;
 use brickd_namespace::Origin;
 use brickd_namespace::keys::keys_of_step;
 use brickd_store::brick::BrickError;
+use brickd_store::steps::{Effect, step_info};
 use bytes::Bytes;
 use mortar_common::destruction::Site;
 use mortar_common::{BrickId, FsError, Gfid};
 use mortar_proto::data::change::Step;
-use mortar_proto::data::{
-    Change, FreeStep, ReleaseStep, RenameStep, Revocation, RmDirStep, SettledStep, UnlinkStep,
-};
+use mortar_proto::data::{Change, Revocation, SettledStep};
 use mortar_proto::wire::LEVEL_REFUSALS;
-use mortar_sys::{Mutex, now_ms};
+use mortar_sys::{Mutex, is_planted, now_ms};
 use tracing::info;
 
+use self::undo::releases_of;
+pub(super) use self::undo::{restoring_step, undo_step};
 use super::order::{ChangeError, Provenance};
+use super::space::SelfFenceReason;
+use super::streams::OrderedChange;
 use crate::Replica;
 use crate::core::{NotServing, Role, SplitOutcome, WaitFor};
 
@@ -82,6 +87,7 @@ struct Refusal {
     /// The replicas that have declined the change, each with its reason.
     by: Vec<(BrickId, FsError)>,
     split: SplitOutcome,
+    undo: Option<Step>,
 }
 
 impl Refusal {
@@ -103,12 +109,14 @@ impl Refusals {
         result
     }
 
-    fn insert(&self, change: &Change, by: (BrickId, FsError), split: SplitOutcome) {
+    fn insert(&self, numbered: &OrderedChange, by: (BrickId, FsError), split: SplitOutcome) {
+        let change = &numbered.change;
         self.update(|state| {
             let refusal = state.undecided.entry(change.number).or_insert(Refusal {
                 change: change.clone(),
                 by: Vec::new(),
                 split,
+                undo: undo_step(numbered),
             });
             refusal.by.push(by);
             refusal.split = refusal.split.max(split);
@@ -143,6 +151,7 @@ impl Refusals {
         }
         let first = state.undecided.keys().next();
         first.is_none_or(|it| *it > state.inherited_up_to)
+            || is_planted("ignore-inherited-refusals")
     }
 
     /// Returns whether the change `number` came from an earlier primary.
@@ -156,79 +165,15 @@ impl Refusals {
     }
 }
 
-/// Returns the step that undoes `change`, if that only adds a name or an empty object, or moves a name to a
-/// free place. The step succeeds on a replica that has declined `change` too.
-pub(super) fn undo_step(change: &Change) -> Option<Step> {
-    // A logged change has been acknowledged, and later entries of its log are already in flight.
-    if change.logged.is_some() {
-        return None;
-    }
-    // Other replica sets act on these records as soon as they see them.
-    let is_record = |parent| matches!(parent, Some(Gfid::RENAME_INTENTS | Gfid::DECISIONS));
-    if let Some(Step::Rename(step)) = &change.step {
-        let is_detach = step.to_parent.is_some_and(Gfid::is_link_dir);
-        let is_plain =
-            step.replaced.is_none() && step.whiteout.is_none() && (!step.unseen || is_detach);
-        let is_phase = step.to_parent == Some(Gfid::MIGRATIONS);
-        return (is_plain && !is_phase && !is_record(step.to_parent)).then(|| {
-            Step::Rename(RenameStep {
-                from_parent: step.to_parent,
-                from_name: step.to_name.clone(),
-                from_shown_in: step.to_shown_in,
-                to_parent: step.from_parent,
-                to_name: step.from_name.clone(),
-                to_shown_in: step.from_shown_in,
-                ..step.clone()
-            })
-        });
-    }
-    if let Some(Step::Link(step)) = &change.step {
-        return (!is_record(step.parent)).then(|| {
-            Step::Unlink(UnlinkStep {
-                parent: step.parent,
-                name: step.name.clone(),
-                gfid: step.gfid,
-                orphan: step.orphan,
-                shown_in: step.shown_in,
-                ..UnlinkStep::default()
-            })
-        });
-    }
-    let Some(Step::Create(step)) = &change.step else {
-        return None;
-    };
-    let (parent, name, gfid) = (step.parent, step.name.clone(), step.gfid);
-    (!is_record(parent)).then(|| match step.mode & libc::S_IFMT {
-        _ if name.is_empty() => Step::Free(FreeStep { gfid }),
-        libc::S_IFDIR => Step::Rmdir(RmDirStep { parent, name, gfid }),
-        _ => Step::Unlink(UnlinkStep {
-            parent,
-            name,
-            gfid,
-            shown_in: step.shown_in,
-            ..UnlinkStep::default()
-        }),
-    })
-}
-
-/// Returns the steps that close the file of an undone create for the sessions that it has opened it for.
-fn releases_of(change: &Change) -> Vec<Step> {
-    let Some(Step::Create(step)) = &change.step else {
-        return Vec::new();
-    };
-    let sessions = [if step.open { change.session } else { 0 }, step.opened_by];
-    let (sessions, gfid) = (sessions.into_iter().filter(|it| *it != 0), step.gfid);
-    Vec::from_iter(sessions.map(|session| Step::Release(ReleaseStep { session, gfid })))
-}
-
 impl Replica {
     /// Returns the error with which this replica has declined the change `number`, while that is undecided.
     pub(crate) fn own_refusal(&self, number: u64) -> Option<FsError> {
         self.refusals.get(number)?.error_of(self.setting.me)
     }
 
-    /// Declines `change` if it must follow one that this replica has declined.
-    pub(super) fn decline_if_dependent(&self, change: &Change) -> Option<Applied> {
+    /// Declines `numbered` if it must follow one that this replica has declined.
+    pub(super) fn decline_if_dependent(&self, numbered: &OrderedChange) -> Option<Applied> {
+        let change = &numbered.change;
         if self.refusals.is_empty() || change.revocation.is_some() {
             return None;
         }
@@ -244,17 +189,20 @@ impl Replica {
         let mut earlier = state.undecided.range(..change.number).rev();
         let is_dependent = earlier.any(|(_, it)| blocks(it));
         drop(state);
-        is_dependent.then(|| self.decline(change, DEPENDS_ON_DECLINED))
+        is_dependent.then(|| self.decline(numbered, DEPENDS_ON_DECLINED))
     }
 
-    /// Declines `change` if `failure` is a limit of the disk that has left the brick as it was. A
+    /// Declines `numbered` if `failure` is a limit of the disk that has left the brick as it was. A
     /// replica that is being healed does not decline: the primary heals whatever it rejects.
     pub(super) fn decline_if_beyond_limit(
         &self,
-        change: &Change,
+        numbered: &OrderedChange,
         failure: &BrickError,
     ) -> Option<Applied> {
-        if self.role().0 == Role::Syncing || !self.store.take_back(change, failure) {
+        if self.role().0 == Role::Syncing
+            || is_planted("never-decline")
+            || !self.store.take_back(&numbered.change, failure)
+        {
             return None;
         }
         let now_ms = now_ms();
@@ -268,32 +216,44 @@ impl Replica {
         if is_due {
             info!(volume = self.setting.volume_name, %failure, "the brick's file system has refused a change although it is not full");
         }
-        Some(self.decline(change, failure.fs_error()))
+        Some(self.decline(numbered, failure.fs_error()))
     }
 
-    fn decline(&self, change: &Change, error: FsError) -> Applied {
-        let split = self.split_outcome(change, error);
+    fn decline(&self, numbered: &OrderedChange, error: FsError) -> Applied {
+        let split = self.split_outcome(numbered, error);
         self.refusals
-            .insert(change, (self.setting.me, error), split);
+            .insert(numbered, (self.setting.me, error), split);
         Applied::Declined(error)
     }
 
-    /// Returns what becomes of `change` if some replicas decline it with `error`, and others apply it.
-    fn split_outcome(&self, change: &Change, error: FsError) -> SplitOutcome {
+    /// Returns what becomes of `numbered` if some replicas decline it with `error`, and others apply it.
+    fn split_outcome(&self, numbered: &OrderedChange, error: FsError) -> SplitOutcome {
         // Other errors, such as EPERM, mean that one brick was tampered with. It must not stop the others.
         let is_limit = matches!(
             error,
-            FsError::NoSpace | FsError::NameTooLong | FsError::TooManyLinks | FsError::TooBig
+            FsError::NoSpace
+                | FsError::NameTooLong
+                | FsError::TooManyLinks
+                | FsError::TooBig
+                | FsError::Range
+                | FsError::Overflow
+                | FsError::Quota
         );
-        match is_limit && undo_step(change).is_some() && self.min_peer_level() >= LEVEL_REFUSALS {
+        let can_undo = undo_step(numbered).is_some() && !is_planted("evict-after-any-refusal");
+        match is_limit && can_undo && self.min_peer_level() >= LEVEL_REFUSALS {
             true => SplitOutcome::Undo,
             false => SplitOutcome::Evict,
         }
     }
 
-    /// Handles the answer of the in-sync replica `from`, which may be this primary, that it has declined `change`.
-    pub(crate) fn on_declined(self: &Arc<Self>, from: BrickId, change: &Change, error: FsError) {
-        let split = self.split_outcome(change, error);
+    /// Handles the answer of the in-sync replica `from`, which may be this primary, that it has declined `numbered`.
+    pub(crate) fn on_declined(
+        self: &Arc<Self>,
+        from: BrickId,
+        numbered: &OrderedChange,
+        error: FsError,
+    ) {
+        let (change, split) = (&numbered.change, self.split_outcome(numbered, error));
         if from == self.setting.me {
             // A heal target may have applied it.
             for brick in self.partner_bricks() {
@@ -303,7 +263,7 @@ impl Replica {
         self.event(|core, now| {
             // Under the core's lock, the change cannot complete before the refusal is known.
             if core.is_in_flight(change.number) {
-                self.refusals.insert(change, (from, error), split);
+                self.refusals.insert(numbered, (from, error), split);
             }
             core.on_declined(from, change.number, split, now)
         });
@@ -345,7 +305,7 @@ impl Replica {
             session: first.change.session,
         };
         let revoked = if void.iter().all(|it| is_unanimous(&it.0)) {
-            let is_final = error != DEPENDS_ON_DECLINED;
+            let is_final = error != DEPENDS_ON_DECLINED && !is_planted("blame-no-log-entry");
             let settled = SettledStep {
                 errno: error.errno(),
                 ..SettledStep::default()
@@ -353,7 +313,7 @@ impl Replica {
             let origin = if is_final { *origin } else { Origin::default() };
             self.revoke(revocation, Step::Settled(settled), origin)
         } else if first.split == SplitOutcome::Undo && void.len() == 1 {
-            self.undo(revocation, &first.change)
+            self.undo(revocation, first)
         } else {
             Err(ChangeError::Failed)
         };
@@ -370,8 +330,15 @@ impl Replica {
         }
     }
 
-    fn undo(self: &Arc<Self>, revocation: Revocation, change: &Change) -> Result<(), ChangeError> {
-        let step = undo_step(change).ok_or(ChangeError::Failed)?;
+    fn undo(
+        self: &Arc<Self>,
+        revocation: Revocation,
+        refusal: &Refusal,
+    ) -> Result<(), ChangeError> {
+        let (change, step) = (
+            &refusal.change,
+            refusal.undo.clone().ok_or(ChangeError::Failed)?,
+        );
         if let Some(Step::Create(create)) = &change.step {
             let gfid = create.gfid.unwrap_or_default();
             let openers = self.lock_session_state().openers(gfid);
@@ -403,6 +370,7 @@ impl Replica {
             origin,
             logged: None,
             revocation: Some(&revocation),
+            restore: None,
         };
         let (numbered, waiter) = self.order_with(
             &mut |_| Some(step.clone()),
@@ -432,6 +400,55 @@ impl Replica {
         }
         self.lock_session_state().forget_results(revocation);
         Ok(())
+    }
+
+    /// Leaves the epoch, because this replica may differ from the others in a change that a disk has refused.
+    /// The brick restarts at once, and is then healed.
+    pub(crate) fn leave_after_refusal(self: &Arc<Self>) {
+        let first = self
+            .refusals
+            .state
+            .lock()
+            .undecided
+            .values()
+            .next()
+            .cloned();
+        let cause = first.map_or_else(
+            || "a disk has refused a change".to_owned(),
+            |it| self.describe_refusal(&it),
+        );
+        let reason = format!("{cause}; another replica may have applied it");
+        self.take_offline(reason, Some(SelfFenceReason::Refusal));
+    }
+
+    /// Names the brick, the call, the file and the errno of `refusal`.
+    fn describe_refusal(&self, refusal: &Refusal) -> String {
+        let me = self.setting.me;
+        let (brick, error) = refusal.error_of(me).map_or(refusal.by[0], |it| (me, it));
+        let info = refusal.change.step.as_ref().map(step_info);
+        let effects = || info.iter().flat_map(|it| it.effects());
+        let path_of = |gfid: Gfid| {
+            let path = self.store.paths_of(&[gfid]).remove(&gfid);
+            path.unwrap_or_else(|| format!("<gfid {gfid}>"))
+        };
+        let entry = effects().filter_map(|it| match it {
+            Effect::Name { parent, name, .. } => Some((*parent, String::from_utf8_lossy(name))),
+            _ => None,
+        });
+        let object = effects().find_map(|it| match it {
+            Effect::Changes(gfid) | Effect::Creates(gfid) => Some(*gfid),
+            _ => None,
+        });
+        let file = match entry.last() {
+            Some((parent, name)) => format!("{}/{name}", path_of(parent).trim_end_matches('/')),
+            None => object.map(path_of).unwrap_or_default(),
+        };
+        format!(
+            "the file system of brick {} has refused the {} of '{}': {error}",
+            self.ports.name_of(brick),
+            info.as_ref().map_or("change", |it| it.verb),
+            file.escape_debug(),
+        )
     }
 
     /// Deals with the refusals that the previous primary has left undecided, before this replica

@@ -285,7 +285,7 @@ impl Replica {
                 let numbered = lock_unacked(unacked).remove(&ack.number);
                 // Otherwise this answers a retransmission of a change that it has answered before.
                 if let Some(numbered) = numbered {
-                    self.on_declined(from, &numbered.change, FsError::from_errno(ack.declined));
+                    self.on_declined(from, &numbered, FsError::from_errno(ack.declined));
                 }
                 return Ok(());
             }

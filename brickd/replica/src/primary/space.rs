@@ -63,6 +63,8 @@ pub enum SelfFenceReason {
     DiskFull,
     /// Files were deleted from the brick directory behind Mortar's back.
     MissingFiles,
+    /// The file systems of only some replicas could store a change.
+    Refusal,
 }
 
 #[derive(Default)]

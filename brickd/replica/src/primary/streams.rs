@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use bytes::Bytes;
 use mortar_common::{BrickId, Incarnation};
 use mortar_net::Socket;
+use mortar_proto::data::change::Step;
 use mortar_proto::data::{Change, CopySynced, Ordered, PageCache};
 use mortar_proto::frame::{self, Kind};
 use mortar_sys::{HashMap, Mutex, MutexGuard};
@@ -30,6 +31,8 @@ pub struct OrderedChange {
     pub change: Change,
     /// The file data that the change writes, if any.
     pub payload: Bytes,
+    /// The step that restores what the change replaces. Only the primary that has planned it knows that.
+    pub restore: Option<Box<Step>>,
 }
 
 /// The changes sent to one replica that it has not acknowledged as applied, by number.

@@ -74,17 +74,19 @@ impl Inner {
                 .unwrap_or_default(),
             number: change.number,
         };
-        let apply = || match self.apply_step(stamp, step, payload) {
-            Err(Errno::IO) if self.discard_bad_blocks(step)? => {
-                self.apply_step(stamp, step, payload)
-            }
+        let apply_step = || match (step, &change.revocation) {
+            (Step::Rename(step), Some(_)) => self.undo_rename(stamp, step),
+            _ => self.apply_step(stamp, step, payload),
+        };
+        let apply = || match apply_step() {
+            Err(Errno::IO) if self.discard_bad_blocks(step)? => apply_step(),
             // A file system that accepts only UTF-8 names.
             Err(Errno::ILSEQ) => Err(Errno::INVAL),
             applied => applied,
         };
-        // Emergency space does not help against a limit, so that ENOSPC bypasses the retries.
+        // Emergency space does not help against a limit, so that error bypasses the retries.
         let apply_within_limits = || match apply() {
-            Err(Errno::NOSPC) if self.has_room_for(step) => Ok(Err(Errno::NOSPC)),
+            Err(error) if self.is_full_by_limit(step, error) => Ok(Err(error)),
             applied => applied.map(Ok),
         };
         let applied = self.raise_format_for(step).and_then(|()| {

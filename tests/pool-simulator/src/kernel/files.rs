@@ -1,5 +1,7 @@
 //! The system calls on an open file, and the page cache.
 
+mod owners;
+
 use std::sync::Arc;
 use std::time::Duration;
 

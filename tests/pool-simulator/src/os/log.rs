@@ -32,7 +32,15 @@ static LAST_SESSION_END: Mutex<Option<std::time::Duration>> = Mutex::new(None);
 static REPORTED_WAITS: Mutex<Vec<(Host, String)>> = Mutex::new(Vec::new());
 const WAITS_TARGET: &str = "mortar_client::session::route";
 
+/// The lines in which replicas have explained why they go offline.
+static OFFLINE_REASONS: Mutex<Vec<String>> = Mutex::new(Vec::new());
+const REPLICA_TARGET: &str = "brickd_replica";
+
 struct Log;
+
+pub fn offline_reasons() -> Vec<String> {
+    OFFLINE_REASONS.lock().unwrap().clone()
+}
 
 /// Returns how the clients on `host` have explained that their requests block.
 pub fn reported_waits(host: Host) -> Vec<String> {
@@ -85,6 +93,7 @@ impl Subscriber for Log {
             && target != "brickd_replica::heal_tracker"
             && !target.ends_with("sessions")
             && target != WAITS_TARGET
+            && target != REPLICA_TARGET
         {
             return;
         }
@@ -111,6 +120,9 @@ impl Subscriber for Log {
         if line.contains("requests to a replica set block") {
             let host = Process::current().host();
             REPORTED_WAITS.lock().unwrap().push((host, line.clone()));
+        }
+        if line.contains("taking its replica offline") {
+            OFFLINE_REASONS.lock().unwrap().push(line.clone());
         }
         if is_destruction {
             assert!(level != Level::ERROR, "{line}");

@@ -5,9 +5,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use libc::{O_CREAT, O_EXCL, O_WRONLY};
+use libc::{O_CREAT, O_EXCL, O_RDONLY, O_WRONLY, RENAME_WHITEOUT};
 use mortar_common::FsError;
 use mortar_common::destruction::Site;
+use rustix::fs::XattrFlags;
 use rustix::mount::MountFlags;
 
 use super::snapshots;
@@ -15,7 +16,8 @@ use super::{BUFFERING, QUICK_EVICTION, SPREAD, assert_fails, scenarios};
 use crate::kernel::{App, Failed};
 use crate::os::Host;
 use crate::os::disk::Disk;
-use crate::os::log::evictions;
+use crate::os::group_quota::UsedUpQuota;
+use crate::os::log::{evictions, offline_reasons};
 use crate::os::network::{Cut, reset_busy_connections, wait_for_packets};
 use crate::os::scheduler::{set_clock_error, sleep};
 use crate::plan::{FULL, PEERS, Part};
@@ -34,6 +36,14 @@ scenarios! {
     a_refused_log_leaves_a_prefix_and_fails { parts: BUFFERING, mount_options: FULL }
     a_log_that_the_primary_refuses_is_kept { parts: BUFFERING, mount_options: FULL }
     a_log_that_a_backup_refuses_is_kept { parts: BUFFERING, mount_options: FULL }
+    a_log_fails_at_its_refused_entry { parts: BUFFERING, mount_options: FULL }
+    a_primary_that_leaves_names_the_file_and_the_errno {}
+    a_refused_xattr_is_undone { replicas: 3 }
+    a_used_up_quota_of_a_disk_is_an_errno {}
+    a_refused_orphan_keeps_its_name {}
+    a_refused_whiteout_changes_nothing { sets: 2 }
+    a_whiteout_that_is_refused_after_the_commit_ends_its_rename { sets: 2 }
+    a_full_list_of_pointer_directories_costs_no_replica { sets: 2 }
     a_backup_repeats_a_failure_whose_answer_was_lost {}
     versions_do_not_fill_the_handle_bucket_of_their_files {}
     a_full_list_of_pointer_directories_blocks_no_rename { sets: 2, parts: &[SPREAD] }
@@ -46,6 +56,8 @@ const DIRECTORY_KIB: u32 = 16;
 /// More names than a limited directory holds.
 const TOO_MANY: usize = 100;
 const ORIGINAL: &str = "/top/original";
+const POINTERS: &str = ".mortar-pointers";
+const GROUP: u32 = 1_000;
 
 /// Keeps the directories on the disks of some hosts from growing, until it is dropped.
 struct DirectoryLimit(Vec<Host>);
@@ -83,11 +95,11 @@ impl Padding {
 
     /// Leaves no room in the `directory` on the bricks of set 0, which must have a [`DirectoryLimit`].
     fn exhaust(world: &World, directory: &str) -> Self {
-        let long = (0..600).map(|it| format!("{it:0>31}"));
+        let long = (0..2_500).map(|it| format!("{it:0>31}"));
         Padding::add(
             world,
             directory,
-            long.chain((0..100).map(|it| format!("p{it}"))),
+            long.chain((0..200).map(|it| format!("p{it}"))),
         )
     }
 
@@ -125,6 +137,42 @@ fn keeping_mtime(directory: &Path, change: impl FnOnce()) {
 /// Returns the hosts of a replica set, the primary first.
 fn hosts_of(world: &World, set: u32) -> Vec<Host> {
     Vec::from_iter(world.pool.replicas_of(set).iter().map(|it| it.host))
+}
+
+/// Returns the hosts of set 0 all together, and then each alone.
+fn all_and_each(world: &World) -> Vec<Vec<Host>> {
+    let hosts = hosts_of(world, 0);
+    Vec::from_iter(
+        [hosts.clone()]
+            .into_iter()
+            .chain(hosts.iter().map(|it| vec![*it])),
+    )
+}
+
+/// Leaves no room in `directory` on the bricks of set 0 that are on the hosts `limited`.
+fn exhaust_on(world: &World, limited: &[Host], directory: &str) -> (Padding, DirectoryLimit) {
+    let mut limit = DirectoryLimit::on(hosts_of(world, 0));
+    let padding = Padding::exhaust(world, directory);
+    limit.set(0);
+    limit.0 = limited.to_vec();
+    limit.set(DIRECTORY_KIB);
+    (padding, limit)
+}
+
+/// Returns the path that the volume's `path` has on the brick of set 0 on `host`.
+fn on_brick(world: &World, host: Host, path: &str) -> PathBuf {
+    let brick = world
+        .pool
+        .replicas_of(0)
+        .into_iter()
+        .find(|it| it.host == host);
+    brick.unwrap().path.join(&path[1..])
+}
+
+fn check_replicas_match(world: &World) {
+    eventually("'volume check' finds nothing", || {
+        world.pool.volume("check v")
+    });
 }
 
 fn long_name(directory: &str, number: usize) -> String {
@@ -278,6 +326,225 @@ fn check_log_is_kept(world: &World, limited: Host) {
     assert_eq!(observer.list("/top/full").unwrap().len(), TOO_MANY);
 }
 
+/// The entries behind the refused one would fit. They are in flight when it is refused.
+fn a_log_fails_at_its_refused_entry(world: &World, _: &mut Random) {
+    let ([observer, _, app], before) = (world.apps(), evictions());
+    let refused = long_name("/top/full", 0);
+    app.mkdir("/top/full").unwrap();
+    app.mkdir("/top/roomy").unwrap();
+    app.fsync_dir("/top").unwrap();
+    let full = exhaust_on(world, &hosts_of(world, 0), "top/full");
+    app.store("/top/roomy/earlier", b"data").unwrap();
+    app.store(&refused, b"data").expect("the create is logged");
+    app.store("/top/roomy/later", b"data").unwrap();
+    assert_fails(app.fsync_dir("/top/roomy"), FsError::Io);
+    drop(full);
+    assert_eq!(observer.list("/top/roomy").unwrap(), ["earlier"]);
+    assert_eq!(observer.load("/top/roomy/earlier").unwrap(), b"data");
+    assert_fails(observer.stat(&refused), FsError::NotFound);
+    assert_eq!(evictions(), before);
+}
+
+/// An overwrite cannot be undone.
+fn a_primary_that_leaves_names_the_file_and_the_errno(world: &World, _: &mut Random) {
+    let ([app, ..], primary) = (world.apps(), world.pool.primary_of(0));
+    app.store(ORIGINAL, b"data").unwrap();
+    let file = app.open(ORIGINAL, O_WRONLY).unwrap();
+    file.set_group(GROUP).unwrap();
+    let _quota = UsedUpQuota::of(GROUP, &[primary]);
+    file.write(0, b"new").unwrap();
+    let reasons = offline_reasons();
+    let cause = format!("has refused the write of '{ORIGINAL}': {}", FsError::Quota);
+    assert!(reasons.iter().any(|it| it.contains(&cause)), "{reasons:?}");
+    assert_eq!(app.load(ORIGINAL).unwrap(), b"newa");
+}
+
+/// Returns the value of an access ACL that gives `mode` to the owner, and names `users` users.
+fn acl(mode: u16, users: u32) -> Vec<u8> {
+    let named = (0..users).map(|id| (2, 4, id));
+    let rest = [4, 16, 32].map(|tag| (tag, 4, u32::MAX));
+    let mut value = 2u32.to_le_bytes().to_vec();
+    for (tag, mode, id) in [(1u16, mode, u32::MAX)]
+        .into_iter()
+        .chain(named)
+        .chain(rest)
+    {
+        value.extend([tag, mode].map(u16::to_le_bytes).concat());
+        value.extend(id.to_le_bytes());
+    }
+    value
+}
+
+/// A security label takes the room for xattrs on some disks. It belongs to its host, so the primary does not count it.
+fn a_refused_xattr_is_undone(world: &World, _: &mut Random) {
+    const ACL: &str = "system.posix_acl_access";
+    let ([app, observer, _], before) = (world.apps(), evictions());
+    for (number, limited) in all_and_each(world).into_iter().enumerate() {
+        let path = format!("/top/{number}");
+        app.store(&path, b"data").unwrap();
+        app.set_xattr(&path, "user.old", b"old").unwrap();
+        for host in limited {
+            let (file, label) = (on_brick(world, host, &path), [b'x'; 3_500]);
+            rustix::fs::setxattr(file, "security.selinux", &label, XattrFlags::empty()).unwrap();
+        }
+        let mode = observer.stat(&path).unwrap().mode;
+        for (name, value) in [
+            ("user.new", vec![1; 1_000]),
+            ("user.old", vec![1; 1_000]),
+            (ACL, acl(1, 120)),
+        ] {
+            assert_fails(app.set_xattr(&path, name, &value), FsError::NoSpace);
+        }
+        assert_eq!(observer.xattr(&path, "user.old").unwrap(), b"old");
+        assert_fails(observer.xattr(&path, "user.new"), FsError::NoAttribute);
+        assert_fails(observer.xattr(&path, ACL), FsError::NoAttribute);
+        assert_eq!(observer.stat(&path).unwrap().mode, mode);
+
+        app.set_xattr(&path, ACL, &acl(7, 1)).unwrap();
+        assert_fails(app.set_xattr(&path, ACL, &acl(1, 120)), FsError::NoSpace);
+        assert_eq!(observer.xattr(&path, ACL).unwrap(), acl(7, 1));
+        assert_eq!(observer.stat(&path).unwrap().mode & 0o777, 0o744);
+    }
+    check_replicas_match(world);
+    assert_eq!(evictions(), before);
+}
+
+fn a_used_up_quota_of_a_disk_is_an_errno(world: &World, _: &mut Random) {
+    let ([app, observer, _], before) = (world.apps(), evictions());
+    app.store(ORIGINAL, b"data").unwrap();
+    app.open(ORIGINAL, O_WRONLY)
+        .unwrap()
+        .set_group(GROUP)
+        .unwrap();
+    for limited in all_and_each(world) {
+        let file = app.open(ORIGINAL, O_WRONLY).unwrap();
+        let quota = UsedUpQuota::of(GROUP, &limited);
+        let mtime = observer.stat(ORIGINAL).unwrap().mtime;
+        quota.refuse_next_chown();
+        assert_fails(file.set_group(GROUP + 1), FsError::Quota);
+        assert_eq!(observer.stat(ORIGINAL).unwrap().mtime, mtime);
+        for (offset, len) in [(4, 10), (4, 100_000), (1 << 20, 10)] {
+            assert_fails(file.write(offset, &vec![1; len]), FsError::Quota);
+        }
+        assert_eq!(observer.load(ORIGINAL).unwrap(), b"data");
+        assert_eq!(observer.stat(ORIGINAL).unwrap().gid, GROUP);
+        app.store("/top/of-another-group", b"data").unwrap();
+        check_replicas_match(world);
+    }
+    assert_eq!(evictions(), before);
+}
+
+fn a_refused_orphan_keeps_its_name(world: &World, _: &mut Random) {
+    let ([app, observer, _], before) = (world.apps(), evictions());
+    app.store(ORIGINAL, b"data").unwrap();
+    let file = app.open(ORIGINAL, O_RDONLY).unwrap();
+    for limited in all_and_each(world) {
+        let _full = exhaust_on(world, &limited, ".mortar/orphan");
+        assert_fails(app.remove(ORIGINAL), FsError::NoSpace);
+    }
+    file.close().unwrap();
+    sleep(Duration::from_secs(5));
+    assert_eq!(observer.load(ORIGINAL).unwrap(), b"data");
+    assert_eq!(evictions(), before);
+}
+
+/// Returns a new directory of set 0 that has a pointer to a file, and the path of that pointer.
+fn directory_with_pointer(world: &World) -> (String, String) {
+    let [app, ..] = world.apps();
+    let [directory, far] = [(0, "/top/near"), (1, "/top/far")].map(|it| world.mkdir_in(it.0, it.1));
+    let (file, pointer) = (format!("{far}/file"), long_name(&directory, 0));
+    app.store(&file, b"data").unwrap();
+    app.rename(&file, &pointer).unwrap();
+    assert_eq!(world.set_of(&pointer), 1);
+    (directory, pointer)
+}
+
+fn a_refused_whiteout_changes_nothing(world: &World, _: &mut Random) {
+    let ([app, observer, _], before) = (world.apps(), evictions());
+    let (full, pointer) = directory_with_pointer(world);
+    let roomy = world.mkdir_in(0, "/top/roomy");
+    let [file, directory, free] = ["file", "directory", "free"].map(|it| format!("{roomy}/{it}"));
+    app.store(&file, b"data").unwrap();
+    app.mkdir(&directory).unwrap();
+    let refused = long_name(&full, 1);
+    // The disks refuse the new name of the first two, and the whiteout of the pointer.
+    let renames = [(&file, &refused), (&directory, &refused), (&pointer, &free)];
+    for limited in all_and_each(world) {
+        let exhausted = exhaust_on(world, &limited, &full[1..]);
+        for (old, new) in renames {
+            let ino = observer.stat(old).unwrap().ino;
+            assert_fails(app.rename_with(old, new, RENAME_WHITEOUT), FsError::NoSpace);
+            assert_eq!(observer.stat(old).unwrap().ino, ino);
+            assert_fails(observer.stat(new), FsError::NotFound);
+        }
+        drop(exhausted);
+        check_replicas_match(world);
+    }
+    app.rename_with(&pointer, &free, RENAME_WHITEOUT).unwrap();
+    assert_eq!(observer.stat(&pointer).unwrap().mode, libc::S_IFCHR);
+    assert_eq!(observer.load(&free).unwrap(), b"data");
+    assert_eq!(evictions(), before);
+}
+
+fn a_whiteout_that_is_refused_after_the_commit_ends_its_rename(world: &World, _: &mut Random) {
+    let ([app, observer, _], before) = (world.apps(), evictions());
+    let (full, pointer) = directory_with_pointer(world);
+    let new = format!("{}/new", world.mkdir_in(1, "/top/other"));
+    for limited in all_and_each(world) {
+        let exhausted = exhaust_on(world, &limited, &full[1..]);
+        assert_fails(
+            app.rename_with(&pointer, &new, RENAME_WHITEOUT),
+            FsError::NoSpace,
+        );
+        drop(exhausted);
+        assert_fails(observer.stat(&pointer), FsError::NotFound);
+        // The kernel keeps the dentry of a rename that has failed, until it expires.
+        sleep(Duration::from_secs(1));
+        assert_fails(app.stat(&pointer), FsError::NotFound);
+        assert_eq!(app.load(&new).unwrap(), b"data");
+        app.rename(&new, &pointer).unwrap();
+    }
+    assert_eq!(observer.stat(&pointer).unwrap().nlink, 1);
+    assert_eq!(evictions(), before);
+}
+
+/// Three mounts need the same new pointer directory at once.
+fn a_full_list_of_pointer_directories_costs_no_replica(world: &World, _: &mut Random) {
+    let (apps, before) = (world.apps(), evictions());
+    let (_, file) = directory_with_pointer(world);
+    let unlisted = world.mkdir_in(0, "/top/unlisted");
+    for limited in all_and_each(world) {
+        let exhausted = exhaust_on(world, &limited, POINTERS);
+        std::thread::scope(|scope| {
+            for (number, app) in apps.iter().enumerate() {
+                let (file, name) = (&file, format!("{unlisted}/{number}"));
+                scope.spawn(move || {
+                    assert_fails(app.link(file, &name), FsError::NoSpace);
+                    assert_fails(app.rename(file, &name), FsError::NoSpace);
+                    app.store(&name, b"local").unwrap();
+                    app.remove(&name).unwrap();
+                });
+            }
+        });
+        drop(exhausted);
+        assert_eq!(apps[0].stat(&file).unwrap().nlink, 1);
+        check_replicas_match(world);
+    }
+    assert_eq!(evictions(), before);
+
+    let _full = exhaust_on(world, &hosts_of(world, 0), POINTERS);
+    let missed = format!("{file:.200}");
+    world.pool.while_killed(&hosts_of(world, 0)[1..], || {
+        assert_fails(
+            apps[0].link(&file, &format!("{unlisted}/name")),
+            FsError::NoSpace,
+        );
+        apps[0].link(&file, &missed).unwrap();
+    });
+    world.pool.wait_healed();
+    assert_eq!(apps[1].stat(&missed).unwrap().nlink, 2);
+}
+
 fn a_backup_repeats_a_failure_whose_answer_was_lost(world: &World, _: &mut Random) {
     let ([app, ..], bricks) = (world.apps(), world.pool.replicas_of(0));
     let (primary, backup) = (bricks[0].host, bricks[1].host);
@@ -315,7 +582,6 @@ fn versions_do_not_fill_the_handle_bucket_of_their_files(world: &World, _: &mut 
 }
 
 fn a_full_list_of_pointer_directories_blocks_no_rename(world: &World, _: &mut Random) {
-    const POINTERS: &str = ".mortar-pointers";
     let ([app, observer, _], before) = (world.apps(), evictions());
     let [listed, unlisted, far] = [(0, "/listed"), (0, "/unlisted"), (1, "/far")]
         .map(|(set, prefix)| world.create_in(set, prefix, |it| app.mkdir(it).unwrap()));

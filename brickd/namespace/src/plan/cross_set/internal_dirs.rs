@@ -34,7 +34,10 @@ impl Context<'_> {
     pub fn ensure_pointer_dir(&self, directory: Gfid) -> Result<Gfid, PlanError> {
         super::versions_dir::check_takes_pointers(directory)?;
         let dir = pointer_dir_of(directory);
-        if self.store.object(dir).is_err() && self.may_become_full(Gfid::POINTERS) {
+        if self.store.object(dir).is_err()
+            && self.may_become_full(Gfid::POINTERS)
+            && !mortar_sys::is_planted("create-rename-directories-late")
+        {
             // A new pointer can be refused. Without these, no rename between sets and no drain could end.
             self.ensure_intent_dir()?;
             self.ensure_staging_dir()?;

@@ -16,15 +16,19 @@
 //! Two opposing renames between two sets would deadlock, so one of them is aborted and retried
 //! (`brickd/distribute/src/core/operation.rs`).
 //!
-//! A whiteout takes the old name in step 3. `exchange_between_sets.rs` describes an exchange.
+//! A whiteout takes the old name in step 3. If a disk refuses it, recovery ends the rename without it, and the call
+//! fails with that errno. `exchange_between_sets.rs` describes an exchange.
 
 use bytes::Bytes;
 use mortar_common::destruction::Site;
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid, Pointer};
 use mortar_proto::data::change::Step;
-use mortar_proto::data::{Arrive, EndMove, Rename, RenameMode, RenameStep, Result as Answered};
+use mortar_proto::data::{
+    Arrive, EndMove, Rename, RenameMode, RenameStep, Result as Answered, SettledStep,
+};
 use mortar_proto::wire::LEVEL_MIGRATIONS;
+use mortar_sys::is_planted;
 
 use super::exchange_between_sets::{install, sync_step};
 use super::remote::{Dentry, PointerEntry, Prerequisite, is_dir_mode, is_internal};
@@ -34,7 +38,7 @@ use super::rename_pointer::{is_noreplace, is_plain};
 use crate::plan::context::{METADATA_BYTES, lookup};
 use crate::plan::unlink::unlink_local;
 use crate::plan::whiteout::Whiteout;
-use crate::plan::{Context, Plan, PlanError, Planned, PlannedReply};
+use crate::plan::{Context, Plan, PlanError, Planned, PlannedReply, Work};
 
 /// Plans the source side of a rename into a directory of another replica set.
 ///
@@ -93,7 +97,11 @@ pub(in crate::plan) fn plan_source(op: &Rename, context: &Context<'_>) -> Result
     context.ensure_intent_dir()?;
     if let (Dentry::Local(_, found), Some(to)) = (&dentry, context.destination_set(op)) {
         let link_dir = context.ensure_link_dir(&intent.new_link(to))?;
-        if found.is_dir() && from_parent != Gfid::SPLIT && context.may_become_full(link_dir) {
+        if found.is_dir()
+            && from_parent != Gfid::SPLIT
+            && context.may_become_full(link_dir)
+            && !is_planted("link-directory-after-commit")
+        {
             context.detached(from_parent, &op.from_name)?;
         }
     }
@@ -173,8 +181,16 @@ fn resume_rename(intent: &RenameIntent, context: &Context<'_>) -> Result<Plan, P
         return Ok(planned.into());
     }
     let mut planned = if arrived.created {
-        let mut planned = remove_source_entry(intent, dentry, remote_name, context)?;
+        let refusal = intent
+            .whiteout
+            .and(context.others.and_then(|it| it.declined));
+        let refusal = refusal.filter(|_| !is_planted("retry-refused-whiteout"));
+        let whiteout = intent.whiteout.filter(|_| refusal.is_none());
+        let mut planned = remove_source_entry(intent, whiteout, dentry, remote_name, context)?;
         planned.next_steps.push(intent.unlink_step());
+        if let Some(error) = refusal {
+            record_failure_first(&mut planned, error);
+        }
         // A retransmission of the original rename gets its reply from this change.
         planned.recorded_as = Some(intent.origin);
         // Without the fsync, a power loss could restore the old entry and the intent.
@@ -188,6 +204,16 @@ fn resume_rename(intent: &RenameIntent, context: &Context<'_>) -> Result<Plan, P
     };
     add_remote_objects(&mut planned, object, arrived);
     Ok(planned.into())
+}
+
+/// Puts `error` into the reply cache before the steps of `planned`, so that no failover turns it into a success.
+fn record_failure_first(planned: &mut Planned, error: FsError) {
+    planned.next_steps = Vec::from_iter(planned.steps().cloned());
+    planned.work = Work::Disk(Step::Settled(SettledStep {
+        errno: error.errno(),
+        ..SettledStep::default()
+    }));
+    planned.commit_step = 0;
 }
 
 /// Plans what remains of a rename whose object has lost its old name in `from_parent`.
@@ -278,6 +304,7 @@ fn destination_request(
 /// directory [`Gfid::REMOTE`] as `remote_name`.
 fn remove_source_entry(
     intent: &RenameIntent,
+    whiteout: Option<Whiteout>,
     dentry: Dentry,
     remote_name: Bytes,
     context: &Context<'_>,
@@ -295,7 +322,7 @@ fn remove_source_entry(
     let old_entry = (from_parent, op.from_name.clone());
     let project = context.store.object(from_parent)?.project;
     Ok(
-        match (dentry, intent.whiteout.map(|it| Whiteout { project, ..it })) {
+        match (dentry, whiteout.map(|it| Whiteout { project, ..it })) {
             (Dentry::Absent, _) => return Err(FsError::NotFound.into()),
             (Dentry::Remote(at), whiteout) => {
                 // A whiteout hides the pointer before that is removed.

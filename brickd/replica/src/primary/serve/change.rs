@@ -25,8 +25,9 @@ use crate::core::WaitFor;
 use crate::primary::conflict_scheduler::KeyGuard;
 use crate::primary::history::{Delay, HistoryFailure, Pass, Saves};
 use crate::primary::leases::{Recalled, author_of};
-use crate::primary::order::ChangeError;
+use crate::primary::order::{ChangeError, Provenance};
 use crate::primary::quota::{Admission, OtherUsage, Verdict};
+use crate::primary::refusals::restoring_step;
 
 /// Maximum number of repairs before one change. A bad block can make reads of its intact neighbours
 /// fail repeatedly.
@@ -539,11 +540,18 @@ impl Replica {
                 Err(error) => return failed(error),
             }
         }
+        let restore = restoring_step(&*self.store, &planned);
+        let provenance = Provenance {
+            origin: first_origin,
+            logged: None,
+            revocation: None,
+            restore: restore.as_ref(),
+        };
         let mut step_at = |time| {
             planned.stamp(time);
             planned.step().cloned()
         };
-        let ordered = self.order(&mut step_at, payload, first_origin, wait, READY_TIMEOUT);
+        let ordered = self.order_with(&mut step_at, payload, provenance, wait, READY_TIMEOUT);
         let (numbered, waiter) = match ordered {
             Ok(ordered) => ordered,
             Err(error) => return failed(error),

@@ -117,6 +117,7 @@ impl<'a> Pipeline<'a> {
                         origin,
                         logged: stamp,
                         revocation: None,
+                        restore: None,
                     },
                     WaitFor::Everyone,
                     timeout,

@@ -113,17 +113,6 @@ impl Replica {
         Ok(())
     }
 
-    /// Leaves the epoch, because another replica may have applied a change that this one has declined.
-    /// The brick restarts at once, as after a full disk, and is then healed.
-    pub(crate) fn leave_after_refusal(self: &Arc<Self>) {
-        let what =
-            "restarting after a change that the file systems of only some replicas could store";
-        self.disk_failed(&BrickError::Refused {
-            what: what.to_owned().into(),
-            error: FsError::NoSpace,
-        });
-    }
-
     /// Runs `write`, a metadata write that this replica cannot continue without, retrying while the
     /// disk is full and the replica is not stopped.
     pub(crate) fn retry_while_disk_full<T>(
@@ -152,15 +141,14 @@ impl Replica {
         (at.elapsed() < REPORT_TTL).then(|| why.clone())
     }
 
-    /// Returns why this replica took itself offline, if the cause was a full disk or files missing
-    /// from the brick. Only these two causes lead to an automatic restart.
+    /// Returns why this replica took itself offline, if that cause leads to an automatic restart.
     pub fn self_fence_reason(&self) -> Option<SelfFenceReason> {
         *self.space.fence_reason.lock()
     }
 
     /// Returns whether this replica, having taken itself offline, is ready to restart
     /// automatically. If the cause was a full disk, it is ready once space is free again. If the
-    /// cause was files missing from the brick, it is ready immediately. Returns `false` for any
+    /// cause was a refusal or missing files, it is ready immediately. Returns `false` for any
     /// other cause, or if the replica has been shut down.
     pub fn can_restart(&self) -> bool {
         let has_space = || {
@@ -171,7 +159,7 @@ impl Replica {
             && match self.self_fence_reason() {
                 None => false,
                 Some(SelfFenceReason::DiskFull) => has_space(),
-                Some(SelfFenceReason::MissingFiles) => true,
+                Some(SelfFenceReason::MissingFiles | SelfFenceReason::Refusal) => true,
             }
     }
 }
@@ -215,15 +203,21 @@ impl super::SpaceTracker {
         self.lock().refused = Some((mortar_sys::now(), failure.to_string()));
     }
 
-    /// Records why this replica is taking itself offline. It later restarts automatically if
-    /// `failure` is a lack of resources (such as a full disk) or files missing from the brick, but
-    /// not after any other failure.
-    pub(crate) fn record_fence_reason(&self, failure: &BrickError) {
-        *self.fence_reason.lock() = match failure {
+    /// Records why this replica is taking itself offline, if it will restart automatically.
+    pub(crate) fn record_fence_reason(&self, reason: Option<SelfFenceReason>) {
+        *self.fence_reason.lock() = reason;
+    }
+}
+
+impl SelfFenceReason {
+    /// A replica restarts automatically if `failure` is a lack of resources (such as a full disk) or
+    /// files missing from the brick, but not after any other failure.
+    pub(crate) fn of(failure: &BrickError) -> Option<Self> {
+        match failure {
             BrickError::Emptied(_) => Some(SelfFenceReason::MissingFiles),
             failure => failure
                 .is_out_of_resources()
                 .then_some(SelfFenceReason::DiskFull),
-        };
+        }
     }
 }

@@ -8,6 +8,7 @@ use mortar_common::Gfid;
 use mortar_common::ProjectId;
 use mortar_common::placement::policy::PlacementPolicy;
 use mortar_proto::data::{CreateStep, Time};
+use mortar_sys::DiskAccess;
 use rustix::fs::{AtFlags, FileType, Gid, Mode, OFlags, RenameFlags, Uid};
 use rustix::io::Errno;
 
@@ -362,7 +363,11 @@ impl Inner {
     ) -> Result<(), Errno> {
         let (uid, gid) = (uid.map(Uid::from_raw), gid.map(Gid::from_raw));
         match target {
-            Target::Fd(fd) => rustix::fs::fchown(fd, uid, gid),
+            Target::Fd(fd) => {
+                // It charges the file's blocks to a quota, but writes none.
+                DiskAccess::Write.begin(fd, 0, 0)?;
+                rustix::fs::fchown(fd, uid, gid)
+            }
             Target::Handle(name) => {
                 let flags = AtFlags::SYMLINK_NOFOLLOW;
                 rustix::fs::chownat(&self.handle, name.c_str(), uid, gid, flags)

@@ -8,6 +8,7 @@ use mortar_common::history::HistoryName;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{KeepStep, SetAttrStep};
+use mortar_sys::is_planted;
 use rustix::fs::{AtFlags, FallocateFlags};
 use rustix::io::Errno;
 
@@ -17,18 +18,25 @@ use crate::brick::inner::Inner;
 use crate::brick::recover::names_in;
 use crate::brick::store::BrickError;
 use crate::brick::xattr::{self, XattrTarget};
-use crate::steps::{Effect, StepKind, charged_objects, kind_of, step_info};
+use crate::steps::{BLOCK_BYTES, Effect, StepKind, charged_objects, kind_of, step_info};
 
 /// A disk with this much free space is not too full for a name or an attribute. Users leave more.
 const ROOMY_BYTES: u64 = 64 << 20;
 const ROOMY_INODES: u64 = 16;
 
 impl Inner {
-    /// Returns whether ENOSPC for `step` comes from a limit, such as that of a directory's size.
-    pub(super) fn has_room_for(&self, step: &Step) -> bool {
+    /// Returns whether `step` has failed with ENOSPC or EDQUOT although the brick has room. The cause is then a
+    /// limit, such as that of a directory's size or the quota of one owner. A quota on the whole brick shows in
+    /// its free space.
+    pub(super) fn is_full_by_limit(&self, step: &Step, error: Errno) -> bool {
         let is_small = matches!(kind_of(step), StepKind::Namespace | StepKind::Attributes)
             && !matches!(step, Step::TakeOver(_));
-        (is_small || matches!(step, Step::Keep(_) | Step::HealName(_)))
+        let may_be_limit = match error {
+            Errno::NOSPC => is_small || matches!(step, Step::HealName(_)),
+            Errno::DQUOT => !is_planted("quota-is-full-disk"),
+            _ => false,
+        };
+        may_be_limit
             && rustix::fs::fstatvfs(&self.root).is_ok_and(|disk| {
                 disk.f_bavail.saturating_mul(disk.f_frsize) >= ROOMY_BYTES
                     && (disk.f_files == 0 || disk.f_ffree >= ROOMY_INODES)
@@ -53,7 +61,7 @@ impl Inner {
                 | FsError::NotPermitted
                 | FsError::Access
                 | FsError::TextBusy
-        ) || *error == FsError::NoSpace && self.has_room_for(step);
+        ) || self.is_full_by_limit(step, Errno::from_raw_os_error(error.errno()));
         is_limit
             && self.account(&charged_objects(step), || self.roll_back(step, *error)) == Ok(true)
     }
@@ -61,8 +69,10 @@ impl Inner {
     /// Removes what `step` had prepared when it failed with `error`. Returns whether nothing of it is left.
     fn roll_back(&self, step: &Step, error: FsError) -> Result<bool, Errno> {
         // The kernel checks the range of a data change first, but shortens one that begins within the limit.
+        // After EDQUOT, the brick has restored the file's size.
+        let keeps_size = matches!(error, FsError::FileTooLarge | FsError::Quota);
         let is_past_end = |gfid: Option<Gfid>, offset: u64| -> Result<bool, Errno> {
-            Ok(error == FsError::FileTooLarge && self.object(required_gfid(gfid)?)?.size <= offset)
+            Ok(keeps_size && self.object(required_gfid(gfid)?)?.size <= offset)
         };
         if !matches!(step, Step::Keep(_)) && !self.are_entries_unchanged(step)? {
             return Ok(false);
@@ -80,12 +90,17 @@ impl Inner {
                 Ok(self.xattr_of(step.gfid, &step.name)?.as_ref() != Some(&step.value))
             }
             Step::Removexattr(step) => Ok(self.xattr_of(step.gfid, &step.name)?.is_some()),
-            Step::Write(step) => is_past_end(step.gfid, step.offset),
+            Step::Write(step) => {
+                // Such a write takes effect as a whole or not at all.
+                let is_in_one_page = step.offset % BLOCK_BYTES + u64::from(step.len) <= BLOCK_BYTES;
+                Ok(error == FsError::Quota && is_in_one_page
+                    || is_past_end(step.gfid, step.offset)?)
+            }
             Step::CopyRange(step) => is_past_end(step.to, step.to_offset),
             Step::Fallocate(step) => {
                 let zeroes = FallocateFlags::PUNCH_HOLE | FallocateFlags::ZERO_RANGE;
                 match step.mode & zeroes.bits() {
-                    0 => Ok(error == FsError::FileTooLarge),
+                    0 => Ok(keeps_size),
                     _ => is_past_end(step.gfid, step.offset),
                 }
             }

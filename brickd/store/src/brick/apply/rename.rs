@@ -7,6 +7,7 @@ use std::sync::Arc;
 use mortar_common::Gfid;
 use mortar_common::ProjectId;
 use mortar_proto::data::{Change, RenameMode, RenameStep, change::Step};
+use mortar_sys::is_planted;
 use prost::Message;
 use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags};
 use rustix::io::Errno;
@@ -17,7 +18,7 @@ use super::{ChangeStamp, Occupant, required_gfid};
 use crate::brick::disk_format::{EntryName, HandleName};
 use crate::brick::durable::{self, OPEN};
 use crate::brick::inner::Inner;
-use crate::brick::inode_cache::{CachedInode, InodeState, Touch};
+use crate::brick::inode_cache::{CachedInode, Dirty, InodeState, Touch};
 
 /// Name prefix of a pending change in `txn/`, which crash recovery completes. The entry is a
 /// symlink whose target is the hex-encoded change, or a file with that content if it is too long.
@@ -207,6 +208,9 @@ impl Inner {
     /// The kernel's RENAME_WHITEOUT would create a whiteout without a gfid. So the whiteout is
     /// created in `.mortar/handle` and linked into place after the rename. The change is logged in
     /// `.mortar/txn` until both steps are done, for crash recovery.
+    ///
+    /// The whiteout of a pointer does not take the place that the rename frees, so its directory may
+    /// refuse it. It is therefore linked first.
     fn rename_whiteout(
         &self,
         stamp: ChangeStamp,
@@ -241,15 +245,32 @@ impl Inner {
             }
             Err(error) => return Err(error),
         }
+        let link = || {
+            let (handle, dir, name) = (HandleName::of(whiteout), &left.dir, &left.name);
+            self.create_entry(left.parent, dir.as_fd(), name, whiteout, || {
+                rustix::fs::linkat(
+                    &self.handle,
+                    handle.c_str(),
+                    dir,
+                    name.c_str(),
+                    AtFlags::empty(),
+                )
+            })
+        };
         let done = self
             .create_whiteout(stamp, whiteout, step)
             .and_then(|inode| {
-                self.rename_one(stamp, step, from, to, moved)?;
-                let handle = HandleName::of(whiteout);
-                self.create_entry(left.parent, left.dir.as_fd(), &left.name, whiteout, || {
-                    let (dir, name) = (&left.dir, left.name.c_str());
-                    rustix::fs::linkat(&self.handle, handle.c_str(), dir, name, AtFlags::empty())
-                })?;
+                if left.parent == from.parent || is_planted("link-whiteout-last") {
+                    self.rename_one(stamp, step, from, to, moved)?;
+                    return link().map(|_| inode);
+                }
+                link()?;
+                if let Err(error) = self.rename_one(stamp, step, from, to, moved) {
+                    if from.occupant(self)? == Occupant::Object(moved) {
+                        self.remove_whiteout(stamp, &left, whiteout)?;
+                    }
+                    return Err(error);
+                }
                 Ok(inode)
             });
         rustix::fs::unlinkat(&self.txn, &*pending, AtFlags::empty())?;
@@ -258,6 +279,33 @@ impl Inner {
         }
         self.listings
             .add_entry(left.parent, left.name.bytes(), libc::S_IFCHR);
+        Ok(())
+    }
+
+    /// Applies the rename that revokes another. What it replaces is the whiteout of that one, which only some
+    /// replicas have.
+    pub(super) fn undo_rename(&self, stamp: ChangeStamp, step: &RenameStep) -> Result<(), Errno> {
+        if let Some(whiteout) = step.replaced {
+            let at = RenameEnd::open(self, step.to_shown_in.or(step.to_parent), &step.to_name)?;
+            self.remove_whiteout(stamp, &at, whiteout)?;
+        }
+        self.rename(stamp, step)
+    }
+
+    /// Frees `whiteout` if it has the name `at`. The timestamps of the directory stay.
+    fn remove_whiteout(
+        &self,
+        stamp: ChangeStamp,
+        at: &RenameEnd,
+        whiteout: Gfid,
+    ) -> Result<(), Errno> {
+        if at.occupant(self)? == Occupant::Object(whiteout) {
+            self.remove_entry(stamp.number, None, whiteout, OnLastUnlink::Free, || {
+                rustix::fs::unlinkat(&at.dir, at.name.c_str(), AtFlags::empty())
+            })?;
+            self.update(&at.parent_inode, |state| state.mark_dirty(Dirty::Times));
+            self.restore_mtime(&at.parent_inode);
+        }
         Ok(())
     }
 

@@ -1,0 +1,194 @@
+//! Builds the step that undoes a change which only some replicas have applied. It succeeds on those that have
+//! declined the change too, and leaves all with the same timestamps.
+
+use brickd_namespace::plan::Planned;
+use brickd_store::brick::{BrickError, Store};
+use bytes::Bytes;
+use mortar_common::{FsError, Gfid};
+use mortar_proto::data::change::Step;
+use mortar_proto::data::{
+    Change, FreeStep, LinkStep, ReleaseStep, RemoveXattrStep, RenameMode, RenameStep, RmDirStep,
+    SetAttrStep, SetXattrStep, UnlinkStep, WriteStep,
+};
+use mortar_sys::is_planted;
+
+use crate::primary::streams::OrderedChange;
+
+/// The xattr value of an ACL without entries. Setting it removes the ACL.
+const NO_ACL: Bytes = Bytes::from_static(&[2, 0, 0, 0]);
+
+/// Returns the step that undoes `numbered`, if there is one.
+pub(in crate::primary) fn undo_step(numbered: &OrderedChange) -> Option<Step> {
+    let change = &numbered.change;
+    // A logged change has been acknowledged, and later entries of its log are already in flight.
+    if change.logged.is_some() && !is_planted("undo-logged-changes") || change.revocation.is_some()
+    {
+        return None;
+    }
+    match &numbered.restore {
+        Some(step) => Some((**step).clone()),
+        None => undo_new_name(change),
+    }
+}
+
+/// Other replica sets act on the records in these directories as soon as they see them.
+fn is_record(parent: Option<Gfid>) -> bool {
+    matches!(parent, Some(Gfid::RENAME_INTENTS | Gfid::DECISIONS))
+}
+
+/// Undoes `change` if it only adds a name or an empty object, or moves a name to a free place.
+fn undo_new_name(change: &Change) -> Option<Step> {
+    if let Some(Step::Rename(step)) = &change.step {
+        return undo_rename(step);
+    }
+    if let Some(Step::Link(step)) = &change.step {
+        return (!is_record(step.parent)).then(|| {
+            Step::Unlink(UnlinkStep {
+                parent: step.parent,
+                name: step.name.clone(),
+                gfid: step.gfid,
+                orphan: step.orphan,
+                shown_in: step.shown_in,
+                ..UnlinkStep::default()
+            })
+        });
+    }
+    let Some(Step::Create(step)) = &change.step else {
+        return None;
+    };
+    let (parent, name, gfid) = (step.parent, step.name.clone(), step.gfid);
+    (!is_record(parent)).then(|| match step.mode & libc::S_IFMT {
+        _ if name.is_empty() => Step::Free(FreeStep { gfid }),
+        libc::S_IFDIR => Step::Rmdir(RmDirStep { parent, name, gfid }),
+        _ => Step::Unlink(UnlinkStep {
+            parent,
+            name,
+            gfid,
+            shown_in: step.shown_in,
+            ..UnlinkStep::default()
+        }),
+    })
+}
+
+fn undo_rename(step: &RenameStep) -> Option<Step> {
+    let is_detach = step.to_parent.is_some_and(Gfid::is_link_dir);
+    let is_plain = step.replaced.is_none() && (!step.unseen || is_detach);
+    let is_phase = step.to_parent == Some(Gfid::MIGRATIONS);
+    (is_plain && !is_phase && !is_record(step.to_parent)).then(|| {
+        Step::Rename(RenameStep {
+            gfid: step.gfid,
+            from_parent: step.to_parent,
+            from_name: step.to_name.clone(),
+            from_shown_in: step.to_shown_in,
+            to_parent: step.from_parent,
+            to_name: step.from_name.clone(),
+            to_shown_in: step.from_shown_in,
+            how: RenameMode::RenameReplace.into(),
+            replaced: step.whiteout,
+            moves_directory: step.moves_directory,
+            unseen: step.unseen,
+            ..RenameStep::default()
+        })
+    })
+}
+
+/// Returns the steps that close the file of an undone create for the sessions that it has opened it for.
+pub(super) fn releases_of(change: &Change) -> Vec<Step> {
+    let Some(Step::Create(step)) = &change.step else {
+        return Vec::new();
+    };
+    let sessions = [if step.open { change.session } else { 0 }, step.opened_by];
+    let (sessions, gfid) = (sessions.into_iter().filter(|it| *it != 0), step.gfid);
+    Vec::from_iter(sessions.map(|session| Step::Release(ReleaseStep { session, gfid })))
+}
+
+/// Returns the step that restores what the first step of `planned` will replace, if a disk might refuse that step.
+/// The caller holds the conflict keys, and has not ordered it yet.
+pub(in crate::primary) fn restoring_step(store: &dyn Store, planned: &Planned) -> Option<Step> {
+    if !planned.is_self_contained() || is_planted("restore-no-old-state") {
+        return None;
+    }
+    let step = planned.step()?;
+    if let Step::Setxattr(step) = step {
+        restore_xattr(store, step)
+    } else if let Step::Setattr(step) = step {
+        restore_owner(store, step)
+    } else if let Step::Write(step) = step {
+        restore_size(store, step)
+    } else if let Step::Unlink(step) = step {
+        restore_name(step)
+    } else {
+        None
+    }
+}
+
+fn restore_xattr(store: &dyn Store, step: &SetXattrStep) -> Option<Step> {
+    let (gfid, name) = (step.gfid, step.name.clone());
+    let value = match store.get_xattr(gfid?, &name) {
+        Ok(value) => value,
+        Err(BrickError::Refused {
+            error: FsError::NoAttribute,
+            ..
+        }) => match step.new_mode {
+            Some(_) => NO_ACL,
+            None => return Some(Step::Removexattr(RemoveXattrStep { gfid, name })),
+        },
+        Err(_) => return None,
+    };
+    let new_mode = match step.new_mode {
+        Some(_) => Some(store.object(gfid?).ok()?.mode),
+        None => None,
+    };
+    Some(Step::Setxattr(SetXattrStep {
+        gfid,
+        name,
+        value,
+        new_mode,
+    }))
+}
+
+/// The disk's quota for the new owner may be used up.
+fn restore_owner(store: &dyn Store, step: &SetAttrStep) -> Option<Step> {
+    if step.uid.or(step.gid).is_none() || step.size.is_some() || step.drop_capability {
+        return None;
+    }
+    let old = store.object(step.gfid?).ok()?;
+    Some(Step::Setattr(SetAttrStep {
+        gfid: step.gfid,
+        uid: Some(old.uid),
+        gid: Some(old.gid),
+        mode: Some(old.mode),
+        atime: old.atime,
+        mtime: old.mtime,
+        ..SetAttrStep::default()
+    }))
+}
+
+/// A write that begins at or past the end of its file overwrites nothing.
+fn restore_size(store: &dyn Store, step: &WriteStep) -> Option<Step> {
+    let old = store.object(step.gfid?).ok()?;
+    (old.size <= step.offset && !step.drop_capability).then(|| {
+        Step::Setattr(SetAttrStep {
+            gfid: step.gfid,
+            size: Some(old.size),
+            mode: step.new_mode.map(|_| old.mode),
+            mtime: old.mtime,
+            ..SetAttrStep::default()
+        })
+    })
+}
+
+/// Only an unlink that keeps its file needs room, for the orphan marker. Another replica set acts at once on
+/// the removal of a pointer or of its link.
+fn restore_name(step: &UnlinkStep) -> Option<Step> {
+    let is_local = !step.gfid?.is_pointer() && !step.parent?.is_link_dir();
+    (step.orphan && !step.unseen && is_local).then(|| {
+        Step::Link(LinkStep {
+            gfid: step.gfid,
+            parent: step.parent,
+            name: step.name.clone(),
+            orphan: true,
+            shown_in: step.shown_in,
+        })
+    })
+}

@@ -379,3 +379,44 @@ impl Node for NodePlugin {
         Ok(Response::new(statistics))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use mortar_proto::csi::{Access, Code, MountAccess};
+
+    use super::*;
+
+    /// Returns the values of `x-mortar.takeover-after` for a claim with these mount `flags`. The last one counts.
+    fn takeover_times(mode: AccessMode, flags: &[&str]) -> Vec<String> {
+        let access = Access {
+            mode: Some(Code { value: mode.into() }),
+            mount: Some(MountAccess {
+                flags: flags.iter().map(|it| (*it).to_owned()).collect(),
+                ..MountAccess::default()
+            }),
+        };
+        let request = StageRequest {
+            access: Some(access),
+            ..StageRequest::default()
+        };
+        let pool = Pool {
+            hosts: vec!["gfs01".to_owned()],
+            port: 1,
+            key_dir: PathBuf::new(),
+        };
+        let options = mount_request(request, ":/v01", &pool, Path::new("log")).options;
+        let times = options
+            .iter()
+            .filter_map(|it| it.strip_prefix("x-mortar.takeover-after="));
+        times.map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn only_a_claim_with_one_writing_node_is_fenced_after_an_outage() {
+        assert_eq!(takeover_times(AccessMode::OneNodeWrites, &[]), ["30"]);
+        assert_eq!(takeover_times(AccessMode::OneOfManyWrites, &[]), ["30"]);
+        assert_eq!(takeover_times(AccessMode::ManyWrite, &[]), [""; 0]);
+        let own = ["x-mortar.takeover-after=0"];
+        assert_eq!(takeover_times(AccessMode::OneNodeWrites, &own), ["30", "0"]);
+    }
+}

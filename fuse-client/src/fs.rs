@@ -233,24 +233,29 @@ impl Fs {
         })
     }
 
+    /// Makes `fs` fence its programs when `session` loses locks or times out.
+    fn watch_losses(fs: &std::sync::Weak<Self>, session: &Session) {
+        let of_locks = fs.clone();
+        session.set_lost_locks_callback(move |files| {
+            if let Some(fs) = of_locks.upgrade() {
+                // Called for every lost session, even one that held no locks.
+                fs.retries.session_lost();
+                fs.invalidate_after_lock_loss(files);
+            }
+        });
+        let of_timeouts = fs.clone();
+        session.set_timeout_callback(move |outage| {
+            if let Some(fs) = of_timeouts.upgrade() {
+                fs.fence_after_outage(outage);
+            }
+        });
+    }
+
     /// Starts the background work of each present and future session.
     fn serve_sessions(self: &Arc<Self>) -> Result<(), String> {
         let (weak, releases) = (Arc::downgrade(self), self.pending_releases.clone());
         let started = self.router.on_each_session(move |session| {
-            let of_locks = weak.clone();
-            session.set_lost_locks_callback(move |files| {
-                if let Some(fs) = of_locks.upgrade() {
-                    // Called for every lost session, even one that held no locks.
-                    fs.retries.session_lost();
-                    fs.invalidate_after_lock_loss(files);
-                }
-            });
-            let of_timeouts = weak.clone();
-            session.set_timeout_callback(move |outage| {
-                if let Some(fs) = of_timeouts.upgrade() {
-                    fs.fence_after_outage(outage);
-                }
-            });
+            Fs::watch_losses(&weak, session);
             let releases = releases.clone();
             session.set_callback_handler(callbacks::MountCallbacks::new(releases, weak.clone()));
             weak.upgrade()

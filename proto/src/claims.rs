@@ -15,6 +15,48 @@ pub const SUPERVISOR_NAME: &str = "mortar-lock";
 /// The prefix of the names of [`ClaimRef::to_xattr`]. The kernel checks no permission for `system.*`.
 const XATTR_PREFIX: &str = "system.";
 
+/// The prefix of the names of [`Fencing::xattr`].
+const FENCING_PREFIX: &str = "system.mortar-fencing:";
+
+/// Whether a mount would tie the changes of a process, and of its descendants, to a lock of some pool.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Fencing {
+    /// It would.
+    Effective,
+    /// It cannot see the process in `/proc`.
+    Hidden,
+    /// Its volume is in another pool.
+    Foreign,
+}
+
+impl Fencing {
+    /// Returns the name of the xattr with which a process asks a mount about the locks of `pool`.
+    pub fn xattr(pool: u64) -> String {
+        format!("{FENCING_PREFIX}{pool:016x}")
+    }
+
+    /// Reverses [`Fencing::xattr`].
+    pub fn pool_of_xattr(name: &[u8]) -> Option<u64> {
+        let pool = name.strip_prefix(FENCING_PREFIX.as_bytes())?;
+        u64::from_str_radix(str::from_utf8(pool).ok()?, 16).ok()
+    }
+
+    /// Returns the value of that xattr.
+    pub fn to_value(self) -> &'static [u8] {
+        match self {
+            Fencing::Effective => b"effective",
+            Fencing::Hidden => b"hidden",
+            Fencing::Foreign => b"foreign",
+        }
+    }
+
+    /// Reverses [`Fencing::to_value`].
+    pub fn from_value(value: &[u8]) -> Option<Fencing> {
+        let all = [Fencing::Effective, Fencing::Hidden, Fencing::Foreign];
+        all.into_iter().find(|it| it.to_value() == value)
+    }
+}
+
 impl ClaimRef {
     /// Returns the name of an xattr that a mount has while it may still get mapped pages of this claim's
     /// service. Before Linux 6.16, a process can exit before their writeback has ended.

@@ -93,7 +93,8 @@ pub const LEVEL_DIVIDED_FOLDERS: u32 = 28;
 pub const LEVEL_REFUSALS: u32 = 29;
 /// Files leave a nearly full replica set by themselves, and unnamed files are placed like named ones.
 pub const LEVEL_SPILL: u32 = 30;
-/// The takeover of a service lock fences the writes of its former holder.
+/// The takeover of a service lock fences the writes of its former holder. That of a file lock spares the
+/// rest of a silent session: `LockStep.is_broken`.
 pub const LEVEL_CLAIM_FENCES: u32 = 31;
 /// The release that sends no [`Program`].
 const FIRST_RELEASE: &str = "0.1.0";

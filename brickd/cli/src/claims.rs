@@ -3,9 +3,11 @@
 
 mod child;
 mod descendants;
+mod mounts;
 mod renewal;
 mod service;
 mod supervisor;
+mod unfenced_mounts;
 mod writeback;
 
 use std::process::ExitCode;
@@ -110,6 +112,7 @@ async fn run_with_lock(lock: &Lock, global: &Global) -> Result<ExitCode, Failure
                     return Err(Failure(format!("lock: failed: {why}")));
                 }
                 print_status(&format!("{}: waiting: {why}", lock.name));
+                tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }
         };
@@ -172,6 +175,11 @@ async fn take_over(pool: &PoolClient, lock: &Lock, id: u64, renewer: &ClaimRenew
     let mut last_reported = String::new();
     loop {
         let reply = pool.fence_former_holders(&lock.name, id).await;
+        if let Ok(Some(reply)) = &reply
+            && reply.busy_hosts.is_empty()
+        {
+            unfenced_mounts::warn(&lock.name, reply.pool).await;
+        }
         if renewer.ttl_elapsed_percent() >= STOP_PERCENT {
             return Takeover::Failed("the lock could not be renewed before the start".to_owned());
         }

@@ -130,6 +130,9 @@ impl SessionTable {
                     let scope = LockScope::of(step);
                     self.locks.apply(gfid, lock, scope);
                     self.leases.suspend_write(gfid);
+                    if step.is_broken {
+                        self.record_broken_lock(gfid, *lock);
+                    }
                 }
             }
             Some(Step::Unlink(step)) if step.orphan => self.orphans.extend(step.gfid),

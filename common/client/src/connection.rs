@@ -2,6 +2,7 @@
 
 use std::io::{self, BufReader, IoSlice, Read, Write};
 use std::net::{SocketAddr, ToSocketAddrs};
+use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -114,6 +115,23 @@ pub struct Connection {
     relay_timeout: Duration,
     /// Page cache ids from the handshake: the brick's own, then those of its in-sync replicas.
     page_caches: Vec<PageCache>,
+    clock: BrickClock,
+}
+
+/// The last reading of a brick's clock, and when it arrived on this host's.
+#[derive(Clone, Copy, Debug, Default)]
+struct BrickClock {
+    read_ms: u64,
+    received_ms: u64,
+}
+
+impl BrickClock {
+    fn received(read_ms: u64) -> Self {
+        BrickClock {
+            read_ms,
+            received_ms: mortar_sys::now_ms(),
+        }
+    }
 }
 
 impl Connection {
@@ -173,11 +191,13 @@ impl Connection {
                 is_relayed: relay.is_some(),
                 relay_timeout: RELAY_TIMEOUT,
                 page_caches: Vec::new(),
+                clock: BrickClock::default(),
             };
             let answer = connection.handshake(&hello, brick, &is_late)?;
             if !answer.tunnel || hello.relayed {
                 return Ok(Connection {
                     page_caches: answer.page_caches,
+                    clock: BrickClock::received(answer.clock_ms),
                     ..connection
                 });
             }
@@ -235,7 +255,18 @@ impl Connection {
             let invalid = io::Error::other("the reply has an impossible file size");
             return Err(self.exchange_error(invalid.into()));
         }
+        self.clock = BrickClock::received(reply.clock_ms);
         Ok((reply, frame.payload))
+    }
+
+    /// Converts a time on this host's clock to one on the brick's that is not later. Returns `None` if the
+    /// brick's release does not report its clock.
+    pub fn time_at_brick(&self, local_ms: u64) -> Option<NonZeroU64> {
+        let read_ms = NonZeroU64::new(self.clock.read_ms)?.get();
+        let time_ms = read_ms
+            .saturating_add(local_ms)
+            .saturating_sub(self.clock.received_ms);
+        NonZeroU64::new(time_ms.max(1))
     }
 
     /// Returns the page cache ids received in the handshake: first the brick's own, then those of

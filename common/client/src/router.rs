@@ -117,6 +117,11 @@ impl Router {
         self.view.squashes_root()
     }
 
+    /// Returns the id of the volume's pool.
+    pub fn pool(&self) -> u64 {
+        self.view.pool()
+    }
+
     /// Returns whether the volume option `features.read-only` is on.
     pub fn is_read_only(&self) -> bool {
         matches!(self.view.current().0, Volume::Present(volume) if volume.is_read_only)

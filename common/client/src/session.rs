@@ -147,7 +147,7 @@ impl fmt::Debug for OnLostLocks {
     }
 }
 
-struct OnTimeout(Box<dyn Fn(Duration) + Send + Sync>);
+struct OnTimeout(Box<dyn Fn(Option<Duration>) + Send + Sync>);
 
 impl fmt::Debug for OnTimeout {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -334,15 +334,18 @@ impl Session {
         let _ = self.on_lost_locks.set(OnLostLocks(Box::new(callback)));
     }
 
-    /// Registers a callback for the news that the session has timed out or was evicted. It gets the time for
-    /// which no primary has replied. It runs before any request is repeated, and must not wait for one.
-    pub fn set_timeout_callback(&self, callback: impl Fn(Duration) + Send + Sync + 'static) {
+    /// Registers a callback for the news that the session has timed out or was evicted. It gets the length of
+    /// the outage, if a primary has confirmed it. It runs before any request is repeated, and must not wait for one.
+    pub fn set_timeout_callback(
+        &self,
+        callback: impl Fn(Option<Duration>) + Send + Sync + 'static,
+    ) {
         let _ = self.on_timeout.set(OnTimeout(Box::new(callback)));
     }
 
-    fn report_timeout(&self) {
+    fn report_timeout(&self, outage: Option<Duration>) {
         if let Some(callback) = self.on_timeout.get() {
-            (callback.0)(Duration::from_millis(self.route.primary_and_silence().1));
+            (callback.0)(outage);
         }
     }
 

@@ -326,6 +326,11 @@ impl ViewWatch {
         peers
     }
 
+    /// Returns the id of the volume's pool.
+    pub fn pool(&self) -> u64 {
+        self.shared.lock().pool
+    }
+
     /// Returns the lowest index of the volume's replica sets.
     pub fn first_set(&self) -> Option<SetIndex> {
         match &self.shared.lock().volume {

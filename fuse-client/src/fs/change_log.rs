@@ -223,6 +223,7 @@ impl Fs {
     fn try_log(&self, log: &ChangeLog, op: &Op, call: &Call<'_>) -> Result<data::Result, Obstacle> {
         let session = &log.session;
         let is_remote = matches!(op, Op::Create(it) if it.gfid.is_none_or(|it| self.home_of(it) != session.set()));
+        let writer = self.origin_of(call.caller).process;
         let State {
             entries,
             delegations,
@@ -269,6 +270,7 @@ impl Fs {
         call.journal.inspect(|it| it.record_error(FsError::Io));
         let due_before = entries.due_ms();
         let number = entries.add(&prediction, call.payload, session.open_state(), now_ms);
+        entries.writers.add(writer, now_ms);
         if entries.due_ms() != due_before {
             log.due.notify_one();
         }

@@ -42,7 +42,11 @@ impl Succession {
         mortar_sys::sleep(Duration::from_millis(
             LEASE_WAIT_MS.saturating_sub(mortar_sys::now_ms().saturating_sub(died_ms)),
         ));
-        self.sessions.iter().for_each(Session::take_over);
+        for session in &self.sessions {
+            // A keepalive may resume it at once.
+            Fs::watch_losses(&Arc::downgrade(&self.fs), session);
+            session.take_over();
+        }
         self.fs.serve_sessions()?;
         Ok(ManuallyDrop::into_inner(self.requests))
     }

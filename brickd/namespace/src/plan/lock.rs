@@ -76,6 +76,7 @@ pub(super) fn release(op: &ReleaseOwner, context: &Context<'_>) -> Result<Planne
         lock: Some(lock),
         whole_owner: !op.whole_handle,
         whole_handle: op.whole_handle,
+        is_broken: false,
     };
     Ok(Planned::memory(Step::Lock(step), vec![gfid]))
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use mortar_common::SessionId;
-use mortar_proto::data::{SessionOpen, SessionOpenStep};
+use mortar_proto::data::{HeldLock, SessionOpen, SessionOpenStep};
 use mortar_sys::HashSet;
 
 use super::owners::Owner;
@@ -36,6 +36,10 @@ pub(super) struct Session {
     pub(super) mount: u64,
     /// How often it has gone silent.
     pub(super) silences: u64,
+    /// See `SilenceStep.broken_locks`.
+    pub(super) broken_locks: Vec<HeldLock>,
+    /// See `SilenceStep.lasted_ms`.
+    pub(super) lasted_ms: u64,
     /// Time of the last activity on this replica's clock; `None` if none has been recorded here.
     pub(super) last_activity_ms: Option<u64>,
     pub(super) reply_cache: ReplyCache,

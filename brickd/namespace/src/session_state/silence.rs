@@ -1,6 +1,6 @@
 //! Silent sessions. A session that times out keeps its file locks, opens and reply cache, until its
-//! client resumes it or somebody needs what it holds. It then ends as a whole, because its client
-//! would not learn of the loss of a single lock. Only the lock of a fenced service ends alone.
+//! client resumes it or somebody needs what it holds. A lock that is needed is broken alone. The session
+//! then lists it, and resumes only when its client confirms that it has fenced the holder.
 //!
 //! Each request carries the number of silences that its client knows of. So a request that was
 //! delayed in the network stays refused after the resume.
@@ -8,12 +8,15 @@
 use std::cmp::Reverse;
 
 use mortar_common::{Gfid, SessionId};
-use mortar_proto::data::{Lock, SilenceStep};
+use mortar_proto::data::{HeldLock, Lock, SilenceStep};
 use mortar_sys::HashSet;
 
 use super::locks::conflict;
 use super::owners::Owner;
 use super::{LockScope, SessionTable};
+
+/// A session that would lose the locks of more owners or files ends instead.
+const BROKEN_LOCKS_MAX: usize = 1_024;
 
 /// Why a silent session ends.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
@@ -39,7 +42,8 @@ impl SessionTable {
         let Some(session) = self.sessions.get_mut(id) else {
             return;
         };
-        session.silences = step.silences;
+        (session.silences, session.lasted_ms) = (step.silences, step.lasted_ms);
+        session.broken_locks.clone_from(&step.broken_locks);
         if let (Owner::Unknown, Ok(key)) = (session.owner, step.key.parse()) {
             session.owner = Owner::Key(key);
         }
@@ -73,7 +77,39 @@ impl SessionTable {
             silences: session.silences,
             silent_ms: self.sessions.silent.get(&id).copied(),
             key,
+            broken_locks: session.broken_locks.clone(),
+            lasted_ms: session.lasted_ms,
         })
+    }
+
+    pub(super) fn record_broken_lock(&mut self, file: Gfid, lock: Lock) {
+        let broken = HeldLock {
+            gfid: Some(file),
+            lock: Some(lock),
+        };
+        if let Some(session) = self.sessions.get_mut(SessionId(lock.session))
+            && !session.broken_locks.contains(&broken)
+        {
+            session.broken_locks.push(broken);
+        }
+    }
+
+    /// Returns the locks that `session` has lost in its present silence.
+    pub fn broken_locks(&self, session: SessionId) -> &[HeldLock] {
+        self.sessions
+            .get(session)
+            .map_or(&[], |it| &it.broken_locks)
+    }
+
+    /// Returns whether `session` can list another broken lock.
+    pub fn can_break_lock(&self, session: SessionId) -> bool {
+        self.broken_locks(session).len() < BROKEN_LOCKS_MAX
+    }
+
+    /// Returns the length of the present silence of `session`, or else of its last.
+    pub fn silence_ms(&self, session: SessionId) -> u64 {
+        let present = self.sessions.silent.get(&session).copied();
+        present.unwrap_or_else(|| self.sessions.get(session).map_or(0, |it| it.lasted_ms))
     }
 
     /// Returns whether `session` is silent.

@@ -6,6 +6,7 @@ mod callbacks;
 mod change;
 mod duplicate_requests;
 mod keyed_mutex;
+mod late_requests;
 mod not_served;
 mod operation;
 mod pieces;
@@ -39,6 +40,7 @@ use tracing::debug;
 use crate::Replica;
 use crate::clients::privilege::Privilege;
 use crate::core::NotServing;
+use late_requests::LatePayload;
 use not_served::RequestEffect;
 use operation::Progress;
 use reply_size::ReplySize;
@@ -147,6 +149,7 @@ impl Replica {
             from_incarnation: self.setting().incarnation.0,
             page_caches: self.page_caches(),
             refusal: refusal.to_owned(),
+            clock_ms: now_ms(),
             ..Hello::new(hello.role())
         };
         frame::send(&mut connection, Kind::Hello, &greeting, &[])?;
@@ -157,6 +160,7 @@ impl Replica {
         let session = SessionId(hello.session);
         let client = (!from_peer).then(|| self.usage.connect(session, hello.version_support()));
         let mut output = Vec::new();
+        let mut late_payload = LatePayload::default();
 
         let mut input = BufReader::with_capacity(READ_BUFFER_BYTES, connection);
         loop {
@@ -183,6 +187,7 @@ impl Replica {
             let mut request: Request = frame.decode()?;
             request.confined_to = confined_to.0;
             let sent_bytes = frame.payload.len() as u64;
+            let payload = late_payload.exchange(&request, frame.payload);
             cpu_latency::count_request();
             output.clear();
             let claim = || {
@@ -204,7 +209,7 @@ impl Replica {
             } else if from_peer {
                 self.handle_peer_request(&request, &mut output)
             } else {
-                handler.handle(&request, frame.payload, &mut output)
+                handler.handle(&request, payload.clone(), &mut output)
             };
             self.streams.flush();
             if opens_session(&request) {
@@ -219,9 +224,8 @@ impl Replica {
                 Err(not_served) => {
                     output.clear();
                     reply.set_status(not_served.status);
-                    reply.silences = self
-                        .lock_session_state()
-                        .silences(SessionId(request.session));
+                    self.describe_silence(&request, &mut reply);
+                    late_payload.keep_if_late(&request, payload, &mut reply);
                     reply.reason = not_served.reason;
                     reply.untouched = not_served.effect != RequestEffect::MaybePartial;
                     reply.merging = not_served.effect == RequestEffect::AwaitingMerge;
@@ -236,6 +240,15 @@ impl Replica {
                 self.usage
                     .record_request(client, &request.ops, began.elapsed(), bytes);
             }
+        }
+    }
+
+    /// Adds to the `reply` that refuses `request` what its client needs to resume the session.
+    fn describe_silence(&self, request: &Request, reply: &mut Reply) {
+        let (session, state) = (SessionId(request.session), self.lock_session_state());
+        reply.silences = state.silences(session);
+        if keep_alive_of(request).is_some_and(|it| it.resume) {
+            reply.broken_locks = state.broken_locks(session).to_vec();
         }
     }
 
@@ -257,6 +270,7 @@ impl Replica {
                 .is_some_and(|it| core.lacks_changes_of(it)),
             layout_version,
             page_caches,
+            clock_ms: now_ms(),
             ..Default::default()
         }
     }
@@ -454,8 +468,8 @@ impl Replica {
         self.wait_until_readable()?;
         let locked_in = keep_alive_of(request).map_or(request.locked_in, |it| it.locked_in);
         self.check_lock_origin(session, locked_in)?;
-        if keep_alive_of(request).is_some_and(|it| it.resume) {
-            self.resume_session(request)?;
+        if let Some(alive) = keep_alive_of(request).filter(|it| it.resume) {
+            self.resume_session(request, alive)?;
         }
         let mut sessions = self.lock_session_state();
         match sessions.session_status(session) {

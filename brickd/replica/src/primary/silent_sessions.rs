@@ -11,12 +11,12 @@ use mortar_proto::claims::ClaimStanding;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op;
 use mortar_proto::data::{
-    ClaimRef, GetLock, Lock, LockStep, LockType, Object, Request, SetLock, SilenceStep,
+    ClaimRef, GetLock, KeepAlive, Lock, LockStep, Object, Request, SetLock, SilenceStep,
 };
 use mortar_proto::quota::Resource;
 use mortar_proto::registry::Quotas;
 use mortar_proto::wire::{LEVEL_CLAIM_FENCES, LEVEL_SILENT_SESSIONS};
-use mortar_sys::now_ms;
+use mortar_sys::{is_planted, now_ms};
 use tracing::{debug, info};
 
 use super::serve::{NotServed, Operation};
@@ -24,6 +24,8 @@ use crate::Replica;
 
 /// With less free space, another brick on the same disk may be refusing writes.
 const FREE_BYTES_MIN: u64 = 4 << 20;
+/// An idle session goes silent this much later than the session timeout, at most.
+const SILENCE_DELAY_MAX_MS: u64 = 5_000;
 
 impl Replica {
     /// Applies the volume option `client.silence-timeout`.
@@ -56,22 +58,44 @@ impl Replica {
         }
     }
 
-    /// Revives the session of `request`, unless it has gone silent again since the request was sent.
-    pub(super) fn resume_session(self: &Arc<Self>, request: &Request) -> Result<(), NotServed> {
+    /// Revives the session of `request`, whose operation is `alive`. It stays silent if it has gone silent
+    /// again since the request was sent, or if its client does not know of all its broken locks.
+    pub(super) fn resume_session(
+        self: &Arc<Self>,
+        request: &Request,
+        alive: &KeepAlive,
+    ) -> Result<(), NotServed> {
         let (session, silences) = (SessionId(request.session), request.silences);
         self.check_lock_origin(session, request.epoch)?;
+        let fenced = alive.fenced.as_ref().map_or(&[][..], |it| &it.locks);
+        let is_informed = |table: &SessionTable| {
+            let mut broken = table.broken_locks(session).iter();
+            broken.all(|it| fenced.contains(it)) || is_planted("resume-with-broken-locks")
+        };
+        if alive.fenced.is_none() && !is_informed(&self.lock_session_state()) {
+            // An older client can lose its locks only together with its session.
+            return self.end_silent_session(session, Need::Lock);
+        }
         self.lock_session_state().record_activity(session, now_ms());
         let step = Step::Silence(SilenceStep {
             session: session.0,
             silences,
+            lasted_ms: self.lock_session_state().silence_ms(session),
             ..SilenceStep::default()
         });
         if self.run_internal_step(&step, |it| {
-            it.is_silent(session) && it.silences(session) == silences
+            it.is_silent(session) && it.silences(session) == silences && is_informed(it)
         })? {
             info!(%session, "a silent client has resumed its session");
         }
         Ok(())
+    }
+
+    /// Returns for how long the client of `session` was unheard before it last resumed, at most.
+    pub(super) fn outage_ms(&self, session: SessionId) -> u64 {
+        let unnoticed_ms = self.setting.timing.session_timeout_ms + SILENCE_DELAY_MAX_MS;
+        let silence_ms = self.lock_session_state().silence_ms(session);
+        silence_ms.saturating_add(unnoticed_ms)
     }
 
     /// Ends `session` if it is still silent.
@@ -108,7 +132,7 @@ impl Replica {
         }
     }
 
-    /// Ends the silent sessions that would make `operation` fail. A lock test counts, because some
+    /// Takes from the silent sessions what would make `operation` fail. A lock test counts, because some
     /// programs take only shared locks, and find their rivals with F_OFD_GETLK.
     pub(super) fn end_silent_rivals(
         self: &Arc<Self>,
@@ -147,25 +171,28 @@ impl Replica {
         self.ports.standing_of(claim)
     }
 
-    /// Removes the lock `held` of a silent session from `file`. As a rule that ends the session, so that its
-    /// client fences the holder. But all primaries fence a service whose claim has ended, so its mount
-    /// keeps the locks and data of other programs.
+    /// Frees the locks on `file` of the owner of `held`, whose session is silent. The other programs on
+    /// that mount keep their locks and data.
     fn break_silent_lock(self: &Arc<Self>, file: Gfid, held: Lock) -> Result<(), NotServed> {
         let session = SessionId(held.session);
-        let is_fenced = |claim| matches!(self.standing_of(claim), ClaimStanding::Ended);
-        if self.min_peer_level() < LEVEL_CLAIM_FENCES || !held.claim.is_some_and(is_fenced) {
+        if self.min_peer_level() < LEVEL_CLAIM_FENCES
+            || !self.lock_session_state().can_break_lock(session)
+            || is_planted("evict-for-one-lock")
+        {
             return self.end_silent_session(session, Need::Lock);
         }
-        let unlock = Step::Lock(LockStep {
+        let step = Step::Lock(LockStep {
             gfid: Some(file),
-            lock: Some(Lock {
-                r#type: LockType::LockUnlock.into(),
-                ..held
-            }),
-            ..LockStep::default()
+            lock: Some(held),
+            whole_owner: true,
+            whole_handle: false,
+            is_broken: true,
         });
-        if self.run_internal_step(&unlock, |it| it.is_silent(session))? {
-            info!(%session, %file, "releasing a file lock of a service that has lost its service lock");
+        let is_due =
+            |it: &SessionTable| it.is_silent(session) && it.holds_overlapping_lock(file, &held);
+        if self.run_internal_step(&step, is_due)? {
+            let mount = self.mount_name(session);
+            info!(%session, mount, %file, pid = held.pid, "breaking a lock of a silent client: another client needs it");
         }
         Ok(())
     }

@@ -1,6 +1,7 @@
 //! Sends a request and retries it until a primary processes it. After the session is fenced, the
 //! request is retried in the new incarnation only if that is safe.
 
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -8,7 +9,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use mortar_common::FsError;
 use mortar_proto::Requester;
-use mortar_proto::data::{Caller, Op, Reply, ReplyStatus, Request, Result as OpResult};
+use mortar_proto::data::{Caller, HeldLock, Op, Reply, ReplyStatus, Request, Result as OpResult};
 use mortar_sys::now_ms;
 
 use super::incarnation::{SessionIncarnation, SlotGuard};
@@ -20,6 +21,8 @@ use crate::view::{BrickAddress, SetView, Volume};
 
 /// How long a client retries after access is denied, before it returns EACCES.
 const ACCESS_DENIED_GRACE: Duration = Duration::from_secs(2);
+/// How often a late request is confirmed on its connection. It is then retried like any other.
+const CONFIRMATIONS_MAX: u32 = 3;
 
 impl Session {
     /// Sends `call` to the primary and blocks until it replies, retrying across failovers. Errors
@@ -148,7 +151,7 @@ impl Session {
                 self.lease_cache().reset(now_ms());
             }
             match outcome {
-                Ok(SendOutcome::Silent(silences)) => {
+                Ok(SendOutcome::Silent(silences, _)) => {
                     (silent, request.is_overdue) = (Some(silences), true);
                 }
                 Ok(SendOutcome::Replied(answer)) => {
@@ -299,7 +302,9 @@ impl Session {
                         self.record_redirect(&brick, &reply, search);
                         waiting.set_last_error(search.problem());
                     }
-                    ReplyStatus::ReplySilent => return Ok(SendOutcome::Silent(reply.silences)),
+                    ReplyStatus::ReplySilent => {
+                        return Ok(SendOutcome::Silent(reply.silences, reply.broken_locks));
+                    }
                     ReplyStatus::ReplyFenced => return Ok(SendOutcome::Expired),
                     ReplyStatus::ReplyUnknownSession => return Ok(SendOutcome::UnknownSession),
                     ReplyStatus::ReplyMalformed => {
@@ -365,8 +370,8 @@ impl Session {
         request.layout_version = set.layout_version;
         while let Some(mut idle) = self.take_idle(brick, incarnation.id()) {
             attempts.recheck_if_late()?;
-            let outcome = attempts.send(&mut idle.connection, (request, payload), &should_cancel);
-            request.again = true;
+            let outcome =
+                attempts.send(&mut idle.connection, (request, payload), &should_cancel)?;
             match outcome {
                 Ok(answer) => {
                     self.keep_idle(idle);
@@ -397,8 +402,7 @@ impl Session {
             Err(lost) => return Ok(Err(lost)),
         };
         attempts.recheck_if_late()?;
-        let outcome = attempts.send(&mut connection, (request, payload), &should_cancel);
-        request.again = true;
+        let outcome = attempts.send(&mut connection, (request, payload), &should_cancel)?;
         let Ok(answer) = outcome else {
             return Ok(outcome);
         };
@@ -435,8 +439,8 @@ impl Session {
 
 pub(super) enum SendOutcome {
     Replied(CallReply),
-    /// The session has timed out this many times, and must be resumed.
-    Silent(u64),
+    /// The session has timed out this many times, and must be resumed. A resume also gets its broken locks.
+    Silent(u64, Vec<HeldLock>),
     /// The session expired because the client timed out.
     Expired,
     /// No replica knows the session, because all of them restarted.
@@ -459,7 +463,7 @@ impl EndReason {
         match outcome {
             SendOutcome::Expired => EndReason::Expired,
             SendOutcome::Replied(_)
-            | SendOutcome::Silent(_)
+            | SendOutcome::Silent(..)
             | SendOutcome::UnknownSession
             | SendOutcome::NotOpened => EndReason::UnknownSession,
         }
@@ -478,8 +482,10 @@ pub(super) struct Attempts<'a> {
     /// The number of relayed attempts that got no reply in time.
     relay_timeouts: u32,
     precondition: Option<&'a dyn Precondition>,
-    /// When the precondition last held.
+    /// When the last successful check of the precondition began.
     checked_ms: u64,
+    /// Until when that check is valid, if its validity is limited.
+    deadline_ms: Option<u64>,
 }
 
 impl<'a> Attempts<'a> {
@@ -493,8 +499,15 @@ impl<'a> Attempts<'a> {
 
     fn check_precondition(&mut self) -> Result<(), FsError> {
         if let Some(precondition) = self.precondition {
+            let began_ms = now_ms();
+            // A lock that is lost after this call fails the check.
+            let validity = self
+                .effect
+                .filter(|it| it.is_change())
+                .and_then(|_| precondition.validity());
             precondition.check()?;
-            self.checked_ms = now_ms();
+            self.checked_ms = began_ms;
+            self.deadline_ms = validity.map(|it| began_ms.saturating_add(it.as_millis() as u64));
         }
         Ok(())
     }
@@ -509,18 +522,42 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// Makes one attempt on `connection`.
+    /// Makes one attempt on `connection`, and confirms it if the primary finds it late. The outer error
+    /// is that of the precondition.
     fn send(
         &mut self,
         connection: &mut Connection,
-        (request, payload): (&Request, &[u8]),
+        (request, payload): (&mut Request, &[u8]),
         should_cancel: &dyn Fn() -> bool,
-    ) -> Result<(Reply, Bytes), ConnectionError> {
+    ) -> Result<Result<(Reply, Bytes), ConnectionError>, FsError> {
         connection.scale_relay_timeout(self.relay_timeouts);
-        let outcome = connection.exchange(request, &[payload], should_cancel);
+        let mut outcome = self.transmit(connection, (request, payload), should_cancel);
+        for _ in 0..CONFIRMATIONS_MAX {
+            match &outcome {
+                Ok((reply, _)) if reply.is_late => self.outcome_unknown |= !reply.untouched,
+                Ok(_) | Err(_) => break,
+            }
+            self.check_precondition()?;
+            request.reuses_payload = true;
+            outcome = self.transmit(connection, (request, &[]), should_cancel);
+            request.reuses_payload = false;
+        }
         if connection.is_relayed() && matches!(outcome, Err(ConnectionError::Cancelled { .. })) {
             self.relay_timeouts = self.relay_timeouts.saturating_add(1);
         }
+        Ok(outcome)
+    }
+
+    fn transmit(
+        &self,
+        connection: &mut Connection,
+        (request, payload): (&mut Request, &[u8]),
+        should_cancel: &dyn Fn() -> bool,
+    ) -> Result<(Reply, Bytes), ConnectionError> {
+        let deadline = self.deadline_ms.and_then(|it| connection.time_at_brick(it));
+        request.deadline_ms = deadline.map_or(0, NonZeroU64::get);
+        let outcome = connection.exchange(request, &[payload], should_cancel);
+        request.again = true;
         outcome
     }
 

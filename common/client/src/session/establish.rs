@@ -7,7 +7,10 @@ use std::time::Duration;
 
 use mortar_common::{FsError, ProjectId};
 use mortar_proto::INTER_SET_MOUNT_POINT;
-use mortar_proto::data::{Caller, KeepAlive, Op, Request, Result as OpResult, SessionOpen, op};
+use mortar_proto::data::{
+    BrokenLocks, Caller, HeldLock, KeepAlive, Op, Request, Result as OpResult, SessionOpen, op,
+    result,
+};
 
 use super::call::{Attempts, EndReason, SendOutcome, assign_session_and_slot};
 use super::incarnation::SessionIncarnation;
@@ -18,6 +21,8 @@ use super::{MountInfo, OPEN_ATTEMPT_TIMEOUT, Session, WaitPolicy};
 const RENEWAL_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// An attempt to open a session fails at once if the view lacks its replica set.
 const OPEN_RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// How often one attempt to resume is repeated because more locks have been broken.
+const RESUME_ROUNDS_MAX: u32 = 4;
 
 impl Session {
     /// Opens the session at the primary under a new session id, and re-registers the client's open
@@ -113,7 +118,7 @@ impl Session {
                 Ok(Some(answer.results))
             }
             Ok(SendOutcome::NotOpened) => Ok(None),
-            Ok(SendOutcome::Expired | SendOutcome::UnknownSession | SendOutcome::Silent(_)) => {
+            Ok(SendOutcome::Expired | SendOutcome::UnknownSession | SendOutcome::Silent(..)) => {
                 Err("the primary reports the newly opened session as expired or unknown".to_owned())
             }
             Err(error) => Err(waiting.last_error().unwrap_or_else(|| error.to_string())),
@@ -148,7 +153,7 @@ impl Session {
             (callback.0)(&lost.files);
         }
         match end {
-            EndReason::Expired => self.report_timeout(),
+            EndReason::Expired => self.report_timeout(None),
             EndReason::UnknownSession => self.caches.reset_loss_check(old.number()),
         }
         let incarnation = self.establish(waiting).map_err(|problem| {
@@ -199,31 +204,63 @@ impl Session {
         }
         self.lease_cache().reset(mortar_sys::now_ms());
         self.opens_confirmed_in.store(0, Ordering::Release);
-        self.report_timeout();
-        let resume = op::Op::Keepalive(KeepAlive {
-            resume: true,
-            locked_in: incarnation.locked_in(),
-            ..KeepAlive::default()
-        });
-        let mut request = Request {
-            session: incarnation.id(),
-            silences,
-            caller: Some(Caller::default()),
-            ops: vec![Op { op: Some(resume) }],
-            ..Request::default()
-        };
-        let progress = (&mut Attempts::default(), &mut BrickSearch::default());
-        if let SendOutcome::Replied(_) =
-            self.send_until_processed(incarnation, &mut request, &[], progress, waiting)?
-        {
-            // Another set may have given away a lock that protects data in this one.
-            self.mount.open_table.suspect_lock_holders(|_| true);
-            self.resumed_ms
-                .store(mortar_sys::now_ms(), Ordering::Release);
-            incarnation.set_silences(silences);
-            tracing::info!(set = self.set.0, "resumed the session after a timeout");
+        let began_ms = mortar_sys::now_ms();
+        let unheard_ms = self.route.primary_and_silence().1;
+        let mut fenced = Vec::new();
+        for _ in 0..RESUME_ROUNDS_MAX {
+            let mut request = resume_request(incarnation, silences, &fenced);
+            let progress = (&mut Attempts::default(), &mut BrickSearch::default());
+            match self.send_until_processed(incarnation, &mut request, &[], progress, waiting)? {
+                SendOutcome::Replied(reply) => {
+                    // This host's clock misses a paused VM and a predecessor of this process. The
+                    // primary's misses the time in which it did not serve.
+                    let own_ms = unheard_ms.saturating_add(mortar_sys::now_ms() - began_ms);
+                    let outage_ms = match reply.results.first().and_then(|it| it.ok.as_ref()) {
+                        _ if mortar_sys::is_planted("time-outages-locally") => Some(own_ms),
+                        Some(result::Ok::Count(reported_ms)) => Some(own_ms.max(*reported_ms)),
+                        _ => None,
+                    };
+                    self.report_timeout(outage_ms.map(Duration::from_millis));
+                    self.finish_resume(incarnation, silences);
+                    break;
+                }
+                SendOutcome::Silent(again, broken) if again == silences => {
+                    self.fence_holders(&broken);
+                    fenced = broken;
+                }
+                SendOutcome::Silent(..)
+                | SendOutcome::Expired
+                | SendOutcome::UnknownSession
+                | SendOutcome::NotOpened => break,
+            }
         }
         Ok(())
+    }
+
+    fn finish_resume(&self, incarnation: &SessionIncarnation, silences: u64) {
+        // Another set may have given away a lock that protects data in this one.
+        self.mount.open_table.suspect_lock_holders(|_| true);
+        self.resumed_ms
+            .store(mortar_sys::now_ms(), Ordering::Release);
+        incarnation.set_silences(silences);
+        tracing::info!(set = self.set.0, "resumed the session after a timeout");
+    }
+
+    /// Fences the holders of the `broken` locks, which the primary has given to other mounts.
+    fn fence_holders(&self, broken: &[HeldLock]) {
+        let lost = self.mount.open_table.lose_broken_locks(broken);
+        if lost.locks == 0 {
+            return;
+        }
+        if let Some(callback) = self.on_lost_locks.get() {
+            (callback.0)(&lost.files);
+        }
+        tracing::warn!(
+            "other mounts have taken over while this client was cut off. {} locks are lost: the locked \
+             files return EIO until they are closed. Until then, all modifications by the processes \
+             that held the locks also fail with EIO",
+            lost.locks
+        );
     }
 
     /// Logs that the session `old` was lost and replaced by `new`. Logs a warning instead of an
@@ -244,6 +281,25 @@ impl Session {
                  modifications by the processes that held the locks also fail with EIO"
             );
         }
+    }
+}
+
+/// Builds the request that resumes a session, whose client has `fenced` the holders of these locks.
+fn resume_request(incarnation: &SessionIncarnation, silences: u64, fenced: &[HeldLock]) -> Request {
+    let resume = op::Op::Keepalive(KeepAlive {
+        resume: true,
+        locked_in: incarnation.locked_in(),
+        fenced: Some(BrokenLocks {
+            locks: fenced.to_vec(),
+        }),
+        ..KeepAlive::default()
+    });
+    Request {
+        session: incarnation.id(),
+        silences,
+        caller: Some(Caller::default()),
+        ops: vec![resume.into()],
+        ..Request::default()
     }
 }
 

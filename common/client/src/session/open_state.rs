@@ -5,6 +5,7 @@
 //! All sessions of a mount share one table, because an open file may migrate to another replica
 //! set (`open_state/homes.rs`).
 
+mod broken_locks;
 mod held_lock;
 mod homes;
 mod restart;
@@ -18,7 +19,7 @@ use std::time::{Duration, Instant};
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid, ProjectId};
 use mortar_proto::data::{LockKind, Op, Open, op};
-use mortar_sys::{HashMap, Mutex, MutexGuard, Signal};
+use mortar_sys::{HashMap, HashSet, Mutex, MutexGuard, Signal};
 
 use super::incarnation::IncarnationNumber;
 use crate::records::{Record, Store};
@@ -61,6 +62,8 @@ pub struct OpenTable {
 struct State {
     store: Store,
     held: HashMap<Gfid, OpenObject>,
+    /// The files in `held` that have locks.
+    locked: HashSet<Gfid>,
     /// The migrations that are announced but not confirmed.
     migrating: HashMap<Gfid, Announcement>,
     /// The number of announcements so far.
@@ -86,6 +89,8 @@ struct OpenObject {
     /// Another open is expected until this time, so the object is not released before.
     open_expected_until: Option<Instant>,
     locks: Vec<HeldLock>,
+    /// When this mount last learned that the locks of each owner were broken.
+    broken_ms: HashMap<(u64, LockKind), u64>,
     /// The quota of the file when it was last reopened at a primary that had lost its open.
     reopened_in: Option<ProjectId>,
 }
@@ -322,8 +327,8 @@ impl OpenState {
     /// Keeps one record per owner, lock kind and file handle.
     ///
     /// # Errors
-    /// [`FsError::Io`] if that session has expired since, or the file has migrated without its locks.
-    /// The lock is then flagged as lost, and its holder is recorded as a [`Suspect`] (a process that
+    /// [`FsError::Io`] if that session has expired since, the lock was broken, or the file has migrated
+    /// without its locks. The lock is then flagged as lost, and its holder is recorded as a [`Suspect`] (a process that
     /// may have lost a lock).
     pub fn lock_granted(
         &self,
@@ -340,13 +345,19 @@ impl OpenState {
             self.table.suspects.lose(&lock);
             return Err(FsError::Io);
         }
+        // Its record is kept, because the primary may have granted it again.
+        let is_broken = held.is_some_and(|it| it.was_broken(&lock));
+        if is_broken {
+            self.table.suspects.lose(&lock);
+        }
+        state.locked.insert(gfid);
         let locks = &mut state.entry(gfid, self.set).locks;
         if !locks.iter().any(|have| {
             have.is_of(lock.holder.owner, lock.kind) && have.holder.handle == lock.holder.handle
         }) {
             locks.push(lock);
         }
-        Ok(())
+        (!is_broken).then_some(()).ok_or(FsError::Io)
     }
 
     /// Returns whether `owner` holds a lock of type `kind` on `gfid`.
@@ -394,7 +405,10 @@ impl OpenState {
         state.lost.insert(self.set, incarnation);
         let mut lost = LostLockSummary::default();
         let State {
-            held, migrating, ..
+            held,
+            migrating,
+            locked,
+            ..
         } = &mut *state;
         for (gfid, held) in held {
             for lock in &held.locks {
@@ -405,6 +419,7 @@ impl OpenState {
             }
             if !held.locks.is_empty() {
                 lost.files.push(*gfid);
+                locked.remove(gfid);
             }
             for lock in held.locks.drain(..) {
                 self.table.suspects.lose(&lock);
@@ -457,6 +472,9 @@ impl OpenState {
         };
         let (taken, kept) = std::mem::take(&mut held.locks).into_iter().partition(of);
         held.locks = kept;
+        if held.locks.is_empty() {
+            state.locked.remove(&gfid);
+        }
         taken
     }
 
@@ -486,6 +504,11 @@ impl OpenTable {
             .filter(|it| is_selected(it.set))
             .flat_map(|it| &it.locks)
             .for_each(|lock| self.suspects.add(lock));
+    }
+
+    /// Returns whether the mount may hold a file lock.
+    pub fn has_locks(&self) -> bool {
+        !self.lock().locked.is_empty()
     }
 
     /// Returns the holders of the locks in the replica sets `sets`.

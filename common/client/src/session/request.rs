@@ -1,7 +1,7 @@
 //! A request to a replica set, and its reply.
 
 use std::fmt;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use mortar_common::FsError;
@@ -53,6 +53,10 @@ pub trait Precondition: fmt::Debug + Sync {
 
     /// Returns the service locks under which the call makes its change. The primary checks those.
     fn claims(&self) -> Vec<ClaimRef>;
+
+    /// Returns for how long after a check the change may still be ordered, if the condition can end without
+    /// the knowledge of the change's primary.
+    fn validity(&self) -> Option<Duration>;
 }
 
 /// A request to send: a list of operations and the data of its writes.

@@ -13,6 +13,7 @@ use mortar_proto::delegation::BATCH_ENTRIES_MAX;
 use mortar_proto::mount::Backlog;
 
 use super::prediction::Prediction;
+use crate::fs::locking::buffer_writers::Writers;
 
 /// Callers block while the log has more than this.
 const ENTRIES_MAX: usize = 2 * BATCH_ENTRIES_MAX;
@@ -51,6 +52,7 @@ pub struct Batch {
     pub logged: Vec<Logged>,
     pub data: Vec<Vec<u8>>,
     pub since_ms: u64,
+    pub writers: Writers,
 }
 
 /// Entries are numbered from 1.
@@ -69,6 +71,8 @@ pub struct Entries {
     last_time_ns: i128,
     /// Makes a successor of this process report the loss.
     backlog: Record,
+    /// The processes that have logged a change since the queue was last empty.
+    pub writers: Writers,
 }
 
 impl Entry {
@@ -255,6 +259,7 @@ impl Entries {
         let count = (self.queue.len() - usize::from(keeps_last)).clamp(1, BATCH_ENTRIES_MAX);
         let mut batch = Batch {
             since_ms: self.queue.front()?.since_ms,
+            writers: self.writers,
             ..Batch::default()
         };
         for entry in self.queue.range_mut(..count) {
@@ -286,7 +291,10 @@ impl Entries {
         (self.bytes, self.retired_ms) = (self.bytes - std::mem::take(&mut self.sent_bytes), now_ms);
         match self.queue.front() {
             Some(oldest) => self.backlog.set(&oldest.place),
-            None => self.backlog.clear(),
+            None => {
+                self.backlog.clear();
+                self.writers = Writers::default();
+            }
         }
         self.retired
     }

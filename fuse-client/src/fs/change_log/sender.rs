@@ -132,6 +132,7 @@ impl Fs {
             needs: NeededLocks::ForBuffer(
                 batch.logged[0].directory.unwrap_or_default(),
                 batch.since_ms,
+                &batch.writers,
             ),
         };
         let payload = batch.data.concat();

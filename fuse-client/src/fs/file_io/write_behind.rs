@@ -144,6 +144,7 @@ impl Fs {
         if self.has_unsent_entries(&session) {
             return Ok(false);
         }
+        let writer = self.origin_of(caller).process;
         let mut state = buffers.lock();
         loop {
             // A loss is recorded before its log or buffer becomes empty.
@@ -159,6 +160,7 @@ impl Fs {
                 buffers.due.notify_one();
             }
             if is_added {
+                buffer.record_writer(writer, now_ms);
                 return Ok(true);
             }
             // This ends when the batch is taken or overdue.

@@ -13,7 +13,7 @@ use mortar_client::session::open_state::HeldLock;
 use mortar_client::session::{Idempotency, Session, has_pending_signal};
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{
-    Caller, ClaimRef, GetLock, Lock, LockKind, LockType, ReleaseOwner, SetLock, op, result,
+    Caller, GetLock, Lock, LockKind, LockType, ReleaseOwner, SetLock, op, result,
 };
 
 use crate::cache::{NodeId, PageCacheState};
@@ -257,6 +257,7 @@ impl Fs {
             process: request.pid,
             requested_ms: mortar_sys::now_ms(),
             is_flock: request.kind == LockKind::LockFlock,
+            is_in_service: self.is_lock_of_service(caller, &file),
         };
         let held = HeldLock::new(
             self.store(),
@@ -266,8 +267,7 @@ impl Fs {
             file.locks_lost.clone(),
         );
         let incarnation = session.incarnation_number();
-        let claim = self.claim_of_lock(caller, &file);
-        let ops = vec![set_lock_op(file.gfid, request, claim, wait)];
+        let ops = vec![set_lock_op(file.gfid, request, wait)];
         let outcome = self.send_ops_for_files(&[&file], caller, ops, &[], Idempotency::Repeatable);
         if outcome
             .as_ref()
@@ -320,7 +320,7 @@ impl Fs {
             true => opens.take_locks_of(file.gfid, request.owner, request.kind),
             false => Vec::new(),
         };
-        let ops = vec![set_lock_op(file.gfid, request, None, Duration::ZERO)];
+        let ops = vec![set_lock_op(file.gfid, request, Duration::ZERO)];
         let reply = self.send_ops_for_files(&[file], caller, ops, &[], Idempotency::Repeatable);
         let outcome = reply.and_then(|mut reply| reply.take(0));
         if outcome.is_err() {
@@ -375,18 +375,10 @@ enum LockOutcome {
     PagesStale { data_counter: u64 },
 }
 
-fn set_lock_op(
-    gfid: Gfid,
-    request: &LockRequest,
-    claim: Option<ClaimRef>,
-    wait: Duration,
-) -> op::Op {
+fn set_lock_op(gfid: Gfid, request: &LockRequest, wait: Duration) -> op::Op {
     op::Op::Setlock(SetLock {
         gfid: Some(gfid),
-        lock: Some(Lock {
-            claim,
-            ..lock_of(request)
-        }),
+        lock: Some(lock_of(request)),
         wait_ms: wait.as_millis() as u32,
     })
 }
@@ -431,6 +423,5 @@ fn lock_of(request: &LockRequest) -> Lock {
         handle: request.handle,
         session: 0,
         may_be_flock: request.may_be_flock,
-        claim: None,
     }
 }

@@ -14,9 +14,14 @@ use mortar_common::FsError;
 use mortar_proto::data::{Caller, ClaimRef, op};
 use mortar_proto::mount::Holder;
 
+use super::buffer_writers::Writers;
 use super::processes::{has_descriptor_of, is_thread_of, lineage_of, started_after};
 use crate::fs::file_io::handles::{File, OpenPurpose};
 use crate::fs::{Fs, FsResult};
+
+/// How long after its check a change may be ordered. With the time until a session is in doubt and
+/// [`RECHECK_AFTER_MS`], that stays below the session timeout.
+const CHECK_VALIDITY: Duration = Duration::from_millis(4_500);
 
 /// The locks that a request depends on.
 #[derive(Clone, Copy, Debug)]
@@ -28,9 +33,9 @@ pub(in crate::fs) enum NeededLocks<'a> {
     /// For the writeback of a file with these handles: their locks, and those of every process that
     /// may have mapped the file. The kernel does not tell which one has dirtied a page.
     ForPages(&'a [&'a File]),
-    /// For writes to this file that were buffered at this time. Their process may be gone, so they
-    /// need all locks of the mount, if they are late.
-    ForBuffer(mortar_common::Gfid, u64),
+    /// For writes to this file that were buffered at this time by these processes. If they are late, they
+    /// wait for all locks of the mount, and need those that the processes may have held.
+    ForBuffer(mortar_common::Gfid, u64, &'a Writers),
 }
 
 impl<'a> NeededLocks<'a> {
@@ -76,7 +81,9 @@ impl Precondition for Fence<'_> {
         self.needs.check_handles(self.fs)?;
         match self.needs {
             NeededLocks::OfHandles(_) => Ok(()),
-            NeededLocks::ForBuffer(file, since_ms) => self.fs.check_buffer_locks(file, since_ms),
+            NeededLocks::ForBuffer(file, since_ms, writers) => {
+                self.fs.check_buffer_locks(file, since_ms, writers)
+            }
             NeededLocks::ForPages(files) => {
                 mappable(files).try_for_each(|it| self.fs.check_mapping(self.caller, it))
             }
@@ -103,6 +110,12 @@ impl Precondition for Fence<'_> {
         claims.dedup();
         claims
     }
+
+    /// A primary knows when a lock in its own replica set may have ended.
+    fn validity(&self) -> Option<Duration> {
+        let router = &self.fs.router;
+        (router.open_table().has_locks() && router.sessions().len() > 1).then_some(CHECK_VALIDITY)
+    }
 }
 
 impl Fs {
@@ -116,7 +129,12 @@ impl Fs {
         .and(file.check_locks())
     }
 
-    fn check_buffer_locks(&self, file: mortar_common::Gfid, since_ms: u64) -> FsResult<()> {
+    fn check_buffer_locks(
+        &self,
+        file: mortar_common::Gfid,
+        since_ms: u64,
+        writers: &Writers,
+    ) -> FsResult<()> {
         let has_resumed = self.session_of(file)?.has_resumed_since(since_ms);
         if !has_resumed && mortar_sys::now_ms() < since_ms + RECHECK_AFTER_MS {
             return Ok(());
@@ -136,7 +154,7 @@ impl Fs {
                 reply.take(0).map_err(|_| FsError::Io)?;
             }
         }
-        (!suspects.has_loss_since(since_ms))
+        (!suspects.has_loss_since(since_ms, |it| self.may_have_relied_on(writers, it)))
             .then_some(())
             .ok_or(FsError::Io)
     }
@@ -146,7 +164,7 @@ impl Fs {
         // A lock that is lost meanwhile moves from the first list to the second.
         for holder in self.router.lock_holders_in_doubt() {
             if let Ok(file) = self.handles.file(holder.handle)
-                && (has_taken(thread, &holder) || self.has_inherited(thread, &holder, &file))
+                && (has_taken(thread, &holder) || self.has_inherited(thread, &file))
             {
                 self.confirm_unless_closed(caller, &holder, &file)?;
             }
@@ -156,8 +174,7 @@ impl Fs {
             if let Ok(file) = self.handles.file(suspect.holder.handle) {
                 // The search for a descriptor is too slow for an entry that may stay for long.
                 let is_holder = has_taken(thread, &suspect.holder)
-                    || file.check_locks().is_err()
-                        && self.has_inherited(thread, &suspect.holder, &file);
+                    || file.check_locks().is_err() && self.has_inherited(thread, &file);
                 if !is_holder {
                     continue;
                 }
@@ -178,12 +195,13 @@ impl Fs {
         })
     }
 
-    /// Returns whether `thread` shares the flock of `holder` on `file`, as a command under flock(1) does.
+    /// Returns whether `thread` shares the descriptor of the lock of `holder` on `file`, as a command under
+    /// flock(1) does. That holds for POSIX locks too, because the kernel sends an OFD lock as one of those.
     ///
     /// `/proc` shows to which file a descriptor refers, but not to which of its handles. So only the handles of
     /// the nearest ancestor that has opened the file count, and a process that may have another one is spared.
-    fn has_inherited(&self, thread: u32, holder: &Holder, file: &File) -> bool {
-        if !holder.is_flock || !self.callers.are_visible() {
+    fn has_inherited(&self, thread: u32, file: &File) -> bool {
+        if !self.callers.are_visible() {
             return false;
         }
         let all = self.handles.files_of(file.gfid);

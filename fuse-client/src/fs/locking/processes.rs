@@ -13,6 +13,8 @@ pub(super) struct Status {
     /// 0 at the top of the PID namespace.
     pub parent: u32,
     pub name: String,
+    /// Whether it has given up its descriptors.
+    pub is_exiting: bool,
 }
 
 impl Status {
@@ -24,6 +26,7 @@ impl Status {
             process: field("Tgid:")?.parse().ok()?,
             parent: field("PPid:")?.parse().ok()?,
             name: field("Name:")?.to_owned(),
+            is_exiting: field("FDSize:") == Some("0"),
         })
     }
 }

@@ -5,7 +5,7 @@
 
 use std::sync::OnceLock;
 
-use mortar_proto::claims::SUPERVISOR_NAME;
+use mortar_proto::claims::{Fencing, SUPERVISOR_NAME};
 use mortar_proto::data::{Caller, ClaimRef};
 use mortar_sys::{HashMap, Mutex, now_ms};
 
@@ -115,21 +115,27 @@ impl Fs {
         !self.origin_of(caller).claims.is_empty()
     }
 
-    /// Returns the innermost service lock that fences all holders of a lock that `caller` takes through `file`.
+    /// Returns whether all holders of a lock that `caller` takes through `file` run under a service lock.
     /// A descriptor that was opened outside the service may be shared with other programs.
-    pub(super) fn claim_of_lock(&self, caller: Caller, file: &File) -> Option<ClaimRef> {
-        let claim = self.origin_of(caller).claims.pop()?;
-        let of_opener = match file.is_writable {
-            true => file.claims.clone(),
-            false => {
-                self.origin_of(Caller {
-                    pid: file.opener?,
-                    ..caller
-                })
-                .claims
-            }
+    pub(super) fn is_lock_of_service(&self, caller: Caller, file: &File) -> bool {
+        let is_opened_in_service = || match file.is_writable {
+            true => !file.claims.is_empty(),
+            false => file
+                .opener
+                .is_some_and(|pid| self.is_under_service_lock(Caller { pid, ..caller })),
         };
-        of_opener.contains(&claim).then_some(claim)
+        self.is_under_service_lock(caller) && is_opened_in_service()
+    }
+
+    /// Returns whether a service that `caller` starts under a lock of `pool` would be fenced.
+    pub(in crate::fs) fn fencing_of(&self, caller: Caller, pool: u64) -> Fencing {
+        if pool != self.router.pool() {
+            Fencing::Foreign
+        } else if self.callers.are_visible() && Status::of(caller.pid).is_some() {
+            Fencing::Effective
+        } else {
+            Fencing::Hidden
+        }
     }
 
     /// Returns whether the kernel may still write back pages that were dirtied under `claim`.

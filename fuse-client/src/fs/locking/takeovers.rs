@@ -41,6 +41,11 @@ impl Precondition for UntilTakeover<'_> {
     fn claims(&self) -> Vec<ClaimRef> {
         self.fence.claims()
     }
+
+    fn validity(&self) -> Option<Duration> {
+        let limits = [self.fence.validity(), self.fence.fs.settings.takeover_after];
+        limits.into_iter().flatten().min()
+    }
 }
 
 impl Fs {
@@ -48,9 +53,11 @@ impl Fs {
         self.takeovers.load(Ordering::SeqCst)
     }
 
-    /// Fences the present writers if a session has timed out in an `outage` that is long enough for a takeover.
-    pub(in crate::fs) fn fence_after_outage(&self, outage: Duration) {
-        if self.settings.takeover_after.is_none_or(|it| outage < it) {
+    /// Fences the present writers if a session has timed out in an `outage` that is long enough for a takeover,
+    /// or whose length is unknown.
+    pub(in crate::fs) fn fence_after_outage(&self, outage: Option<Duration>) {
+        let is_short = |limit| outage.is_some_and(|it| it < limit);
+        if self.settings.takeover_after.is_none_or(is_short) {
             return;
         }
         self.takeovers.fetch_add(1, Ordering::SeqCst);
@@ -63,9 +70,12 @@ impl Fs {
             self.invalidate_after_lock_loss(&[file.gfid]);
         }
         tracing::warn!(
-            "this mount was cut off for {} s, so another host may have taken over (x-mortar.takeover-after). \
+            "this mount was cut off for {}, so another host may have taken over (x-mortar.takeover-after). \
              Its blocked changes fail with EIO, and so do {} descriptors that are open for writing",
-            outage.as_secs(),
+            outage.map_or_else(
+                || "an unknown time".to_owned(),
+                |it| format!("up to {} s", it.as_secs())
+            ),
             files.len()
         );
     }

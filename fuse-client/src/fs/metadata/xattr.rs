@@ -5,6 +5,7 @@ use mortar_common::labels::is_host_label;
 use mortar_common::name::PATHINFO_XATTR;
 use mortar_common::placement::policy::PlacementPolicy;
 use mortar_common::{FsError, Gfid};
+use mortar_proto::claims::Fencing;
 use mortar_proto::data::{
     Caller, ClaimRef, GetXattr, ListXattr, Presence, RemoveXattr, SetXattr, op, result,
 };
@@ -66,6 +67,10 @@ impl Fs {
         if let Some(claim) = ClaimRef::from_xattr(name) {
             let value = self.may_have_pages_of(claim).then(Bytes::new);
             return fit_to_buffer(value.ok_or(FsError::NoAttribute)?, buffer_size);
+        }
+        if let Some(pool) = Fencing::pool_of_xattr(name) {
+            let value = Bytes::from_static(self.fencing_of(caller, pool).to_value());
+            return fit_to_buffer(value, buffer_size);
         }
         let kind = presence_of(name)?;
         let attrs = self.cached_attrs(node, gfid).map(|(attrs, _)| attrs);

@@ -28,7 +28,7 @@ impl Durability {
     pub fn of(flags: MountFlags) -> Self {
         if flags.contains(MountFlags::SYNCHRONOUS) {
             Durability::All
-        } else if flags.contains(MountFlags::DIRSYNC) {
+        } else if flags.contains(MountFlags::DIRSYNC) && !mortar_sys::is_planted("ignore-dirsync") {
             Durability::Names
         } else {
             Durability::OnRequest

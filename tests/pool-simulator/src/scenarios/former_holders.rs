@@ -11,12 +11,14 @@ use mortar_proto::control::claims_client::ClaimsClient;
 use mortar_proto::data::{ClaimRef, LockKind, LockType};
 use mortar_proto::registry::Claim;
 
+use super::change_logs::take;
 use super::sessions::during;
+use super::silent_sessions::fail_over_twice;
 use super::{BUFFERING, SPREAD, assert_fails, scenarios};
 use crate::faults::{both_ways, isolate};
 use crate::kernel::{App, File};
 use crate::os::Host;
-use crate::os::network::{address_of, slow_down_link};
+use crate::os::network::{Cut, address_of, slow_down_link};
 use crate::os::scheduler::{Process, now, sleep};
 use crate::plan::{CLIENTS, FULL, PEERS, Part, WRITE_BEHIND};
 use crate::pool::{KEY_DIR, eventually};
@@ -29,6 +31,14 @@ scenarios! {
     a_blocked_write_is_not_repeated_after_a_takeover_in_another_set { sets: 2, replicas: 1, parts: &[SPREAD] }
     a_write_in_a_send_buffer_does_not_outlive_its_lock { sets: 2, replicas: 1, parts: &[SPREAD] }
     a_write_in_a_send_buffer_does_not_outlive_its_lock as with_relays { sets: 2, parts: &[SPREAD] }
+    a_takeover_spares_the_other_programs_of_a_silent_mount { parts: BUFFERING }
+    a_takeover_spares_the_log_of_another_program { parts: BUFFERING, mount_options: FULL }
+    a_broken_lock_is_reported_after_failovers {}
+    a_lock_that_is_broken_before_its_grant_arrives_is_lost { replicas: 1 }
+    a_frozen_primary_stores_nothing_after_a_takeover_in_another_set { sets: 2, replicas: 1, parts: &[SPREAD] }
+    a_frozen_primary_stores_nothing_after_a_takeover_in_another_set as buffered { sets: 2, replicas: 1, parts: &[SPREAD, Part::VolumeOption(WRITE_BEHIND)] }
+    a_late_write_is_confirmed_while_its_lock_is_held { sets: 2, replicas: 1, parts: &[SPREAD] }
+    an_outage_counts_across_a_restart_of_the_client { mount_options: "x-mortar.takeover-after=30" }
     a_long_outage_fences_the_writers_of_a_replaceable_mount { mount_options: "x-mortar.takeover-after=30" }
     a_mapped_page_of_another_file_ends_with_the_lock {}
     a_blocked_truncation_spares_the_file_that_has_been_renamed {}
@@ -71,11 +81,10 @@ fn a_buffered_write_does_not_follow_its_unlock(world: &World, _: &mut Random) {
     ];
     for kind in [LockKind::LockPosix, LockKind::LockFlock] {
         for release in releases {
-            let (locked, data) = (lock(&app, &lock_path, kind), open(&app, &path));
-            (0..3).for_each(|_| data.write(0, b"old").and_then(|()| data.fsync()).unwrap());
-            let (cut, began) = (isolate(CLIENTS[0]), now());
-            data.write(0, b"new").unwrap();
-            assert!(now() - began < SECOND, "the write is not buffered");
+            let locked = lock(&app, &lock_path, kind);
+            let data = open_for_buffering(&app, &path);
+            let cut = isolate(CLIENTS[0]);
+            at_once(|| data.write(0, b"new").unwrap());
             std::thread::scope(|scope| {
                 scope.spawn(move || release(locked, kind));
                 let _locked = lock(&rival, &lock_path, kind);
@@ -158,6 +167,155 @@ fn a_write_in_a_send_buffer_does_not_outlive_its_lock(world: &World, _: &mut Ran
         drop(locked);
         sleep(5 * SECOND);
     }
+}
+
+/// Opens `path` with the content `old`, so that the next write is buffered.
+fn open_for_buffering(app: &App, path: &str) -> File {
+    let file = open(app, path);
+    (0..3).for_each(|_| file.write(0, b"old").and_then(|()| file.fsync()).unwrap());
+    file
+}
+
+/// Runs `change`, which must not wait for a primary.
+fn at_once(change: impl FnOnce()) {
+    let began = now();
+    change();
+    assert!(now() - began < SECOND, "the change is not buffered");
+}
+
+fn a_takeover_spares_the_other_programs_of_a_silent_mount(world: &World, _: &mut Random) {
+    let [holder, rival, _] = world.apps();
+    let neighbour = holder.fork();
+    for kind in [LockKind::LockPosix, LockKind::LockFlock] {
+        let contested = lock(&holder, "/top/contested", kind);
+        let kept = lock(&neighbour, "/top/kept", kind);
+        let unnamed = open(&neighbour, "/top/unnamed");
+        unnamed.write(0, b"kept").unwrap();
+        neighbour.remove("/top/unnamed").unwrap();
+        let paths = ["/top/of-holder", "/top/of-neighbour"];
+        let files = [(&holder, paths[0]), (&neighbour, paths[1])];
+        let [lost, spared] = files.map(|it| open_for_buffering(it.0, it.1));
+
+        let cut = isolate(CLIENTS[0]);
+        for file in [&lost, &spared] {
+            at_once(|| file.write(0, b"new").unwrap());
+        }
+        let successor = lock(&rival, "/top/contested", kind);
+        sleep(OUTAGE);
+        drop(cut);
+        spared.fsync().unwrap();
+        assert_fails(lost.fsync(), FsError::Io);
+        assert_fails(contested.write(0, b"late"), FsError::Io);
+        assert_fails(holder.remove(paths[1]), FsError::Io);
+        assert_eq!(paths.map(|it| rival.load(it).unwrap()), [b"old", b"new"]);
+        assert_eq!(unnamed.read().unwrap(), b"kept");
+        kept.write(0, b"kept").unwrap();
+        during(|| lock(&rival, "/top/kept", kind), || kept.close().unwrap());
+        drop((contested, successor, lost, spared));
+        sleep(OUTAGE);
+    }
+}
+
+fn a_takeover_spares_the_log_of_another_program(world: &World, _: &mut Random) {
+    let [holder, rival, _] = world.apps();
+    rival.mkdir("/top/own").unwrap();
+    let successor = open(&rival, "/top/lock");
+    let contested = lock(&holder, "/top/lock", LockKind::LockFlock);
+    let neighbour = holder.fork();
+    take(&neighbour, "/top/own");
+    let cut = isolate(CLIENTS[0]);
+    at_once(|| neighbour.store("/top/own/logged", b"kept").unwrap());
+    successor
+        .lock_as(LockKind::LockFlock, LockType::LockWrite)
+        .unwrap();
+    drop(cut);
+    neighbour.fsync_dir("/top/own").unwrap();
+    assert_eq!(rival.load("/top/own/logged").unwrap(), b"kept");
+    assert_fails(contested.write(0, b"late"), FsError::Io);
+}
+
+fn a_broken_lock_is_reported_after_failovers(world: &World, _: &mut Random) {
+    let [holder, rival, _] = world.apps();
+    let contested = lock(&holder, "/top/contested", LockKind::LockPosix);
+    let kept = lock(&holder.fork(), "/top/kept", LockKind::LockPosix);
+    let cut = isolate(CLIENTS[0]);
+    let write = during(
+        || contested.write(0, b"late"),
+        || {
+            drop(lock(&rival, "/top/contested", LockKind::LockPosix));
+            fail_over_twice(world);
+            drop(cut);
+        },
+    );
+    assert_fails(write, FsError::Io);
+    assert_eq!(rival.load("/top/contested").unwrap(), b"");
+    kept.write(0, b"kept").unwrap();
+}
+
+fn a_lock_that_is_broken_before_its_grant_arrives_is_lost(world: &World, _: &mut Random) {
+    let [holder, rival, _] = world.apps();
+    let file = open(&holder, "/top/lock");
+    // This opens the connection.
+    file.set_mode(0o600).unwrap();
+    let lost_replies = Cut::new(PEERS.map(|it| (it, CLIENTS[0])));
+    let mut successor = None;
+    let grant = during(
+        || file.lock(LockType::LockWrite),
+        || {
+            let _cuts = [lost_replies, isolate(CLIENTS[0])];
+            successor = Some(lock(&rival, "/top/lock", LockKind::LockPosix));
+            sleep(OUTAGE);
+        },
+    );
+    assert_fails(grant, FsError::Io);
+    assert_fails(file.write(0, b"late"), FsError::Io);
+}
+
+/// The write is in the socket of the data's primary when its mount is cut off.
+fn a_frozen_primary_stores_nothing_after_a_takeover_in_another_set(world: &World, _: &mut Random) {
+    let ([app, rival, _], (lock_path, path)) = (world.apps(), files_in_two_sets(world));
+    let _locked = lock(&app, &lock_path, LockKind::LockPosix);
+    let data = open_for_buffering(&app, &path);
+    let primary = world.pool.process(world.pool.primary_of(1));
+    primary.stop();
+    let write = during(
+        || data.write(0, b"new").and_then(|()| data.fsync()),
+        || {
+            let _cut = isolate(CLIENTS[0]);
+            let _successor = lock(&rival, &lock_path, LockKind::LockPosix);
+            primary.resume();
+            sleep(OUTAGE);
+        },
+    );
+    assert_eq!(rival.load(&path).unwrap(), b"old");
+    assert_fails(write, FsError::Io);
+}
+
+fn a_late_write_is_confirmed_while_its_lock_is_held(world: &World, _: &mut Random) {
+    let ([app, other, _], (lock_path, path)) = (world.apps(), files_in_two_sets(world));
+    let _locked = lock(&app, &lock_path, LockKind::LockPosix);
+    let log = app.open(&path, O_RDWR | libc::O_APPEND).unwrap();
+    log.write(0, b", early").unwrap();
+    let primary = world.pool.process(world.pool.primary_of(1));
+    primary.stop();
+    let thaw = || {
+        sleep(6 * SECOND);
+        primary.resume();
+    };
+    during(|| log.write(0, b", late"), thaw).unwrap();
+    assert_eq!(other.load(&path).unwrap(), b"old, early, late");
+}
+
+fn an_outage_counts_across_a_restart_of_the_client(world: &World, _: &mut Random) {
+    let [app, other, _] = world.apps();
+    app.mount.allow_kills();
+    let log = open(&app, "/top/log");
+    log.write(0, b"old").unwrap();
+    app.mount.kill_client();
+    sleep(3 * OUTAGE);
+    app.mount.restart_client();
+    assert_fails(log.write(0, b"bad"), FsError::Io);
+    assert_eq!(other.load("/top/log").unwrap(), b"old");
 }
 
 fn a_long_outage_fences_the_writers_of_a_replaceable_mount(world: &World, _: &mut Random) {
@@ -302,7 +460,8 @@ fn a_former_service_changes_nothing_and_its_neighbours_continue(world: &World, _
         },
     );
     assert_fails(blocked, FsError::Io);
-    assert_fails(mapped.write_back(0, Duration::ZERO), FsError::Io);
+    // The loss of its file lock may have made the kernel write the page back already.
+    drop(mapped.write_back(0, Duration::ZERO));
     app.mkdir("/top/own").unwrap();
     app.store("/top/own/first", b"kept").unwrap();
     assert_fails(service.remove("/top/own/first"), FsError::Io);

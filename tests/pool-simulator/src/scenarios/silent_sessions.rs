@@ -43,7 +43,7 @@ fn while_silent(work: impl FnOnce()) {
 }
 
 /// The second primary has learned of the sessions through a state transfer.
-fn fail_over_twice(world: &World) {
+pub(super) fn fail_over_twice(world: &World) {
     for _ in 0..2 {
         world
             .pool

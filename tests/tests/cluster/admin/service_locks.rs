@@ -190,6 +190,35 @@ fn a_mapped_page_is_stored_after_an_exit_but_not_after_a_takeover() {
 }
 
 #[test]
+fn a_lock_warns_of_the_mounts_that_cannot_fence_its_command() {
+    let (cluster, other_pool) = (Cluster::one_host(), Cluster::one_host());
+    let mount = cluster.mount("client", "gfs01:/v01", "");
+    let foreign = other_pool.mount("client", "gfs01:/v01", "");
+    let dir = cluster.scratch_dir("service");
+    // This client has a PID namespace of its own, as in another container. It ends with that.
+    let script = format!(
+        "unshare --pid --fork --kill-child sh -ec '{} gfs01:/v01 hidden -o log-file=$PWD/log; \
+         touch mounted; until [ -e done ]; do sleep 0.05; done; umount hidden' &
+         until [ -e mounted ]; do sleep 0.05; done
+         {} lock job -- true || :; touch done; wait",
+        program("mount-mortar").display(),
+        program("mortar").display()
+    );
+    let hidden = dir.join("hidden");
+    fs::create_dir(&hidden).unwrap();
+    let output = tests::cluster::run(cluster.host("gfs01").script(&dir, &script), WITHIN);
+    let output = output.combined_output();
+    let warning_of = |point: &Path| {
+        let subject = format!(" {} ", point.display());
+        output.lines().find(|it| it.contains(&subject))
+    };
+    let names = |point, cause| warning_of(point).is_some_and(|it| it.contains(cause));
+    assert!(names(foreign.path(), "in another pool"), "{output}");
+    assert!(names(&hidden, "cannot see this process"), "{output}");
+    assert_eq!(warning_of(mount.path()), None);
+}
+
+#[test]
 fn a_lock_under_nohup_ignores_a_hangup() {
     let cluster = Cluster::one_host();
     let mut command = cluster.host("gfs01").command("nohup");

@@ -110,6 +110,12 @@ fn assert_locks_conflict(other: &Mount) {
     assert_eq!(refused, Err(Errno::AGAIN));
 }
 
+/// A takeover of its locks leaves the rest of a silent session.
+fn shorten_silences(cluster: &Cluster) {
+    let command = format!("volume set {VOLUME} client.silence-timeout 2");
+    cluster.mortar("gfs01", &command).ok();
+}
+
 #[test]
 fn killed_clients_locks_are_released_and_its_orphans_freed() {
     let cluster = Cluster::two_hosts();
@@ -138,6 +144,8 @@ fn killed_clients_locks_are_released_and_its_orphans_freed() {
     assert_eq!(Errno::from_io_error(&dead), Some(Errno::NOTCONN));
     assert!(fs::read(other.join("half")).unwrap() == [b'x'; 1 << 20]);
     assert_eq!(fs::read(other.join("replaced")).unwrap(), b"new");
+    assert!(!unlinked_objects(&cluster.brick("gfs01")).is_empty());
+    shorten_silences(&cluster);
     for brick in ["gfs01", "gfs02"] {
         let brick = cluster.brick(brick);
         wait_until(WITHIN, "the dead client's orphans are freed", || {
@@ -163,6 +171,7 @@ fn new_primary_releases_the_state_of_a_client_killed_with_the_old_one() {
     let other = cluster.mount("client", "gfs02,gfs01:/v01", "");
     let held = open_and_lock_files(&victim);
     assert_locks_conflict(&other);
+    shorten_silences(&cluster);
     let lost = cluster.primary(VOLUME).name.clone();
     let survivor = cluster.backup(VOLUME).name.clone();
     cluster.host(&lost).kill_brickd();

@@ -61,24 +61,35 @@ fn all_io_fails_on_a_descriptor_whose_lock_is_lost() {
     pwrite(&other, b"goes on", 0).unwrap();
 }
 
+/// Takes an OFD lock on the file `lock`, and runs its arguments with the descriptor, as flock(1) does.
+const WITH_OFD_LOCK: &str = "python3 -c 'import fcntl, os, struct, subprocess, sys
+fd = os.open(\"lock\", os.O_RDWR | os.O_CREAT)
+fcntl.fcntl(fd, fcntl.F_OFD_SETLK, struct.pack(\"hhqqi4x\", fcntl.F_WRLCK, 0, 0, 0, 0))
+subprocess.run(sys.argv[1:], pass_fds=[fd])'";
+
 #[test]
-fn a_command_that_has_inherited_a_lost_flock_is_fenced() {
+fn a_command_that_has_inherited_a_lost_lock_is_fenced() {
     let cluster = Cluster::one_host();
     let mount = cluster.mount("client", "gfs01:/v01", "");
     let go = cluster.scratch_dir("signals").join("go");
-    let script = format!(
-        "flock lock sh -c 'touch ready; until [ -e {} ]; do sleep 0.05; done; \
-         mkdir late 2>&1' || :",
-        go.display()
-    );
-    let command = RunningCommand::start(cluster.host("gfs01").script(mount.path(), &script));
-    wait_until(WITHIN, "it has the lock", || mount.join("ready").exists());
+    let commands = [("flock", "flock flocked"), ("ofd", WITH_OFD_LOCK)].map(|(name, locker)| {
+        let script = format!(
+            "{locker} sh -c 'touch {name}; until [ -e {} ]; do sleep 0.05; done; \
+             mkdir late-{name} 2>&1' || :",
+            go.display()
+        );
+        let command = RunningCommand::start(cluster.host("gfs01").script(mount.path(), &script));
+        wait_until(WITHIN, "it has the lock", || mount.join(name).exists());
+        (name, command)
+    });
     cluster.host("gfs01").kill_brickd();
     cluster.host("gfs01").start_brickd();
     // This request starts the new session.
     fs::create_dir(mount.join("unrelated")).unwrap();
     fs::write(go, "").unwrap();
-    let output = command.finish(WITHIN).combined_output();
-    assert!(output.contains("Input/output error"), "{output}");
-    assert!(!mount.join("late").exists());
+    for (name, command) in commands {
+        let output = command.finish(WITHIN).combined_output();
+        assert!(output.contains("Input/output error"), "{name}: {output}");
+        assert!(!mount.join(format!("late-{name}")).exists());
+    }
 }

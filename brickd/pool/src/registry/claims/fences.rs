@@ -114,6 +114,7 @@ impl Inner {
         };
         let calls = peers
             .iter()
+            .filter(|_| !mortar_sys::is_planted("take-over-without-fence"))
             .filter_map(|id| view.peers.get(id))
             .map(|peer| timeout_at(deadline, self.call_until_fenced(peer, successor)));
         let mut all = FenceReply {

@@ -51,12 +51,13 @@ impl EvictedMounts {
 
 /// Returns whether it is no use to wait for the log of `session`.
 pub(super) fn is_unresponsive(state: &SessionTable, session: SessionId) -> bool {
-    state.is_silent(session) || state.log_stall_ms(session, now_ms()) >= FLUSH_WAIT_MAX_MS
+    let is_stalled = state.log_stall_ms(session, now_ms()) >= FLUSH_WAIT_MAX_MS;
+    state.is_silent(session) || is_stalled && !mortar_sys::is_planted("wait-for-stalled-logs")
 }
 
 impl Replica {
     /// Returns `HOST:MOUNTPOINT` of `session`.
-    pub(super) fn mount_name(&self, session: SessionId) -> String {
+    pub(in crate::primary) fn mount_name(&self, session: SessionId) -> String {
         let state = self.lock_session_state().session_state(session);
         state.map_or_else(
             || "an unknown host".to_owned(),

@@ -285,6 +285,12 @@ impl Replica {
     /// the poll times out or the brick shuts down. Its reply carries the latest callback's sequence
     /// number and any notice that an open file is migrating.
     pub(super) fn serve_keepalive(&self, session: SessionId, alive: &KeepAlive) -> data::Result {
+        if alive.resume {
+            return data::Result {
+                ok: Some(data::result::Ok::Count(self.outage_ms(session))),
+                ..Default::default()
+            };
+        }
         if alive.attend_ms == 0 {
             return data::Result::default();
         }

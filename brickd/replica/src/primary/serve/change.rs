@@ -194,7 +194,7 @@ impl Replica {
                     if others.is_none_or(|it| it.replies.is_empty())
                         && !is_planted("order-under-lost-lock")
                     {
-                        operation.check_passes()?;
+                        self.check_in_time(operation)?;
                     }
                     match self.check_quota(&mut admission, &planned, operation, &context) {
                         Ok(Verdict::Admitted) => return self.order_plan(planned, operation, guard),
@@ -207,7 +207,15 @@ impl Replica {
                         Err(error) => return Ok(Attempt::Refused(error.fs_error())),
                     }
                 }
-                Next::Return(attempt) => return Ok(attempt),
+                Next::Return(attempt) => {
+                    // The change would begin in another set.
+                    if matches!(attempt, Attempt::NeedsReply(_))
+                        && others.is_none_or(|it| it.replies.is_empty())
+                    {
+                        self.check_in_time(operation)?;
+                    }
+                    return Ok(attempt);
+                }
                 Next::Acquire(more) => keys = more,
                 Next::Prepare(steps) => {
                     for step in steps {
@@ -221,7 +229,7 @@ impl Replica {
                 }
                 Next::Piece(piece) => {
                     if !is_planted("cut-pieces-under-lost-lock") {
-                        operation.check_passes()?;
+                        self.check_in_time(operation)?;
                     }
                     match self.order_piece(*piece, operation) {
                         Err(ChangeError::Declined(error)) => return Ok(Attempt::Declined(error)),
@@ -272,7 +280,8 @@ impl Replica {
                 (_, Next::Acquire(more)) | (Err(Delay::Keys(more)), _) => keys = keys.union(&more),
                 (Ok(pass), Next::Order(planned))
                     if planned.is_self_contained()
-                        && !self.must_wait_for_writer(&planned, operation) =>
+                        && !self.must_wait_for_writer(&planned, operation)
+                        && self.check_in_time(operation).is_ok() =>
                 {
                     return Some((
                         planned,

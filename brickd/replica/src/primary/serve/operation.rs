@@ -62,19 +62,6 @@ impl<'a> Operation<'a> {
         self.request.logged.get(self.origin.index as usize)
     }
 
-    /// Makes the client repeat the request if a service lock may have ended while the change waited.
-    pub(super) fn check_passes(&self) -> Result<(), NotServed> {
-        if self
-            .passes
-            .iter()
-            .all(|it| it.is_valid(mortar_sys::now_ms()))
-        {
-            return Ok(());
-        }
-        let reason = "the service lock of the caller must be confirmed again";
-        Err(NotServed::not_ready(reason).without_effect())
-    }
-
     /// Returns the conflict keys that are known before planning.
     pub(super) fn keys(&self) -> Keys {
         match self.logged() {

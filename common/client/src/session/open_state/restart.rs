@@ -56,13 +56,16 @@ impl OpenTable {
         }
         for mut lock in self.store.inherit::<mount::Lock>() {
             let (holder, kind) = (lock.holder.unwrap_or_default(), lock.kind());
+            let file = lock.file.unwrap_or_default();
             if let Some(lost) = flag_of(holder.handle)
-                && let Some(held) = self.lock().held.get_mut(&lock.file.unwrap_or_default())
+                && let State { held, locked, .. } = &mut *self.lock()
+                && let Some(held) = held.get_mut(&file)
                 && !held
                     .locks
                     .iter()
                     .any(|it| it.is_of(holder.owner, kind) && it.holder.handle == holder.handle)
             {
+                locked.insert(file);
                 held.locks.push(HeldLock {
                     holder,
                     kind,

@@ -3,7 +3,7 @@
 //! Locks of that session are lost. Locks in other replica sets may be lost too, before their sessions report it.
 //! The mount uses this table to fence the lock holders.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use mortar_sys::Mutex;
@@ -11,6 +11,9 @@ use mortar_sys::Mutex;
 use super::{HeldLock, LostLocks};
 use crate::records::{Record, Store};
 use mortar_proto::mount;
+
+/// Maximum number of losses that are remembered with their holder. An older one counts as everybody's.
+const LOSSES_MAX: usize = 1_024;
 
 /// The holder of a lock that is lost or may be lost.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -36,6 +39,8 @@ pub struct Suspects {
 struct State {
     last_serial: u64,
     by_handle_and_owner: HashMap<(u64, u64), (Suspect, Record)>,
+    /// The holders of lost locks, each with the time of the loss, oldest first.
+    losses: VecDeque<(mount::Holder, u64)>,
 }
 
 impl Suspects {
@@ -57,7 +62,14 @@ impl Suspects {
     /// Fences the holder of `lock`, which is lost.
     pub(super) fn lose(&self, lock: &HeldLock) {
         self.add(lock);
-        self.record_loss();
+        let mut state = self.state.lock();
+        if state.losses.len() == LOSSES_MAX
+            && let Some((_, lost_ms)) = state.losses.pop_front()
+        {
+            self.last_loss_ms.fetch_max(lost_ms, Ordering::AcqRel);
+        }
+        state.losses.push_back((lock.holder, mortar_sys::now_ms()));
+        drop(state);
         self.fence_handle(lock.holder.handle, &lock.lost);
     }
 
@@ -67,15 +79,18 @@ impl Suspects {
         let _ = flag.0.set(self.store.insert(&mount::LostLocks { handle }));
     }
 
-    /// Records that a lock is lost, or can no longer be confirmed.
+    /// Records a loss that concerns every process.
     pub fn record_loss(&self) {
         self.last_loss_ms
             .fetch_max(mortar_sys::now_ms(), Ordering::AcqRel);
     }
 
-    /// Returns whether any lock has been lost since the time `since_ms`.
-    pub fn has_loss_since(&self, since_ms: u64) -> bool {
+    /// Returns whether a loss since the time `since_ms` concerns every process, or a holder that `matters`.
+    pub fn has_loss_since(&self, since_ms: u64, matters: impl Fn(&mount::Holder) -> bool) -> bool {
+        let mut losses = self.state.lock().losses.clone();
+        losses.retain(|it| it.1 >= since_ms);
         self.last_loss_ms.load(Ordering::Acquire) >= since_ms
+            || losses.iter().any(|it| matters(&it.0))
     }
 
     fn insert(&self, holder: mount::Holder, record: Record) {

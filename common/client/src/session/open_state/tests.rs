@@ -304,7 +304,7 @@ fn held_lock(handle: u64, lost: Arc<LostLocks>) -> HeldLock {
         owner: 1,
         process: 100,
         requested_ms: 0,
-        is_flock: false,
+        ..mount::Holder::default()
     };
     HeldLock::new(Store::default(), FILE, holder, LockKind::LockPosix, lost)
 }

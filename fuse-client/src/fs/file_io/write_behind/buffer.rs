@@ -9,6 +9,8 @@ use std::sync::{Arc, OnceLock};
 use mortar_proto::data::{Extent, Fsync, SetAttr};
 use mortar_proto::{UPDATE_BYTES_MAX, UPDATE_EXTENTS_MAX};
 
+use crate::fs::locking::buffer_writers::Writers;
+
 /// The age at which a batch is sent although it is not full.
 const BATCH_AGE_MS: u64 = 10;
 /// The age of a batch from which the mount buffers nothing more.
@@ -40,6 +42,7 @@ pub(super) struct Batch {
     pub data: Vec<u8>,
     pub sync: Option<Arc<BatchSync>>,
     pub began_ms: u64,
+    pub writers: Writers,
     due_ms: u64,
 }
 
@@ -131,6 +134,13 @@ impl FileBuffer {
             self.hurry();
         }
         is_added
+    }
+
+    /// Records that `process` has just added to the open batch.
+    pub fn record_writer(&mut self, process: u32, now_ms: u64) {
+        if let Some(batch) = &mut self.open {
+            batch.writers.add(process, now_ms);
+        }
     }
 
     /// Adds `op` to the open batch, if that has all unfinished changes.

@@ -96,7 +96,7 @@ impl Fs {
             attributes: batch.attributes,
         });
         let (needs, caller) = (
-            NeededLocks::ForBuffer(file, batch.began_ms),
+            NeededLocks::ForBuffer(file, batch.began_ms, &batch.writers),
             Caller::default(),
         );
         let mut ops = vec![update];

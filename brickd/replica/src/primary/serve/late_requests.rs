@@ -1,0 +1,64 @@
+//! Refuses a change that has waited for so long that a lock which protects it may have changed hands.
+//!
+//! Only the client knows the locks that it holds in other replica sets. So it gives such a change a deadline
+//! on this primary's clock, which covers the network, the socket and a frozen primary. After a refusal it
+//! checks its locks, and confirms the request without sending the payload again. Otherwise a write over a
+//! slow link would always be late.
+
+use bytes::Bytes;
+use mortar_common::SessionId;
+use mortar_proto::data::{Reply, ReplyStatus, Request};
+use mortar_sys::{is_planted, now_ms};
+
+use super::{NotServed, Operation};
+use crate::Replica;
+
+/// The payload of a connection's last request, if that was late.
+#[derive(Default)]
+pub(super) struct LatePayload(Bytes);
+
+impl LatePayload {
+    /// Returns the payload of `request`, which has arrived with `received`.
+    pub fn exchange(&mut self, request: &Request, received: Bytes) -> Bytes {
+        let kept = std::mem::take(&mut self.0);
+        match request.reuses_payload {
+            true => kept,
+            false => received,
+        }
+    }
+
+    /// Keeps `payload` and says so in `reply`, if that asks for a retry after the deadline of `request`.
+    pub fn keep_if_late(&mut self, request: &Request, payload: Bytes, reply: &mut Reply) {
+        if reply.status() == ReplyStatus::ReplyNotReady && is_late(request) {
+            (self.0, reply.is_late) = (payload, true);
+        }
+    }
+}
+
+fn is_late(request: &Request) -> bool {
+    request.deadline_ms != 0 && now_ms() > request.deadline_ms && !is_planted("order-late-changes")
+}
+
+impl Replica {
+    /// Makes the client repeat the request if a lock of the caller may have ended while `operation` waited.
+    /// The caller holds the conflict keys, so no change of the next holder can come in between.
+    pub(super) fn check_in_time(&self, operation: &Operation<'_>) -> Result<(), NotServed> {
+        let request = operation.request;
+        let is_confirmed = operation.passes.iter().all(|it| it.is_valid(now_ms()));
+        let reason = if !is_confirmed {
+            "the service lock of the caller must be confirmed again"
+        } else if is_late(request) {
+            "the change has waited too long, so the client must confirm its locks"
+        } else if self.has_timed_out_since(request) {
+            "the session has timed out while the change waited"
+        } else {
+            return Ok(());
+        };
+        Err(NotServed::not_ready(reason).without_effect())
+    }
+
+    fn has_timed_out_since(&self, request: &Request) -> bool {
+        let state = self.lock_session_state();
+        state.silences(SessionId(request.session)) > request.silences
+    }
+}

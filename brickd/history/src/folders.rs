@@ -71,8 +71,7 @@ pub fn read_folder(
     store: &dyn Store,
     page: &ReadDir,
 ) -> std::result::Result<ReadDirPage, BrickError> {
-    let folder = page.gfid.and_then(Gfid::folder_number);
-    let Some(number) = folder.filter(|_| !mortar_sys::is_planted("list-no-groups")) else {
+    let Some(number) = page.gfid.and_then(Gfid::folder_number) else {
         return store.read_dir(page);
     };
     // The hash of an entry depends on its directory, so it tells where the last page has ended.

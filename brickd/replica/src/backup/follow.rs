@@ -417,7 +417,7 @@ impl Replica {
             ack.kind() == AckKind::AckFailed && ack.declined == 0 && self.role().0 == Role::Backup;
         let next: Vec<Arc<OrderedChange>> = {
             let mut state = self.follower.lock();
-            if has_failed {
+            if has_failed && !mortar_sys::is_planted("forget-failed-change") {
                 state.failed.get_or_insert_with(|| ack.clone());
             }
             state.unapplied.remove(&number);

@@ -175,6 +175,19 @@ fn check_replicas_match(world: &World) {
     });
 }
 
+/// Runs `call`, which must not be retried for ever.
+fn bounded<T: Send>(call: impl FnOnce() -> T + Send) -> T {
+    std::thread::scope(|scope| {
+        let running = scope.spawn(call);
+        let mut polls = (0..400).inspect(|_| sleep(Duration::from_millis(50)));
+        assert!(
+            polls.any(|_| running.is_finished()),
+            "the call does not end"
+        );
+        running.join().unwrap()
+    })
+}
+
 fn long_name(directory: &str, number: usize) -> String {
     format!("{directory}/{number:0>250}")
 }
@@ -212,7 +225,7 @@ fn check_new_names_are_refused(world: &World, directory: &str) -> String {
 fn a_directory_that_no_replica_can_grow_refuses_names(world: &World, _: &mut Random) {
     let ([app, ..], before) = (world.apps(), evictions());
     let limit = DirectoryLimit::on(hosts_of(world, 0));
-    let refused = check_new_names_are_refused(world, "/top/full");
+    let refused = bounded(|| check_new_names_are_refused(world, "/top/full"));
     drop(limit);
     app.rename(ORIGINAL, &refused).unwrap();
     assert_eq!(evictions(), before);
@@ -301,7 +314,7 @@ fn log_too_many(app: &App, directory: &str) -> bool {
 fn a_refused_log_leaves_a_prefix_and_fails(world: &World, _: &mut Random) {
     let ([observer, _, app], before) = (world.apps(), evictions());
     let _limit = DirectoryLimit::on(hosts_of(world, 0));
-    assert!(!log_too_many(&app, "/top/full"));
+    assert!(!bounded(|| log_too_many(&app, "/top/full")));
     let count = observer.list("/top/full").unwrap().len();
     assert!(count > 0);
     for number in 0..count {
@@ -337,7 +350,7 @@ fn a_log_fails_at_its_refused_entry(world: &World, _: &mut Random) {
     app.store("/top/roomy/earlier", b"data").unwrap();
     app.store(&refused, b"data").expect("the create is logged");
     app.store("/top/roomy/later", b"data").unwrap();
-    assert_fails(app.fsync_dir("/top/roomy"), FsError::Io);
+    assert_fails(bounded(|| app.fsync_dir("/top/roomy")), FsError::Io);
     drop(full);
     assert_eq!(observer.list("/top/roomy").unwrap(), ["earlier"]);
     assert_eq!(observer.load("/top/roomy/earlier").unwrap(), b"data");
@@ -473,7 +486,10 @@ fn a_refused_whiteout_changes_nothing(world: &World, _: &mut Random) {
         let exhausted = exhaust_on(world, &limited, &full[1..]);
         for (old, new) in renames {
             let ino = observer.stat(old).unwrap().ino;
-            assert_fails(app.rename_with(old, new, RENAME_WHITEOUT), FsError::NoSpace);
+            assert_fails(
+                bounded(|| app.rename_with(old, new, RENAME_WHITEOUT)),
+                FsError::NoSpace,
+            );
             assert_eq!(observer.stat(old).unwrap().ino, ino);
             assert_fails(observer.stat(new), FsError::NotFound);
         }
@@ -493,7 +509,7 @@ fn a_whiteout_that_is_refused_after_the_commit_ends_its_rename(world: &World, _:
     for limited in all_and_each(world) {
         let exhausted = exhaust_on(world, &limited, &full[1..]);
         assert_fails(
-            app.rename_with(&pointer, &new, RENAME_WHITEOUT),
+            bounded(|| app.rename_with(&pointer, &new, RENAME_WHITEOUT)),
             FsError::NoSpace,
         );
         drop(exhausted);
@@ -547,7 +563,7 @@ fn a_full_list_of_pointer_directories_costs_no_replica(world: &World, _: &mut Ra
 
 fn a_backup_repeats_a_failure_whose_answer_was_lost(world: &World, _: &mut Random) {
     let ([app, ..], bricks) = (world.apps(), world.pool.replicas_of(0));
-    let (primary, backup) = (bricks[0].host, bricks[1].host);
+    let (primary, backup, before) = (bricks[0].host, bricks[1].host, evictions());
     app.mkdir("/top/old").unwrap();
     sleep(Duration::from_secs(2));
     let [old, aside, new] = ["top/old", "top/aside", "top/new"].map(|it| bricks[1].path.join(it));
@@ -555,10 +571,12 @@ fn a_backup_repeats_a_failure_whose_answer_was_lost(world: &World, _: &mut Rando
     std::thread::scope(|scope| {
         let _cut = Cut::new([(backup, primary)]);
         scope.spawn(|| app.rename("/top/old", "/top/new").unwrap());
-        sleep(Duration::from_millis(20));
+        // The backup must have failed by then.
+        sleep(Duration::from_millis(200));
         fs::rename(&aside, &old).unwrap();
         reset_busy_connections(backup, primary);
     });
+    assert_eq!(evictions(), before + 1);
     eventually("the backup is healed", || fs::metadata(&new));
 }
 
@@ -593,7 +611,7 @@ fn a_full_list_of_pointer_directories_blocks_no_rename(world: &World, _: &mut Ra
 
     let (refused, moved) = (format!("{unlisted}/file"), format!("{listed}/file"));
     assert_fails(app.link(&file, &refused), FsError::NoSpace);
-    assert_fails(app.rename(&file, &refused), FsError::NoSpace);
+    assert_fails(bounded(|| app.rename(&file, &refused)), FsError::NoSpace);
     app.rename(&file, &moved).unwrap();
     app.rename(&moved, &file).unwrap();
     assert_eq!(observer.load(&file).unwrap(), b"data");
@@ -631,7 +649,10 @@ fn a_full_link_directory_refuses_a_rename_between_sets(world: &World, _: &mut Ra
         let unlimited = hosts.iter().copied().filter(|it| !limited.contains(it));
         drop(DirectoryLimit::on(unlimited));
         for old_name in [&directory, &file] {
-            assert_fails(app.rename(old_name, &new_name), FsError::NoSpace);
+            assert_fails(
+                bounded(|| app.rename(old_name, &new_name)),
+                FsError::NoSpace,
+            );
             assert_eq!(world.set_of(old_name), 0);
             assert_fails(observer.stat(&new_name), FsError::NotFound);
         }

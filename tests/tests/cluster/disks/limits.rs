@@ -21,7 +21,7 @@ const DISKS: [(&str, &str, u32); 4] = [
     ("gfs01", "mkfs.ext4 -q -F -b 4096", 4_095),
     ("gfs02", "mkfs.xfs -q -m bigtime=0", 1_023),
     ("gfs03", "mkfs.btrfs -q -n 4096", 3_949),
-    ("gfs04", "mkfs.ext4 -q -F -b 1024 -I 256", 1_023),
+    ("gfs04", "mkfs.ext4 -q -F -b 1024 -I 256 -N 100000", 1_023),
 ];
 const NAME_BYTES_MAX: u64 = 255;
 /// The kernel passes at most a page of ACL to a mount.
@@ -214,6 +214,58 @@ impl Trial<'_> {
             assert_eq!(stored, secs.min(latest), "{}", self.context);
         }
     }
+
+    /// Most links are made directly on the `bricks`, which is much faster. `volume check` would report them.
+    fn links(&mut self, bricks: &[&Path]) {
+        let [file, parent] = ["linked", "parent"].map(|it| self.dir.join(it));
+        fs::write(&file, "data").unwrap();
+        fs::create_dir(&parent).unwrap();
+        let free = self.random.between(2, 6);
+        let prepared = u64::from(self.limits.links) - free;
+        std::thread::scope(|scope| {
+            for brick in bricks {
+                scope.spawn(move || add_links(brick, prepared));
+            }
+        });
+        for number in 0..free + 4 {
+            let expected = if number < free {
+                Ok(())
+            } else {
+                Err(Errno::MLINK)
+            };
+            let linked = errno(fs::hard_link(&file, self.new_path()));
+            assert_eq!(linked, expected, "link {number} of {free} {}", self.context);
+            let (old, new) = (self.new_path(), parent.join(format!("new-{number}")));
+            let added = match number % 2 {
+                0 => fs::create_dir(new),
+                _ => fs::create_dir(&old).and_then(|()| fs::rename(old, new)),
+            };
+            assert_eq!(
+                errno(added),
+                expected,
+                "directory {number} of {free} {}",
+                self.context
+            );
+        }
+        for path in [file, parent] {
+            let links = fs::metadata(path).unwrap().nlink();
+            assert_eq!(links, u64::from(self.limits.links), "{}", self.context);
+        }
+    }
+}
+
+/// Raises the link counts of the file `linked` and of the directory `parent` on `brick` to `count`.
+fn add_links(brick: &Path, count: u64) {
+    let [file, parent] = ["linked", "parent"].map(|it| brick.join(it));
+    let beside = brick.with_file_name("links");
+    fs::create_dir(&beside).unwrap();
+    for number in 1..count {
+        fs::hard_link(&file, beside.join(number.to_string())).unwrap();
+    }
+    // btrfs does not count subdirectories.
+    if fs::metadata(&parent).unwrap().nlink() == 2 {
+        (2..count).for_each(|it| fs::create_dir(parent.join(it.to_string())).unwrap());
+    }
 }
 
 #[test(requires("mkfs.xfs", "mkfs.btrfs"))]
@@ -256,9 +308,13 @@ fn no_change_at_or_beyond_a_limit_costs_a_replica() {
         trial.xattrs();
         trial.acls();
         trial.times();
+        cluster.assert_volume_check_clean(name);
+        if name == VOLUME {
+            let paths = bricks[1..].iter().map(|it| it.split_once(':').unwrap().1);
+            trial.links(&Vec::from_iter(paths.map(Path::new)));
+        }
         mount.unmount();
         assert_eq!(cluster.volume(name).sets, before.sets, "{name}; {repeat}");
-        cluster.assert_volume_check_clean(name);
     }
     cluster.assert_logs_clean(&[]);
 }

@@ -9,7 +9,7 @@ use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{KeepStep, SetAttrStep};
 use mortar_sys::is_planted;
-use rustix::fs::{AtFlags, FallocateFlags};
+use rustix::fs::{AtFlags, FallocateFlags, Mode, OFlags};
 use rustix::io::Errno;
 
 use super::{Occupant, required_gfid};
@@ -23,17 +23,18 @@ use crate::steps::{BLOCK_BYTES, Effect, StepKind, charged_objects, kind_of, step
 /// A disk with this much free space is not too full for a name or an attribute. Users leave more.
 const ROOMY_BYTES: u64 = 64 << 20;
 const ROOMY_INODES: u64 = 16;
+/// Several times the largest write.
+const QUOTA_PROBE_BYTES: u64 = 8 << 20;
 
 impl Inner {
     /// Returns whether `step` has failed with ENOSPC or EDQUOT although the brick has room. The cause is then a
-    /// limit, such as that of a directory's size or the quota of one owner. A quota on the whole brick shows in
-    /// its free space.
+    /// limit, such as that of a directory's size or the quota of one owner.
     pub(super) fn is_full_by_limit(&self, step: &Step, error: Errno) -> bool {
         let is_small = matches!(kind_of(step), StepKind::Namespace | StepKind::Attributes)
             && !matches!(step, Step::TakeOver(_));
         let may_be_limit = match error {
             Errno::NOSPC => is_small || matches!(step, Step::HealName(_)),
-            Errno::DQUOT => !is_planted("quota-is-full-disk"),
+            Errno::DQUOT => self.is_within_own_quota() && !is_planted("quota-is-full-disk"),
             _ => false,
         };
         may_be_limit
@@ -41,6 +42,15 @@ impl Inner {
                 disk.f_bavail.saturating_mul(disk.f_frsize) >= ROOMY_BYTES
                     && (disk.f_files == 0 || disk.f_ffree >= ROOMY_INODES)
             })
+    }
+
+    /// Returns whether the brick itself may still allocate blocks. The free space of btrfs does not show a quota
+    /// on the whole brick, under which removals need the emergency space.
+    fn is_within_own_quota(&self) -> bool {
+        let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
+        rustix::fs::openat(&self.private, c".", flags, Mode::RUSR)
+            .and_then(|it| rustix::fs::fallocate(it, FallocateFlags::empty(), 0, QUOTA_PROBE_BYTES))
+            .is_ok()
     }
 
     /// See [`crate::brick::Store::take_back`].

@@ -42,6 +42,7 @@ pub(super) const PRIVATE_SUBDIRS: [&str; 5] = ["handle", "heal", "txn", "orphan"
 
 const EXT4_MAGIC: i64 = 0xef53;
 const XFS_MAGIC: i64 = 0x5846_5342;
+const BTRFS_MAGIC: i64 = 0x9123_683e;
 
 type SetupError = BrickError;
 
@@ -236,6 +237,10 @@ pub(super) fn has_ordered_journal(dir: &OwnedFd) -> Result<bool, Errno> {
 
 pub(super) fn is_xfs(fd: &OwnedFd) -> Result<bool, Errno> {
     Ok(file_system(fd)? == XFS_MAGIC)
+}
+
+pub(super) fn is_btrfs(fd: &OwnedFd) -> Result<bool, Errno> {
+    Ok(file_system(fd)? == BTRFS_MAGIC)
 }
 
 fn file_system(dir: &OwnedFd) -> Result<i64, Errno> {

@@ -9,12 +9,13 @@ use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{KeepStep, SetAttrStep};
 use mortar_sys::is_planted;
-use rustix::fs::{AtFlags, FallocateFlags, Mode, OFlags};
+use rustix::fs::{AtFlags, FallocateFlags};
 use rustix::io::Errno;
 
 use super::{Occupant, required_gfid};
 use crate::brick::disk_format::{EntryName, HandleName, ObjectXattr, XATTR, XATTR_BYTES_MAX};
 use crate::brick::inner::Inner;
+use crate::brick::prepare::is_btrfs;
 use crate::brick::recover::names_in;
 use crate::brick::store::BrickError;
 use crate::brick::xattr::{self, XattrTarget};
@@ -23,8 +24,6 @@ use crate::steps::{BLOCK_BYTES, Effect, StepKind, charged_objects, kind_of, step
 /// A disk with this much free space is not too full for a name or an attribute. Users leave more.
 const ROOMY_BYTES: u64 = 64 << 20;
 const ROOMY_INODES: u64 = 16;
-/// Several times the largest write.
-const QUOTA_PROBE_BYTES: u64 = 8 << 20;
 
 impl Inner {
     /// Returns whether `step` has failed with ENOSPC or EDQUOT although the brick has room. The cause is then a
@@ -34,7 +33,7 @@ impl Inner {
             && !matches!(step, Step::TakeOver(_));
         let may_be_limit = match error {
             Errno::NOSPC => is_small || matches!(step, Step::HealName(_)),
-            Errno::DQUOT => self.is_within_own_quota() && !is_planted("quota-is-full-disk"),
+            Errno::DQUOT => self.may_have_owner_quotas() && !is_planted("quota-is-full-disk"),
             _ => false,
         };
         may_be_limit
@@ -44,13 +43,10 @@ impl Inner {
             })
     }
 
-    /// Returns whether the brick itself may still allocate blocks. The free space of btrfs does not show a quota
-    /// on the whole brick, under which removals need the emergency space.
-    fn is_within_own_quota(&self) -> bool {
-        let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
-        rustix::fs::openat(&self.private, c".", flags, Mode::RUSR)
-            .and_then(|it| rustix::fs::fallocate(it, FallocateFlags::empty(), 0, QUOTA_PROBE_BYTES))
-            .is_ok()
+    /// The quotas of btrfs limit the whole brick, and its free space does not show them. They count as a full disk,
+    /// so that removals get the emergency space.
+    fn may_have_owner_quotas(&self) -> bool {
+        is_btrfs(&self.root) == Ok(false)
     }
 
     /// See [`crate::brick::Store::take_back`].

@@ -1,5 +1,6 @@
 //! The quota under which the workloads run when the features are combined.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -58,10 +59,30 @@ pub(super) fn verify(
         if start.elapsed() > SETTLE_TIMEOUT {
             return Err(why);
         }
+        evict_killed_mounts(cluster, counts);
         std::thread::sleep(POLL_INTERVAL);
     }
     counts.add("quota recounts", 1);
     Ok(())
+}
+
+/// Evicts the silent mounts. A killed mount keeps its open files until somebody needs their space,
+/// and the quota counts those that have been removed.
+fn evict_killed_mounts(cluster: &Cluster, counts: &mut Counts) {
+    let peer = cluster.any_peer();
+    let status = peer.mortar(&format!("volume status {VOLUME} --json"));
+    let status: Value = serde_json::from_str(&status.stdout).unwrap_or_default();
+    let bricks = status["volumes"][0]["bricks"].as_array();
+    let silent = bricks
+        .into_iter()
+        .flatten()
+        .filter_map(|brick| brick["silent_clients"].as_array())
+        .flatten();
+    let names = silent.filter_map(|it| Some(format!("{}:{}", it["host"].as_str()?, it["pid"])));
+    for name in BTreeSet::from_iter(names) {
+        let evicted = peer.mortar(&format!("volume evict {VOLUME} {name}"));
+        counts.add("killed mounts evicted", evicted.status.success().into());
+    }
 }
 
 fn compare(cluster: &Cluster, recounted: &Usage) -> Result<(), String> {

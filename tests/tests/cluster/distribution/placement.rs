@@ -215,23 +215,23 @@ fn directory_of_large_files_spreads_new_files() {
     let (big, small, kept) = (dir("big"), dir("small"), dir("kept"));
     set_policy(&kept, "together").unwrap();
     let mut numbers = 0..;
-    let mut create_round = || {
+    let mut create = |dir: &Path, name: &str, bytes: u64| {
         let number: usize = numbers.next().unwrap();
-        for (dir, name, bytes) in [
-            (&big, "image", 64 << 20),
-            (&small, "letter", 1 << 20),
-            (&kept, "table", 64 << 20),
-        ] {
-            let file = File::create(dir.join(format!("{name}{number}"))).unwrap();
-            file.set_len(bytes).unwrap();
-        }
+        let file = File::create(dir.join(format!("{name}{number}"))).unwrap();
+        file.set_len(bytes).unwrap();
     };
-    // The mount starts spreading shortly after enough large files exist.
+    (0..BATCH).for_each(|_| create(&small, "letter", 1 << 20));
+    // The mount starts spreading shortly after enough large files exist. No letters are added
+    // meanwhile, because a wide directory spreads whatever the size of its files.
     wait_until(ACCOUNTING_TIMEOUT, "new images are spread", || {
-        create_round();
+        create(&big, "image", 64 << 20);
+        create(&kept, "table", 64 << 20);
         count_remote(&cluster, "image") >= REMOTE_MIN
     });
-    (0..BATCH).for_each(|_| create_round());
+    for _ in 0..BATCH {
+        create(&small, "letter", 1 << 20);
+        create(&kept, "table", 64 << 20);
+    }
     assert_together(&cluster, "letter");
     assert_together(&cluster, "table");
 }

@@ -3,15 +3,19 @@
 //! Only a reply counts as health: a brick or a primary that says nothing fails these checks.
 
 use std::collections::HashMap;
+use std::time::Duration;
 
 use mortar_proto::control::{BrickHeal, BrickState, CopyRole, HealAction, VolumeHealRequest};
 use mortar_proto::registry::{BrickStatus, ReplicaSet, Volume};
 
 use super::OutgoingBrick;
+use crate::admin::volumes::POLL_INTERVAL;
 use crate::admin::{AdminService, Refusal};
 
 /// The status in the heal report of a running brick.
 const CONNECTED: &str = "Connected";
+/// How long a check waits for a primary while the epoch changes, as it does when a replica rejoins.
+const EPOCH_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What the primary of a replica set knows of files with unreadable blocks or bad checksums.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -89,7 +93,13 @@ impl AdminService {
         set: &ReplicaSet,
     ) -> Result<(), Refusal> {
         let name = &volume.name;
-        match self.damage_of(volume, set).await {
+        let deadline = mortar_sys::now() + EPOCH_CHANGE_TIMEOUT;
+        let mut damage = self.damage_of(volume, set).await;
+        while damage == Damage::Unknown && mortar_sys::now() < deadline {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            damage = self.damage_of(volume, set).await;
+        }
+        match damage {
             Damage::Absent => Ok(()),
             Damage::Files(count) => Err(Refusal(format!(
                 "{count} files are damaged, and an old brick may hold their only intact version: \

@@ -1,10 +1,11 @@
 //! A deterministic simulator of a whole pool. It runs the shipped server, client and CLI in one process,
 //! on a simulated operating system (`os`) and below a model of the kernel's FUSE driver (`kernel`).
 //!
-//! A seed draws a `plan` of features, workloads and faults, and the schedule of all threads. `scenarios`
-//! follow a script instead. Each history runs in a child process. `docs/testing.md` lists the variables that select and replay histories.
+//! A seed draws the schedule of all threads, and either many short `episodes` or one long `plan` of features,
+//! workloads and faults. `scenarios` follow a script instead. Each history runs in a child process. `docs/testing.md` lists the variables that select and replay histories.
 
 mod checker;
+mod episodes;
 mod faults;
 mod geo;
 mod kernel;
@@ -27,15 +28,24 @@ use libtest_mimic::{Arguments, Trial};
 
 use plan::Plan;
 use random::Random;
-use search::History;
+use search::{History, Script};
 use world::World;
 
 fn main() {
+    planted_bugs::check_selected();
     if let Some(history) = History::of_this_process() {
         run(&history);
     }
+    if planted_bugs::selected() == Some(planted_bugs::ALL) {
+        planted_bugs::print_table();
+    }
     let mut trials = vec![
-        Trial::test("simulator_seeds_keep_the_promises", search::search),
+        Trial::test("simulator_seeds_keep_the_promises", || {
+            search::search(Script::Plan)
+        }),
+        Trial::test("simulator_episodes_keep_the_promises", || {
+            search::search(Script::Episodes)
+        }),
         Trial::test("simulator_replays_a_seed_exactly", search::replay),
         Trial::test(
             "scenarios_reach_the_places_that_destroy_data",
@@ -52,9 +62,10 @@ fn main() {
 /// Runs one history. Prints its plan, and then its verdict as the last line.
 fn run(history: &History) -> ! {
     let mut random = Random::new(history.seed);
-    let plan = match history.scenario {
-        Some(scenario) => Plan::of(scenario, &mut random),
-        None => Plan::draw(&mut random, &history.skipped),
+    let plan = match history.script {
+        Script::Plan => Plan::draw(&mut random, &history.skipped),
+        Script::Episodes => Plan::draw_for_episodes(&mut random, &history.skipped),
+        Script::Scenario(scenario) => Plan::of(scenario, &mut random),
     };
     print!("{plan}");
     // The product survives a panic, but it is a bug all the same.
@@ -72,10 +83,13 @@ fn run(history: &History) -> ! {
     os::boot(&mut random);
     // Dropping it would shut the servers down.
     let world = std::mem::ManuallyDrop::new(World::create(plan, &mut random));
-    match history.scenario {
-        Some(scenario) => scenario.run(&world, &mut random),
-        None => world.run_plan(),
+    let mut faults = world.plan.fault_times().count();
+    match history.script {
+        Script::Plan => world.run_plan(),
+        Script::Episodes => faults += episodes::run(&world, &mut random),
+        Script::Scenario(scenario) => scenario.run(&world, &mut random),
     }
+    println!("{}{faults}", search::FAULTS_LABEL);
     println!("reached {:?}", os::log::reached());
     println!(
         "passed after {:?} with schedule {:016x}",

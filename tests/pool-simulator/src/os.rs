@@ -7,6 +7,7 @@ mod libc_overrides;
 pub mod log;
 pub mod network;
 pub mod scheduler;
+pub mod steps;
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,6 +25,7 @@ use mortar_sys::{DiskAccess, FileTimes};
 
 use crate::random::Random;
 use scheduler::Process;
+use steps::Step;
 
 /// The index of a simulated machine.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -75,6 +77,9 @@ pub fn boot(random: &mut Random) {
 
 impl Simulator for Os {
     fn preempt(&self) {
+        if scheduler::is_preemptible() {
+            steps::record(Step::Lock);
+        }
         scheduler::preempt();
     }
 
@@ -115,6 +120,8 @@ impl Simulator for Os {
         file: BorrowedFd<'_>,
         bytes: Range<u64>,
     ) -> rustix::io::Result<()> {
+        steps::record(Step::DiskAccess);
+        scheduler::yield_if_stopped();
         if !bytes.is_empty() {
             disk::delay(access);
         }

@@ -53,6 +53,7 @@ pub enum Part {
 
 pub const WRITE_BEHIND: &str = "performance.write-behind on";
 pub const FULL: &str = "write-behind=full";
+const SHORT_TIMEOUT: &str = "network.ping-timeout 2";
 const VOLUME_OPTIONS: [&str; 5] = [
     WRITE_BEHIND,
     "cluster.placement file",
@@ -68,6 +69,17 @@ const MOUNT_OPTIONS: [&str; 6] = [
     "attribute-timeout=0,entry-timeout=0",
     "direct-io-mode=enable",
 ];
+
+/// Gives each part its number and its generator, and leaves out the `skipped` ones.
+fn numbered(
+    parts: Vec<Part>,
+    skipped: &[usize],
+    random: &mut Random,
+) -> Vec<(usize, Part, Random)> {
+    let all = parts.into_iter().enumerate();
+    let all = all.map(|(number, part)| (number, part, random.fork()));
+    Vec::from_iter(all.filter(|it| !skipped.contains(&it.0)))
+}
 
 impl Plan {
     /// Draws a plan, without the parts whose numbers are in `skipped`.
@@ -115,12 +127,8 @@ impl Plan {
                 _ => true,
             });
         }
-        let numbered = parts
-            .into_iter()
-            .enumerate()
-            .map(|(number, part)| (number, part, random.fork()));
         Plan {
-            parts: Vec::from_iter(numbered.filter(|it| !skipped.contains(&it.0))),
+            parts: numbered(parts, skipped, random),
             peers: PEERS.len(),
             replicas,
             sets: random.pick(&[1, 2, 3]),
@@ -134,15 +142,42 @@ impl Plan {
         }
     }
 
+    /// Draws the pool on which episodes run, without the parts whose numbers are in `skipped`.
+    pub fn draw_for_episodes(random: &mut Random, skipped: &[usize]) -> Plan {
+        let mut parts = Vec::from_iter(VOLUME_OPTIONS.map(Part::VolumeOption));
+        parts.push(Part::Quota);
+        parts.retain(|_| random.percent(50));
+        let replicas = random.pick(&[1, 2, 2, 2, 2, 3]);
+        parts.extend((replicas == 2 && random.percent(40)).then_some(Part::Witness));
+        parts.extend(
+            random
+                .percent(80)
+                .then_some(Part::VolumeOption(SHORT_TIMEOUT)),
+        );
+        parts.extend(random.percent(12).then_some(Part::Geo));
+        let is_buffering = parts.contains(&Part::VolumeOption(WRITE_BEHIND));
+        let may_log = is_buffering && replicas > 1 && random.percent(40);
+        let mount_options = CLIENTS.map(|_| match may_log && random.percent(70) {
+            true => FULL,
+            false => random.pick(&MOUNT_OPTIONS),
+        });
+        Plan {
+            parts: numbered(parts, skipped, random),
+            peers: PEERS.len(),
+            replicas,
+            sets: random.pick(&[1, 2, 2, 3]),
+            mount_options: mount_options.to_vec(),
+        }
+    }
+
     /// Returns the setup of `scenario`.
     pub fn of(scenario: &Scenario, random: &mut Random) -> Plan {
-        let parts = scenario.parts.iter().cloned().enumerate();
         Plan {
             peers: scenario.peers,
             replicas: scenario.replicas,
             sets: scenario.sets,
             mount_options: vec![scenario.mount_options; CLIENTS.len()],
-            parts: Vec::from_iter(parts.map(|(number, part)| (number, part, random.fork()))),
+            parts: numbered(scenario.parts.to_vec(), &[], random),
         }
     }
 

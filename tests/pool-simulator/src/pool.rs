@@ -45,7 +45,13 @@ impl std::fmt::Display for Replica {
 }
 
 /// Repeats `attempt` until it succeeds. Panics with its last error if that takes too long.
-pub fn eventually<T, E: std::fmt::Debug>(
+pub fn eventually<T, E: std::fmt::Debug>(what: &str, attempt: impl FnMut() -> Result<T, E>) -> T {
+    eventually_every(POLL_INTERVAL, what, attempt)
+}
+
+/// Like [`eventually`], with `interval` between the attempts.
+pub fn eventually_every<T, E: std::fmt::Debug>(
+    interval: Duration,
     what: &str,
     mut attempt: impl FnMut() -> Result<T, E>,
 ) -> T {
@@ -55,7 +61,7 @@ pub fn eventually<T, E: std::fmt::Debug>(
             Ok(done) => return done,
             Err(error) => assert!(now() < deadline, "waited in vain until {what}: {error:?}"),
         }
-        sleep(POLL_INTERVAL);
+        sleep(interval);
     }
 }
 
@@ -112,7 +118,10 @@ impl Pool {
             .unwrap()
             .take()
             .unwrap();
-        process.run(|| shut_down(server));
+        match process.is_stopped() {
+            true => process.enter(|| shut_down(server)),
+            false => process.run(|| shut_down(server)),
+        }
         process.stop();
         end_sockets(process);
         disk::close_files(host);

@@ -54,7 +54,7 @@ use crate::kernel::{App, Failed};
 use crate::os::disk::Disk;
 use crate::os::log::reached;
 use crate::os::scheduler::sleep;
-use crate::plan::{PEERS, Part, WRITE_BEHIND};
+use crate::plan::{Part, WRITE_BEHIND};
 use crate::pool::eventually;
 use crate::random::Random;
 use crate::world::{TOP, World};
@@ -294,13 +294,6 @@ impl World {
             "remove-brick v {} commit",
             self.pool.bricks_of(set)
         ));
-    }
-
-    /// Makes everything durable, without the product's help.
-    fn sync_disks(&self) {
-        PEERS[..self.plan.peers]
-            .iter()
-            .for_each(|it| Disk(*it).sync());
     }
 
     /// Returns the sorted contents of all files below the directory `path`.

@@ -1,7 +1,7 @@
 //! Runs histories in child processes, and shrinks one that fails.
 
-use std::process::{Command, Stdio};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::os::unix::process::ExitStatusExt;
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::{Condvar, LazyLock, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -9,29 +9,52 @@ use libtest_mimic::Failed;
 
 use crate::scenarios::Scenario;
 
-/// Makes this program run one history: `SEED`, `SEED-PART-PART...` to leave out parts of its plan, or
-/// `SCENARIO@SEED`.
+/// Makes this program run one history: `SEED`, `episodes@SEED` or `SCENARIO@SEED`. The suffix
+/// `-PART-PART...` leaves out parts of its plan.
 const HISTORY: &str = "MORTAR_SIM_HISTORY";
+const EPISODES: &str = "episodes";
 const DEFAULT_SEEDS: u64 = 6;
+/// Begins the line in which a history counts its faults.
+pub const FAULTS_LABEL: &str = "faults: ";
 /// A history that needs this much real time is blocked outside the simulation.
 const REAL_TIME_MAX: &str = "600s";
 
+/// What a history does.
+#[derive(Clone, Copy)]
+pub enum Script {
+    /// One long run of random workloads, maintenance and faults.
+    Plan,
+    Episodes,
+    Scenario(&'static Scenario),
+}
+
 #[derive(Clone)]
 pub struct History {
-    pub scenario: Option<&'static Scenario>,
+    pub script: Script,
     pub seed: u64,
     pub skipped: Vec<usize>,
 }
 
-struct Outcome {
-    has_passed: bool,
-    output: String,
+pub struct Outcome {
+    pub has_passed: bool,
+    pub output: String,
+    pub cpu_time: Duration,
+}
+
+impl Outcome {
+    fn faults(&self) -> u64 {
+        let mut lines = self.output.lines();
+        let count = lines.find_map(|it| it.strip_prefix(FAULTS_LABEL)?.parse().ok());
+        count.expect("a history that has passed counts its faults")
+    }
 }
 
 impl std::fmt::Display for History {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        if let Some(scenario) = self.scenario {
-            write!(f, "{}@", scenario.name)?;
+        match self.script {
+            Script::Plan => {}
+            Script::Episodes => write!(f, "{EPISODES}@")?,
+            Script::Scenario(scenario) => write!(f, "{}@", scenario.name)?,
         }
         write!(f, "{}", self.seed)?;
         self.skipped.iter().try_for_each(|it| write!(f, "-{it}"))
@@ -39,9 +62,9 @@ impl std::fmt::Display for History {
 }
 
 impl History {
-    fn whole(seed: u64) -> History {
+    pub fn whole(script: Script, seed: u64) -> History {
         History {
-            scenario: None,
+            script,
             seed,
             skipped: Vec::new(),
         }
@@ -56,7 +79,11 @@ impl History {
             .map(|it| it.parse::<u64>().expect("expected SEED or SEED-PART-..."));
         let seed = numbers.next()?;
         Some(History {
-            scenario: name.map(Scenario::named),
+            script: match name {
+                None => Script::Plan,
+                Some(EPISODES) => Script::Episodes,
+                Some(name) => Script::Scenario(Scenario::named(name)),
+            },
             seed,
             skipped: Vec::from_iter(numbers.map(|it| it as usize)),
         })
@@ -64,20 +91,30 @@ impl History {
 
     /// Runs the history once a CPU is free.
     fn run(&self) -> Outcome {
+        self.run_with(&[])
+    }
+
+    /// Like [`History::run`], with more environment variables.
+    pub fn run_with(&self, variables: &[(&str, &str)]) -> Outcome {
         let lane = Lane::take();
-        let output = Command::new("timeout")
+        #[expect(clippy::zombie_processes, reason = "wait_with_usage reaps it")]
+        let mut child = Command::new("timeout")
             .args(["--verbose", "--signal=KILL", REAL_TIME_MAX])
             .arg(std::env::current_exe().unwrap())
             .envs([
                 (HISTORY, self.to_string()),
                 ("MORTAR_SIM_LANE", lane.0.to_string()),
             ])
-            .stderr(Stdio::inherit())
-            .output()
+            .envs(variables.iter().copied())
+            .stdout(Stdio::piped())
+            .spawn()
             .unwrap();
+        let output = std::io::read_to_string(child.stdout.take().unwrap()).unwrap();
+        let (status, cpu_time) = wait_with_usage(&child);
         Outcome {
-            has_passed: output.status.success(),
-            output: String::from_utf8_lossy(&output.stdout).into_owned(),
+            has_passed: status.success(),
+            output,
+            cpu_time,
         }
     }
 
@@ -101,6 +138,18 @@ impl History {
     }
 }
 
+/// Waits for `child`. Returns its status, and the CPU time of it and its descendants.
+fn wait_with_usage(child: &Child) -> (ExitStatus, Duration) {
+    // SAFETY: all zeros is a valid `rusage`.
+    let (mut status, mut usage) = (0, unsafe { std::mem::zeroed::<libc::rusage>() });
+    // SAFETY: both pointers outlive the call.
+    let reaped = unsafe { libc::wait4(child.id() as i32, &mut status, 0, &mut usage) };
+    assert!(reaped > 0, "{}", std::io::Error::last_os_error());
+    let times = [usage.ru_utime, usage.ru_stime];
+    let times = times.map(|it| Duration::new(it.tv_sec as u64, 1_000 * it.tv_usec as u32));
+    (ExitStatus::from_raw(status), times.iter().sum())
+}
+
 /// The number of a CPU on which one history runs.
 struct Lane(usize);
 
@@ -108,7 +157,7 @@ static FREE_LANES: LazyLock<Mutex<Vec<usize>>> =
     LazyLock::new(|| Mutex::new((0..lanes()).collect()));
 static LANE_FREED: Condvar = Condvar::new();
 
-fn lanes() -> usize {
+pub fn lanes() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
@@ -126,7 +175,7 @@ impl Drop for Lane {
     }
 }
 
-fn number(variable: &str) -> Option<u64> {
+pub fn number(variable: &str) -> Option<u64> {
     let text = std::env::var(variable).ok()?;
     Some(
         text.parse()
@@ -141,18 +190,22 @@ fn wanted_seeds(count: u64) -> impl Iterator<Item = u64> {
     (first..).take_while(move |seed| limit.map_or(*seed < first + count, |it| began.elapsed() < it))
 }
 
-/// Runs random plans on all CPUs.
-pub fn search() -> Result<(), Failed> {
+/// Runs random histories of `script` on all CPUs.
+pub fn search(script: Script) -> Result<(), Failed> {
     let (seeds, began) = (Mutex::new(wanted_seeds(DEFAULT_SEEDS)), Instant::now());
     let next_seed = || seeds.lock().unwrap().next();
-    let (passed, failure) = (AtomicU64::new(0), OnceLock::new());
+    let (passed, failure) = (Mutex::new(Vec::new()), OnceLock::new());
     let work = || {
         while let Some(seed) = next_seed()
             && failure.get().is_none()
         {
-            match History::whole(seed).run() {
-                outcome if outcome.has_passed => _ = passed.fetch_add(1, Ordering::Relaxed),
-                outcome => _ = failure.set((History::whole(seed), outcome)),
+            let history = History::whole(script, seed);
+            match history.run() {
+                outcome if outcome.has_passed => {
+                    let cost = (outcome.faults(), outcome.cpu_time);
+                    passed.lock().unwrap().push(cost);
+                }
+                outcome => _ = failure.set((history, outcome)),
             }
         }
     };
@@ -161,10 +214,14 @@ pub fn search() -> Result<(), Failed> {
             scope.spawn(work);
         }
     });
+    let passed = passed.into_inner().unwrap();
+    let faults: u64 = passed.iter().map(|it| it.0).sum();
+    let cpu_time: Duration = passed.iter().map(|it| it.1).sum();
     println!(
-        "measured: {} histories passed in {:.0?}",
-        passed.into_inner(),
-        began.elapsed()
+        "measured: {} histories with {faults} faults passed in {:.0?}, which is {:.0} faults per CPU hour",
+        passed.len(),
+        began.elapsed(),
+        faults as f64 * 3_600.0 / cpu_time.as_secs_f64()
     );
     let Some((history, outcome)) = failure.into_inner() else {
         return Ok(());
@@ -180,10 +237,7 @@ pub fn search() -> Result<(), Failed> {
 /// Runs `scenario` under its number of seeds, or for `MORTAR_SIM_SECONDS`.
 pub fn run_scenario(scenario: &'static Scenario) -> Result<(), Failed> {
     for seed in wanted_seeds(scenario.seeds) {
-        let history = History {
-            scenario: Some(scenario),
-            ..History::whole(seed)
-        };
+        let history = History::whole(Script::Scenario(scenario), seed);
         let outcome = history.run();
         if !outcome.has_passed {
             return Err(history.failure(&outcome));
@@ -195,12 +249,9 @@ pub fn run_scenario(scenario: &'static Scenario) -> Result<(), Failed> {
 /// Checks that two runs of a seed have the same schedule. The history is short, because the disks are real,
 /// and the kernel's background work on them follows the real clock.
 pub fn replay() -> Result<(), Failed> {
-    let history = History {
-        scenario: Some(Scenario::named(
-            "a_migration_whose_source_is_killed_starts_again",
-        )),
-        ..History::whole(number("MORTAR_SIM_SEED").unwrap_or(1))
-    };
+    let scenario = Scenario::named("a_migration_whose_source_is_killed_starts_again");
+    let seed = number("MORTAR_SIM_SEED").unwrap_or(1);
+    let history = History::whole(Script::Scenario(scenario), seed);
     let [first, second] = [(); 2].map(|()| history.run().output);
     match first == second && first.contains("with schedule") {
         true => Ok(()),

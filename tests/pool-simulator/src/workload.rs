@@ -132,7 +132,7 @@ pub fn content(seed: u64, len: usize) -> Vec<u8> {
 }
 
 /// Describes how `seen` differs from `expected`.
-fn difference(seen: &[u8], expected: &[u8]) -> String {
+pub fn difference(seen: &[u8], expected: &[u8]) -> String {
     let at = seen
         .iter()
         .zip(expected)

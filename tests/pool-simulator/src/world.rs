@@ -10,6 +10,7 @@ use crate::checker::{Checker, Excuse};
 use crate::geo::{self, Secondary};
 use crate::kernel::{App, Failed, Mount};
 use crate::os::Host;
+use crate::os::disk::Disk;
 use crate::os::log::evictions;
 use crate::os::network::address_of;
 use crate::os::scheduler::{now, sleep};
@@ -264,6 +265,13 @@ impl World {
             orphans.flatten().next().map_or(Ok(()), Err)
         });
         check();
+    }
+
+    /// Makes everything durable, without the product's help.
+    pub fn sync_disks(&self) {
+        PEERS[..self.plan.peers]
+            .iter()
+            .for_each(|it| Disk(*it).sync());
     }
 
     pub fn mount_on(&self, client: Host) -> &Arc<Mount> {

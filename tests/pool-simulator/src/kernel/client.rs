@@ -214,6 +214,10 @@ impl Mount {
         self.client().state().is_killable = true;
     }
 
+    pub fn is_killable(&self) -> bool {
+        self.client().state().is_killable
+    }
+
     /// Makes the client stop when it has taken `locks` locks for one request, until it is killed.
     pub fn set_trap(&self, locks: Option<u64>) {
         self.client().state().trap = locks;

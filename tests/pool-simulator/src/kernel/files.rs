@@ -277,17 +277,7 @@ impl File {
     }
 
     fn set_attributes(&self, call: &str, change: AttrChange) -> Result<(), Failed> {
-        self.syscall(call, |inode| {
-            let _locked = inode.rwsem.lock();
-            inode.state().is_size_unstable = change.size.is_some();
-            let reply = self.app.request(inode.node, Operation::SetAttr(change));
-            inode.state().is_size_unstable = false;
-            let Reply::Attrs(attrs, timeout) = reply? else {
-                panic!("SETATTR returned no attributes");
-            };
-            inode.set_attributes(attrs, timeout);
-            Ok(())
-        })
+        self.syscall(call, |inode| self.app.set_attributes(inode, change))
     }
 
     pub fn fallocate(&self, mode: i32, offset: u64, len: u64) -> Result<(), Failed> {

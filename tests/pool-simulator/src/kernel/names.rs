@@ -1,5 +1,6 @@
 //! Path resolution, and the system calls that take a path.
 
+mod attributes;
 mod unnamed;
 
 use std::sync::Arc;
@@ -115,31 +116,6 @@ impl App {
     pub fn stat(&self, path: &str) -> Result<Attrs, Failed> {
         self.with_paths(format!("stat {path}"), |walk| {
             self.attributes(&*self.resolve(path, walk)?, false)
-        })
-    }
-
-    pub fn xattr(&self, path: &str, name: &str) -> Result<Vec<u8>, Failed> {
-        self.with_paths(format!("getxattr {path} {name}"), |walk| {
-            let (name, size) = (name.as_bytes(), 1 << 16);
-            match self.request(
-                self.resolve(path, walk)?.node,
-                Operation::GetXattr { name, size },
-            )? {
-                Reply::Data(value) => Ok(value.to_vec()),
-                other => panic!("GETXATTR returned {other:?}"),
-            }
-        })
-    }
-
-    pub fn set_xattr(&self, path: &str, name: &str, value: &[u8]) -> Result<(), Failed> {
-        self.with_paths(format!("setxattr {path} {name}"), |walk| {
-            let set = Operation::SetXattr {
-                name: name.as_bytes(),
-                value,
-                flags: 0,
-                kill_sgid: KillSetId::No,
-            };
-            self.request(self.resolve(path, walk)?.node, set).map(drop)
         })
     }
 

@@ -12,6 +12,7 @@ use tracing::{Event, Level, Metadata, Subscriber};
 
 use super::Host;
 use super::scheduler::{self, Process};
+use super::steps::{self, Step};
 
 /// The most verbose level that is printed.
 static PRINTED: LazyLock<Option<Level>> =
@@ -126,6 +127,7 @@ impl Subscriber for Log {
         }
         if is_destruction {
             assert!(level != Level::ERROR, "{line}");
+            steps::record(Step::Destruction);
             let is_named = |it: &&Site| line.contains(&format!("site={:?}", it.data()));
             REACHED
                 .lock()

@@ -15,6 +15,7 @@ use mortar_sys::net::{AsyncStream, Listener, Stream, TcpStream};
 
 use super::Host;
 use super::scheduler::{self, Process};
+use super::steps::{self, Step};
 use crate::random::Random;
 use socket::Socket;
 
@@ -193,6 +194,7 @@ impl Network {
     }
 
     fn send(&mut self, id: EndId, packet: Packet) {
+        steps::record(Step::Packet);
         let (now, mut latency) = (scheduler::now(), self.latency());
         let hosts = [self.end(id).local.ip(), self.end(id).remote.ip()];
         if hosts.iter().any(|it| self.congested.contains(it)) && self.random.percent(25) {

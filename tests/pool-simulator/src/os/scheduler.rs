@@ -96,6 +96,7 @@ static SCHEDULER: Mutex<Scheduler> = Mutex::new(Scheduler {
 thread_local! {
     static CURRENT: Cell<Option<Thread>> = const { Cell::new(None) };
     static LOCKS_LEFT: Cell<Option<u64>> = const { Cell::new(None) };
+    static HAS_STOPPED_ITSELF: Cell<bool> = const { Cell::new(false) };
     static IS_OBSERVING: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -245,11 +246,30 @@ pub fn yield_now() {
     switch(scheduler);
 }
 
+/// Returns whether the calling thread is part of the schedule, and may be switched out.
+pub fn is_preemptible() -> bool {
+    current().is_some() && !IS_OBSERVING.get()
+}
+
+/// Stops the process of the calling thread, which itself runs on until [`yield_if_stopped`], a lock or a wait.
+pub fn stop_own_process() {
+    Process::current().stop();
+    HAS_STOPPED_ITSELF.set(true);
+}
+
+/// Completes [`stop_own_process`].
+pub fn yield_if_stopped() {
+    if HAS_STOPPED_ITSELF.take() {
+        yield_now();
+    }
+}
+
 /// May run other threads, or delay the calling one.
 pub fn preempt() {
-    if current().is_none() || IS_OBSERVING.get() {
+    if !is_preemptible() {
         return;
     }
+    yield_if_stopped();
     if LOCKS_LEFT.replace(LOCKS_LEFT.get().and_then(|it| it.checked_sub(1))) == Some(0)
         && lock().process_of(me()).has_trap
     {

@@ -1,0 +1,247 @@
+//! The work of the pool that an episode strikes, and the check of its result.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use super::excuses::Excuses;
+use super::model::{Seen, State};
+use super::tree::ROOT;
+use super::{Episodes, SHORT_BURST};
+use crate::os::Host;
+use crate::os::scheduler::sleep;
+use crate::pool::{eventually, eventually_every};
+use crate::snapshot_restores::outcome_of;
+use crate::snapshots::assert_same;
+use crate::world::{TOP, World};
+
+const SNAPSHOTS_MAX: usize = 3;
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Kind {
+    /// Only the calls, with their recalls of leases, buffers and logs.
+    Calls,
+    Heal,
+    Migration,
+    Snapshot,
+    SnapshotDeletion,
+    Restore,
+    /// A round of geo-replication.
+    Round,
+}
+
+pub enum Activity {
+    Calls,
+    /// This host returns, and has missed some calls.
+    Heal(Host),
+    /// The replica set with these bricks is drained.
+    Migration(String),
+    Snapshot(String),
+    SnapshotDeletion(String),
+    Restore(Snapshot),
+    Round,
+}
+
+/// How an activity has ended.
+pub enum Outcome {
+    Ended,
+    /// The snapshot has at least the first of these numbers of changes, and at most the second.
+    SnapshotTaken(usize, usize),
+}
+
+/// A snapshot whose content is known.
+#[derive(Clone)]
+pub struct Snapshot {
+    name: String,
+    state: State,
+}
+
+impl Activity {
+    /// Returns whether the mounts can use the tree meanwhile.
+    pub fn allows_calls(&self) -> bool {
+        !matches!(self, Activity::Restore(_) | Activity::Round)
+    }
+
+    /// Runs under a fault, so that any command may fail. `changes` counts those that have returned.
+    pub fn run(&self, world: &World, excuses: &Excuses, changes: &AtomicUsize) -> Outcome {
+        let pool = &world.pool;
+        match self {
+            Activity::Calls => {}
+            Activity::Heal(_) => pool.wait_healed(),
+            Activity::Migration(bricks) => {
+                eventually_every(POLL_INTERVAL, "a replica set is drained", || {
+                    match pool.volume(&format!("remove-brick v {bricks} status")) {
+                        Ok(status) if status.contains("run 'commit'") => Ok(()),
+                        Ok(status) => Err(Ok(status)),
+                        Err(_) => Err(pool.volume(&format!("remove-brick v {bricks} start"))),
+                    }
+                });
+            }
+            Activity::Snapshot(name) => {
+                let before = changes.load(Ordering::Relaxed);
+                let taken = pool.mortar(&format!("snapshot create {name} v no-timestamp"));
+                if taken.is_ok() && excuses.losses().is_empty() {
+                    // One more change may be in flight, and a create is followed by a write.
+                    return Outcome::SnapshotTaken(before, changes.load(Ordering::Relaxed) + 2);
+                }
+            }
+            Activity::SnapshotDeletion(name) => {
+                drop(pool.mortar(&format!("snapshot delete {name}")));
+                // The history is merged in the background.
+                sleep(POLL_INTERVAL);
+            }
+            Activity::Restore(Snapshot { name, .. }) => {
+                drop(pool.mortar(&format!("snapshot restore {name} --directory {ROOT}")));
+            }
+            Activity::Round => pool.checkpoint(),
+        }
+        Outcome::Ended
+    }
+}
+
+impl Episodes<'_> {
+    /// Returns the kinds of activity that the pool is ready for.
+    pub(super) fn possible_kinds(&self) -> Vec<Kind> {
+        let (plan, snapshots) = (&self.world.plan, self.snapshots.len());
+        let kinds = [
+            (Kind::Calls, true),
+            (Kind::Heal, plan.replicas > 1),
+            (Kind::Migration, plan.sets > 1),
+            (Kind::Snapshot, snapshots < SNAPSHOTS_MAX),
+            (Kind::SnapshotDeletion, snapshots > 1),
+            (Kind::Restore, snapshots > 0),
+            (Kind::Round, self.world.secondary.is_some()),
+        ];
+        Vec::from_iter(kinds.iter().filter(|it| it.1).map(|it| it.0))
+    }
+
+    /// Does what must precede an activity of this kind.
+    pub(super) fn prepare(&mut self, kind: Kind, excuses: &Excuses) -> Activity {
+        let (world, pool) = (self.world, &self.world.pool);
+        if matches!(kind, Kind::Restore | Kind::Round) {
+            self.tree.burst(SHORT_BURST, excuses, drop);
+            self.tree.settle();
+        }
+        match kind {
+            Kind::Calls => Activity::Calls,
+            Kind::Heal => {
+                let host = self.random.pick(pool.brick_hosts);
+                excuses.allow_pause(&crate::plan::CLIENTS, super::strikes::PAUSE_OF_KILL);
+                pool.while_killed(&[host], || self.tree.burst(SHORT_BURST, excuses, drop));
+                self.faults += 1;
+                Activity::Heal(host)
+            }
+            Kind::Migration => {
+                Activity::Migration(pool.bricks_of(self.random.below(world.plan.sets) as u32))
+            }
+            Kind::Snapshot => {
+                excuses.allow_pause(&crate::plan::CLIENTS, Duration::from_millis(2_500));
+                Activity::Snapshot(format!("s{}", self.number))
+            }
+            Kind::SnapshotDeletion => {
+                let at = self.random.below(self.snapshots.len());
+                Activity::SnapshotDeletion(self.snapshots.remove(at).name)
+            }
+            Kind::Restore => Activity::Restore(self.random.pick(&self.snapshots)),
+            Kind::Round => Activity::Round,
+        }
+    }
+
+    /// Checks the result of `activity` once the pool has recovered, and ends what is left of it.
+    pub(super) fn conclude(&mut self, activity: Activity, outcome: &Outcome) {
+        let world = self.world;
+        match activity {
+            Activity::Calls | Activity::Heal(_) => {}
+            Activity::Migration(bricks) => {
+                eventually("the drain is stopped", || {
+                    let stopped = world.pool.volume(&format!("remove-brick v {bricks} stop"));
+                    stopped
+                        .map(drop)
+                        .or_else(|why| match why.contains("not being") {
+                            true => Ok(()),
+                            false => Err(why),
+                        })
+                });
+            }
+            Activity::Snapshot(name) => match *outcome {
+                Outcome::SnapshotTaken(first, last) => self.keep_snapshot(name, first, last),
+                Outcome::Ended => self.delete_unknown_snapshots(),
+            },
+            Activity::SnapshotDeletion(_) => self.delete_unknown_snapshots(),
+            Activity::Restore(snapshot) => self.conclude_restore(snapshot),
+            Activity::Round => {
+                let far = world.secondary.as_ref().expect("a round has run").app();
+                let expected = self.tree.state().image();
+                eventually("the secondary shows the tree", || {
+                    match Seen::read_tree(&far, ROOT).map(|it| it.image()) {
+                        Ok(seen) if seen == expected => Ok(()),
+                        seen => Err((seen, &expected)),
+                    }
+                });
+            }
+        }
+    }
+
+    fn read_snapshot(&mut self, name: &str) -> Seen {
+        eventually(&format!("the snapshot {name} can be read"), || {
+            let app = self.world.any_app(&mut self.random);
+            Seen::read_tree(&app, &format!("/.snaps/{name}{ROOT}"))
+        })
+    }
+
+    /// Checks that the new snapshot shows the tree after `first` to `last` changes, and remembers it.
+    fn keep_snapshot(&mut self, name: String, first: usize, last: usize) {
+        let seen = self.read_snapshot(&name).image();
+        let states = self.tree.states_since(first);
+        let states = &states[..states.len().min(last - first + 1)];
+        if let Some(state) = states.iter().find(|it| it.image() == seen).cloned() {
+            return self.snapshots.push(Snapshot { name, state });
+        }
+        // A write that is buffered after the command has begun may be missing, although later calls are not.
+        assert!(
+            self.world.has_write_behind(),
+            "{name} shows no moment of the tree: {seen:?} instead of {:?}",
+            states[0].image()
+        );
+        self.delete_unknown_snapshots();
+    }
+
+    /// Checks that one of the snapshots has not changed.
+    pub(super) fn verify_a_snapshot(&mut self) {
+        if let Some(Snapshot { name, state }) = self.random.any(self.snapshots.clone()) {
+            assert_same(&name, &self.read_snapshot(&name).image(), &state.image());
+        }
+    }
+
+    fn delete_unknown_snapshots(&self) {
+        let pool = &self.world.pool;
+        eventually("the other snapshots are deleted", || {
+            let listed = pool.mortar("snapshot list v")?;
+            let is_unknown = |name: &&str| {
+                (name.starts_with('s') || name.starts_with("before-restore-"))
+                    && self.snapshots.iter().all(|it| it.name != *name)
+            };
+            let mut unknown = listed.lines().filter(is_unknown);
+            unknown.try_for_each(|it| pool.mortar(&format!("snapshot delete {it}")).map(drop))
+        });
+    }
+
+    fn conclude_restore(&mut self, Snapshot { name, state }: Snapshot) {
+        // Without a new job, the command has failed before it changed anything.
+        let job = outcome_of(self.world, &name).filter(|it| !self.jobs.contains(&it["job"]));
+        if let Some(job) = job {
+            assert_eq!(job["state"], "completed", "{job}");
+            self.jobs.push(job["job"].clone());
+            self.tree.continue_from(state);
+        }
+        eventually("the replaced files are removed", || {
+            let app = self.world.any_app(&mut self.random);
+            let paths = app.list(TOP)?.into_iter().map(|it| format!("{TOP}/{it}"));
+            for path in paths.filter(|it| it.contains(".before-restore-")) {
+                app.empty(&path).and_then(|()| app.remove(&path))?;
+            }
+            app.fsync_dir(TOP)
+        });
+        self.delete_unknown_snapshots();
+    }
+}

@@ -4,6 +4,7 @@
 mod activities;
 mod excuses;
 mod model;
+mod name_race;
 mod strikes;
 mod tree;
 
@@ -61,6 +62,10 @@ struct Episodes<'a> {
 pub fn run(world: &World, random: &mut Random) -> usize {
     let [app, ..] = world.apps();
     app.mkdir(ROOT).and_then(|()| app.fsync_dir(TOP)).unwrap();
+    for directory in name_race::DIRECTORIES {
+        let synced = app.mkdir(directory).and_then(|()| app.fsync_dir(directory));
+        synced.and_then(|()| app.fsync_dir(TOP)).unwrap();
+    }
     if world.plan.has(&Part::Quota) {
         // A restore then works in place.
         world.pool.run(&format!("quota v limit-usage {ROOT} 10GB"));

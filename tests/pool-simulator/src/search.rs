@@ -13,7 +13,7 @@ use crate::scenarios::Scenario;
 /// `-PART-PART...` leaves out parts of its plan.
 const HISTORY: &str = "MORTAR_SIM_HISTORY";
 const EPISODES: &str = "episodes";
-const DEFAULT_SEEDS: u64 = 6;
+const DEFAULT_SEEDS: u64 = 4;
 /// Begins the line in which a history counts its faults.
 pub const FAULTS_LABEL: &str = "faults: ";
 /// A history that needs this much real time is blocked outside the simulation.

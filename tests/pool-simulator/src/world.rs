@@ -23,6 +23,7 @@ use crate::{quotas, split_brain};
 
 /// The directory of all workloads, which may have a quota.
 pub const TOP: &str = "/top";
+pub const FILLER: &str = "/top/filler";
 /// Around the start of a fault, the workloads run at full speed for this long.
 const BURST: Duration = Duration::from_millis(30);
 
@@ -265,6 +266,18 @@ impl World {
             orphans.flatten().next().map_or(Ok(()), Err)
         });
         check();
+    }
+
+    /// Preallocates all space that users may take, for the file [`FILLER`].
+    pub fn fill_volume(&self) {
+        let [app, ..] = self.apps();
+        let filler = app.open(FILLER, libc::O_CREAT | libc::O_RDWR).unwrap();
+        let mut size = 0;
+        for len in (12..30).rev().map(|it| 1 << it) {
+            while filler.fallocate(0, size, len).is_ok() {
+                size += len;
+            }
+        }
     }
 
     /// Makes everything durable, without the product's help.

@@ -5,22 +5,31 @@ use std::time::Duration;
 
 use super::excuses::Excuses;
 use super::model::{Seen, State};
+use super::strikes::{PAUSE_OF_KILL, has_logs};
 use super::tree::ROOT;
-use super::{Episodes, SHORT_BURST};
+use super::{Episodes, SHORT_BURST, name_race};
 use crate::os::Host;
+use crate::os::disk::{DISK_BYTES, Disk};
 use crate::os::scheduler::sleep;
+use crate::plan::CLIENTS;
+use crate::random::Random;
 use crate::pool::{eventually, eventually_every};
 use crate::snapshot_restores::outcome_of;
 use crate::snapshots::assert_same;
-use crate::world::{TOP, World};
+use crate::world::{FILLER, TOP, World};
 
 const SNAPSHOTS_MAX: usize = 3;
+/// Changes of names wait for those in flight, and then all changes wait for the snapshot.
+const PAUSE_OF_SNAPSHOT: Duration = Duration::from_millis(2_500);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Kind {
     /// Only the calls, with their recalls of leases, buffers and logs.
     Calls,
+    NameRace,
+    /// The calls meet a volume that a user has filled.
+    FullVolume,
     Heal,
     Migration,
     Snapshot,
@@ -32,6 +41,8 @@ pub enum Kind {
 
 pub enum Activity {
     Calls,
+    NameRace(Random),
+    FullVolume,
     /// This host returns, and has missed some calls.
     Heal(Host),
     /// The replica set with these bricks is drained.
@@ -59,14 +70,18 @@ pub struct Snapshot {
 impl Activity {
     /// Returns whether the mounts can use the tree meanwhile.
     pub fn allows_calls(&self) -> bool {
-        !matches!(self, Activity::Restore(_) | Activity::Round)
+        !matches!(
+            self,
+            Activity::NameRace(_) | Activity::Restore(_) | Activity::Round
+        )
     }
 
     /// Runs under a fault, so that any command may fail. `changes` counts those that have returned.
     pub fn run(&self, world: &World, excuses: &Excuses, changes: &AtomicUsize) -> Outcome {
         let pool = &world.pool;
         match self {
-            Activity::Calls => {}
+            Activity::Calls | Activity::FullVolume => {}
+            Activity::NameRace(random) => name_race::run(world, excuses, random.clone()),
             Activity::Heal(_) => pool.wait_healed(),
             Activity::Migration(bricks) => {
                 eventually_every(POLL_INTERVAL, "a replica set is drained", || {
@@ -99,12 +114,32 @@ impl Activity {
     }
 }
 
+/// Checks that `rm` makes room on the full volume.
+fn make_room(world: &World) {
+    let [app, ..] = world.apps();
+    app.remove(FILLER).unwrap();
+    eventually("the removal has made room", || {
+        let file = app.open(FILLER, libc::O_CREAT | libc::O_WRONLY)?;
+        file.fallocate(0, 0, DISK_BYTES / 2)
+    });
+    app.remove(FILLER).unwrap();
+    eventually("the removal is synced", || app.fsync_dir(TOP));
+    eventually("the disks have room", || {
+        let free = Vec::from_iter(world.pool.hosts.iter().map(|it| Disk(*it).free_bytes()));
+        let has_room = free.iter().all(|it| *it > DISK_BYTES / 2);
+        has_room.then_some(()).ok_or(free)
+    });
+}
+
 impl Episodes<'_> {
     /// Returns the kinds of activity that the pool is ready for.
     pub(super) fn possible_kinds(&self) -> Vec<Kind> {
         let (plan, snapshots) = (&self.world.plan, self.snapshots.len());
         let kinds = [
             (Kind::Calls, true),
+            (Kind::NameRace, true),
+            // With several sets, the files that fill one would migrate.
+            (Kind::FullVolume, plan.sets == 1 && !has_logs(self.world)),
             (Kind::Heal, plan.replicas > 1),
             (Kind::Migration, plan.sets > 1),
             (Kind::Snapshot, snapshots < SNAPSHOTS_MAX),
@@ -124,9 +159,17 @@ impl Episodes<'_> {
         }
         match kind {
             Kind::Calls => Activity::Calls,
+            Kind::NameRace => Activity::NameRace(self.random.fork()),
+            Kind::FullVolume => {
+                self.tree.settle();
+                world.fill_volume();
+                world.sync_disks();
+                excuses.allow_lack_of_space();
+                Activity::FullVolume
+            }
             Kind::Heal => {
                 let host = self.random.pick(pool.brick_hosts);
-                excuses.allow_pause(&crate::plan::CLIENTS, super::strikes::PAUSE_OF_KILL);
+                excuses.allow_pause(&CLIENTS, PAUSE_OF_KILL);
                 pool.while_killed(&[host], || self.tree.burst(SHORT_BURST, excuses, drop));
                 self.faults += 1;
                 Activity::Heal(host)
@@ -135,7 +178,7 @@ impl Episodes<'_> {
                 Activity::Migration(pool.bricks_of(self.random.below(world.plan.sets) as u32))
             }
             Kind::Snapshot => {
-                excuses.allow_pause(&crate::plan::CLIENTS, Duration::from_millis(2_500));
+                excuses.allow_pause(&CLIENTS, PAUSE_OF_SNAPSHOT);
                 Activity::Snapshot(format!("s{}", self.number))
             }
             Kind::SnapshotDeletion => {
@@ -152,6 +195,12 @@ impl Episodes<'_> {
         let world = self.world;
         match activity {
             Activity::Calls | Activity::Heal(_) => {}
+            Activity::NameRace(_) => eventually("the names are removed", || {
+                let app = world.any_app(&mut self.random);
+                let clear = |it: &&str| app.empty(it).and_then(|()| app.fsync_dir(it));
+                name_race::DIRECTORIES.iter().try_for_each(clear)
+            }),
+            Activity::FullVolume => make_room(world),
             Activity::Migration(bricks) => {
                 eventually("the drain is stopped", || {
                     let stopped = world.pool.volume(&format!("remove-brick v {bricks} stop"));

@@ -17,6 +17,7 @@ pub struct Excuses(Mutex<Granted>);
 #[derive(Default)]
 struct Granted {
     losses: Losses,
+    lacks_space: bool,
     /// Each pause with its client, and the time at which its cause began.
     pauses: Vec<(Host, Duration, Duration)>,
 }
@@ -54,6 +55,15 @@ impl Excuses {
     pub fn allow_loss_of_unsynced(&self) {
         self.allow_interruption(&CLIENTS);
         self.lock().losses.includes_unsynced = true;
+    }
+
+    /// Lets changes fail with ENOSPC, except for removals. Such a change must have no effect.
+    pub fn allow_lack_of_space(&self) {
+        self.lock().lacks_space = true;
+    }
+
+    pub fn lacks_space(&self) -> bool {
+        self.lock().lacks_space
     }
 
     pub fn losses(&self) -> Losses {

@@ -53,8 +53,14 @@ enum Target {
     AttributesOf(Id),
 }
 
-/// A fault may have lost changes, so that the model no longer predicts the calls.
-struct Interrupted;
+/// Why a call has not had its effect, or may not have.
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum Setback {
+    /// A fault may have lost changes, so that the model no longer predicts the calls.
+    Interrupted,
+    /// The volume is full, and nothing has changed.
+    NoSpace,
+}
 
 impl<'a> Tree<'a> {
     pub fn new(world: &'a World, random: Random) -> Self {
@@ -90,8 +96,10 @@ impl<'a> Tree<'a> {
         let gap_max_us = self.random.pick(&[1, 1_000, 20_000]);
         for _ in 0..count {
             sleep(Duration::from_micros(self.random.within(0..gap_max_us)));
-            if self.make_call(excuses).is_err() {
-                return;
+            match self.make_call(excuses) {
+                Ok(()) => {}
+                Err(Setback::NoSpace) => self.states.truncate(self.acknowledged + 1),
+                Err(Setback::Interrupted) => return,
             }
             progress(self.acknowledged);
         }
@@ -103,9 +111,9 @@ impl<'a> Tree<'a> {
         excuses: &Excuses,
         host: Host,
         call: impl FnOnce() -> Result<T, Failed>,
-    ) -> Result<T, Interrupted> {
+    ) -> Result<T, Setback> {
         if !excuses.losses().is_empty() {
-            return Err(Interrupted);
+            return Err(Setback::Interrupted);
         }
         let began = now();
         let outcome = call();
@@ -118,6 +126,7 @@ impl<'a> Tree<'a> {
         outcome.map_err(|failed| {
             let is_excused = match failed.error {
                 FsError::Io | FsError::Stale => losses.interrupted.contains(&host),
+                FsError::NoSpace if excuses.lacks_space() => return Setback::NoSpace,
                 // The call has met an older tree.
                 FsError::NotFound
                 | FsError::Exists
@@ -129,7 +138,7 @@ impl<'a> Tree<'a> {
             };
             let Failed { call, error, .. } = failed;
             assert!(is_excused, "{call} on {host:?} failed: {error:?}");
-            Interrupted
+            Setback::Interrupted
         })
     }
 
@@ -139,13 +148,13 @@ impl<'a> Tree<'a> {
         excuses: &Excuses,
         host: Host,
         call: impl FnOnce() -> Result<T, Failed>,
-    ) -> Result<T, Interrupted> {
+    ) -> Result<T, Setback> {
         let seen = self.call(excuses, host, call)?;
         excuses
             .losses()
             .is_empty()
             .then_some(seen)
-            .ok_or(Interrupted)
+            .ok_or(Setback::Interrupted)
     }
 
     /// Records the `effect` of the next call. It stays in doubt until [`Tree::acknowledge`].

@@ -103,19 +103,6 @@ fn wait_for_history_below(world: &World, bytes_max: u64) {
     });
 }
 
-/// Preallocates all space that users may take.
-fn fill_volume(world: &World) {
-    let filler = world.apps()[0]
-        .open("/top/filler", O_CREAT | O_RDWR)
-        .unwrap();
-    let mut size = 0;
-    for len in (12..30).rev().map(|it| 1 << it) {
-        while filler.fallocate(0, size, len).is_ok() {
-            size += len;
-        }
-    }
-}
-
 fn append(world: &World, path: &str, len: u64) {
     let file = world.apps()[0].open(path, O_RDWR).unwrap();
     file.write(file.stat().unwrap().size, &data(len, len))
@@ -279,7 +266,7 @@ fn old_data_can_be_cut_off_on_a_full_volume(world: &World, _: &mut Random) {
         .iter()
         .for_each(|it| app.store(it, &data(1, BYTES)).unwrap());
     let verify = take(world, "s");
-    fill_volume(world);
+    world.fill_volume();
     let disk = Disk(world.pool.primary_of(0));
     let free_before = disk.free_bytes();
     app.open(names[0], O_RDWR | O_TRUNC).unwrap();

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use mortar_common::FsError;
 
-use super::{Descriptor, Interrupted, ROOT, Target, Tree};
+use super::{Descriptor, ROOT, Setback, Target, Tree};
 use crate::episodes::excuses::Excuses;
 use crate::episodes::model::{Id, Inode, Seen, State};
 use crate::kernel::{App, Failed};
@@ -65,7 +65,7 @@ fn acl_for(mode: u32) -> Vec<u8> {
 }
 
 impl Tree<'_> {
-    pub(super) fn make_call(&mut self, excuses: &Excuses) -> Result<(), Interrupted> {
+    pub(super) fn make_call(&mut self, excuses: &Excuses) -> Result<(), Setback> {
         let (app, paths) = (self.any_app(), self.state().paths());
         let (existing, any) = (self.existing_entry(&paths), self.any_entry(&paths));
         let Some(existing) = existing else {
@@ -130,7 +130,7 @@ impl Tree<'_> {
         (app, entries): (&App, &[&Entry]),
         effect: impl FnOnce(&mut State),
         call: impl FnOnce() -> Result<T, Failed>,
-    ) -> Result<T, Interrupted> {
+    ) -> Result<T, Setback> {
         let names = entries.iter().map(|it| it.name.clone());
         self.expect(Target::Names(names.collect()), effect);
         let result = self.call(excuses, app.host(), call)?;
@@ -145,7 +145,7 @@ impl Tree<'_> {
         (app, path): (&App, &str),
         error: FsError,
         call: impl FnOnce() -> Result<T, Failed>,
-    ) -> Result<(), Interrupted> {
+    ) -> Result<(), Setback> {
         let has_failed = self.read(excuses, app.host(), || match call() {
             Err(failed) if failed.error == error => Ok(true),
             outcome => outcome.map(|_| false),
@@ -154,7 +154,7 @@ impl Tree<'_> {
         Ok(())
     }
 
-    fn create(&mut self, excuses: &Excuses, app: &App, entry: &Entry) -> Result<(), Interrupted> {
+    fn create(&mut self, excuses: &Excuses, app: &App, entry: &Entry) -> Result<(), Setback> {
         if self.id_at(entry).is_some() {
             return self.check_entry(excuses, app, entry);
         }
@@ -202,7 +202,7 @@ impl Tree<'_> {
         excuses: &Excuses,
         app: &App,
         beside: &Entry,
-    ) -> Result<(), Interrupted> {
+    ) -> Result<(), Setback> {
         let (path, id) = (beside.absolute(), self.state().next_id());
         let (dir, _) = path.rsplit_once('/').expect("the path is absolute");
         let effect = |state: &mut State| _ = state.add(Inode::new(libc::S_IFREG | 0o644));
@@ -221,7 +221,7 @@ impl Tree<'_> {
         app: &App,
         from: &Entry,
         to: &Entry,
-    ) -> Result<(), Interrupted> {
+    ) -> Result<(), Setback> {
         let id = self.id_at(from).expect("the entry exists");
         if self.is_dir(id) || self.id_at(to).is_some() {
             return Ok(());
@@ -240,7 +240,7 @@ impl Tree<'_> {
         app: &App,
         from: &Entry,
         to: &Entry,
-    ) -> Result<(), Interrupted> {
+    ) -> Result<(), Setback> {
         let (id, replaced) = (self.id_at(from).expect("the entry exists"), self.id_at(to));
         if to.is_at_or_below(from) || from.is_at_or_below(to) || replaced == Some(id) {
             return Ok(());
@@ -258,7 +258,7 @@ impl Tree<'_> {
         })
     }
 
-    fn remove(&mut self, excuses: &Excuses, app: &App, entry: &Entry) -> Result<(), Interrupted> {
+    fn remove(&mut self, excuses: &Excuses, app: &App, entry: &Entry) -> Result<(), Setback> {
         let (id, path) = (
             self.id_at(entry).expect("the entry exists"),
             entry.absolute(),
@@ -270,7 +270,9 @@ impl Tree<'_> {
             return self.expect_error(excuses, (app, &path), FsError::NotEmpty, remove);
         }
         let effect = |state: &mut State| _ = state.entries.remove(&entry.key());
-        self.change_entries(excuses, (app, &[entry]), effect, || app.remove(&path))
+        let outcome = self.change_entries(excuses, (app, &[entry]), effect, || app.remove(&path));
+        assert_ne!(outcome, Err(Setback::NoSpace), "cannot remove {path}");
+        outcome
     }
 
     fn change_attributes(
@@ -278,7 +280,7 @@ impl Tree<'_> {
         excuses: &Excuses,
         app: &App,
         entry: &Entry,
-    ) -> Result<(), Interrupted> {
+    ) -> Result<(), Setback> {
         let (id, path) = (
             self.id_at(entry).expect("the entry exists"),
             entry.absolute(),
@@ -334,7 +336,7 @@ impl Tree<'_> {
         excuses: &Excuses,
         app: &App,
         entry: &Entry,
-    ) -> Result<(), Interrupted> {
+    ) -> Result<(), Setback> {
         let (path, host) = (entry.absolute(), app.host());
         let Some(id) = self.id_at(entry) else {
             return self.expect_error(excuses, (app, &path), FsError::NotFound, || app.stat(&path));
@@ -368,7 +370,7 @@ impl Tree<'_> {
         excuses: &Excuses,
         app: &App,
         entry: &Entry,
-    ) -> Result<(), Interrupted> {
+    ) -> Result<(), Setback> {
         let path = entry.absolute();
         let (dir, _) = path.rsplit_once('/').expect("the path is absolute");
         // After a power loss, the path may lead to another directory.
@@ -377,7 +379,7 @@ impl Tree<'_> {
         Ok(())
     }
 
-    fn open(&mut self, excuses: &Excuses, app: &App, entry: &Entry) -> Result<(), Interrupted> {
+    fn open(&mut self, excuses: &Excuses, app: &App, entry: &Entry) -> Result<(), Setback> {
         let id = self.id_at(entry).expect("the entry exists");
         if self.state().inode(id).file_type() == libc::S_IFREG {
             let open = || app.open(&entry.absolute(), libc::O_RDWR);
@@ -391,7 +393,7 @@ impl Tree<'_> {
         Ok(())
     }
 
-    fn close(&mut self, excuses: &Excuses, at: usize) -> Result<(), Interrupted> {
+    fn close(&mut self, excuses: &Excuses, at: usize) -> Result<(), Setback> {
         let Descriptor { file, id, .. } = self.descriptors.remove(at);
         let host = file.app.host();
         self.read(excuses, host, || file.close())?;
@@ -404,7 +406,7 @@ impl Tree<'_> {
         excuses: &Excuses,
         at: usize,
         any: &Entry,
-    ) -> Result<(), Interrupted> {
+    ) -> Result<(), Setback> {
         let Descriptor { file, id, .. } = &self.descriptors[at];
         let (id, host) = (*id, file.app.host());
         self.world.wait_until_current(&file.app);
@@ -441,7 +443,7 @@ impl Tree<'_> {
     }
 
     /// Changes the data of the open file number `at`.
-    fn write(&mut self, excuses: &Excuses, at: usize) -> Result<(), Interrupted> {
+    fn write(&mut self, excuses: &Excuses, at: usize) -> Result<(), Setback> {
         let (id, app) = (
             self.descriptors[at].id,
             self.descriptors[at].file.app.clone(),

@@ -37,6 +37,7 @@ scenarios! {
     a_log_that_the_primary_refuses_is_kept { parts: BUFFERING, mount_options: FULL }
     a_log_that_a_backup_refuses_is_kept { parts: BUFFERING, mount_options: FULL }
     a_log_fails_at_its_refused_entry { parts: BUFFERING, mount_options: FULL }
+    a_large_directory_is_not_delegated { parts: BUFFERING, mount_options: FULL }
     a_primary_that_leaves_names_the_file_and_the_errno {}
     a_refused_xattr_is_undone { replicas: 3 }
     a_used_up_quota_of_a_disk_is_an_errno {}
@@ -355,6 +356,24 @@ fn a_log_fails_at_its_refused_entry(world: &World, _: &mut Random) {
     assert_eq!(observer.list("/top/roomy").unwrap(), ["earlier"]);
     assert_eq!(observer.load("/top/roomy/earlier").unwrap(), b"data");
     assert_fails(observer.stat(&refused), FsError::NotFound);
+    assert_eq!(evictions(), before);
+}
+
+/// A logged name could not be undone if only one disk refused it.
+fn a_large_directory_is_not_delegated(world: &World, _: &mut Random) {
+    let ([_, _, app], before) = (world.apps(), evictions());
+    app.mkdir("/top/large").unwrap();
+    app.fsync_dir("/top").unwrap();
+    let _padding = Padding::add(
+        world,
+        "top/large",
+        (0..13_000).map(|it| format!("{it:x>255}")),
+    );
+    app.store("/top/large/logged", b"data").unwrap();
+    sleep(Duration::from_secs(2));
+    let _limit = DirectoryLimit::on([hosts_of(world, 0)[1]]);
+    fill("/top/large", |path| create(&app, path));
+    app.fsync_dir("/top/large").unwrap();
     assert_eq!(evictions(), before);
 }
 

@@ -4,6 +4,7 @@
 //! | rule | the failure that it prevents |
 //! |---|---|
 //! | A directory that another mount uses is not delegated. | A dead client stalls a shared directory; a mount without leases opens a replaced name. |
+//! | Nor is a large one. | One disk refuses a name that is already acknowledged, and its replica must leave. |
 //! | A delegation is replicated. | A new primary tells B that a name which A has created is absent. |
 //! | Any use by another session waits, and holds no conflict key. | B takes a name that A has given out. |
 //! | A silent holder is evicted, not passed over. | A's late unlink destroys what B has synced. |
@@ -29,6 +30,8 @@ use crate::{NotServed, Operation, Replica};
 
 /// With fewer free inodes nothing is delegated, so that a create itself reports ENOSPC or EDQUOT.
 const FREE_OBJECTS_MIN: u64 = 10_000;
+/// A larger directory is not delegated. This is half of what ext4 holds at worst, with blocks of 1 KiB.
+const DIRECTORY_BYTES_MAX: u64 = 4 << 20;
 /// A recalled directory is not delegated for this long.
 const COOLDOWN_MS: u64 = 10_000;
 /// Maximum number of directories in their cooldown. With more, it applies to all.
@@ -72,6 +75,12 @@ pub enum SilentHolder {
     Evict,
     /// It fails.
     Spare,
+}
+
+fn is_large_directory(object: &data::Object) -> bool {
+    object.is_dir()
+        && object.size > DIRECTORY_BYTES_MAX
+        && !mortar_sys::is_planted("delegate-large-directories")
 }
 
 fn held_by_others(
@@ -121,7 +130,7 @@ impl Replica {
             && self
                 .store
                 .object(directory)
-                .is_ok_and(|it| self.may_log_in(ProjectId(it.project)));
+                .is_ok_and(|it| !is_large_directory(&it) && self.may_log_in(ProjectId(it.project)));
         (!is_free).then_some(FsError::Busy)
     }
 
@@ -150,16 +159,13 @@ impl Replica {
                 .directory
                 .filter(|_| self.delegation_refusal(op, Some(session)).is_some())
         } else if !request.logged.is_empty() {
-            let projects = BTreeSet::from_iter(
-                results
-                    .iter()
-                    .flat_map(|it| &it.objects)
-                    .map(|it| it.project),
-            );
+            let objects = || results.iter().flat_map(|it| &it.objects);
+            let projects = BTreeSet::from_iter(objects().map(|it| it.project));
             projects
                 .into_iter()
                 .any(|it| !self.may_log_in(ProjectId(it)))
                 .then_some(Gfid::ROOT)
+                .or_else(|| objects().find(|it| is_large_directory(it))?.gfid)
         } else {
             None
         };

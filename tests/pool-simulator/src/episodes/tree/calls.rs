@@ -331,12 +331,7 @@ impl Tree<'_> {
         }
     }
 
-    fn check_entry(
-        &mut self,
-        excuses: &Excuses,
-        app: &App,
-        entry: &Entry,
-    ) -> Result<(), Setback> {
+    fn check_entry(&mut self, excuses: &Excuses, app: &App, entry: &Entry) -> Result<(), Setback> {
         let (path, host) = (entry.absolute(), app.host());
         let Some(id) = self.id_at(entry) else {
             return self.expect_error(excuses, (app, &path), FsError::NotFound, || app.stat(&path));
@@ -401,12 +396,7 @@ impl Tree<'_> {
         Ok(())
     }
 
-    fn use_descriptor(
-        &mut self,
-        excuses: &Excuses,
-        at: usize,
-        any: &Entry,
-    ) -> Result<(), Setback> {
+    fn use_descriptor(&mut self, excuses: &Excuses, at: usize, any: &Entry) -> Result<(), Setback> {
         let Descriptor { file, id, .. } = &self.descriptors[at];
         let (id, host) = (*id, file.app.host());
         self.world.wait_until_current(&file.app);

@@ -135,6 +135,8 @@ pub struct Fs {
     callers: locking::service_locks::Callers,
     /// How often this process has assumed a takeover.
     takeovers: AtomicU64,
+    /// When it last did, on the clock of [`mortar_sys::now_ms`].
+    last_takeover_ms: AtomicU64,
     pending_releases: Arc<PendingReleases>,
     failed_unlocks: locking::failed_unlocks::FailedUnlocks,
     set_space: distribution::placement::SetSpaceCache,
@@ -223,6 +225,7 @@ impl Fs {
             lock_waiters: locking::lock::Waiters::default(),
             callers: locking::service_locks::Callers::default(),
             takeovers: AtomicU64::new(0),
+            last_takeover_ms: AtomicU64::new(0),
             pending_releases: Arc::default(),
             failed_unlocks: Default::default(),
             set_space: distribution::placement::SetSpaceCache::default(),

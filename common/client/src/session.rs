@@ -53,6 +53,8 @@ pub use wait_policy::{WaitPolicy, caller_is_dying, has_pending_signal, is_unmoun
 pub const INITIAL_OPEN_TIMEOUT: Duration = Duration::from_secs(20);
 /// A replica set is considered down when its primary has not replied for this long.
 const DOWN_AFTER: Duration = Duration::from_secs(5);
+/// How long a caller that gives up on a change waits for the primary to cancel it.
+const CANCEL_TIMEOUT: Duration = Duration::from_millis(500);
 /// After this time without a reply, the session could time out before a change that is sent now arrives.
 const DOUBT_AFTER_MS: u64 = 2_500;
 /// Polling interval while waiting for the session to open.
@@ -121,6 +123,8 @@ pub struct Session {
     is_denied: AtomicBool,
     /// Whether the primary's host was at a limit on clients when it was last tried.
     is_turned_away: AtomicBool,
+    /// Whether the primary may still work on a change whose caller has given up.
+    owes_cancellation: AtomicBool,
     /// Set when the client learns that the replica set has been removed.
     was_down_at_removal: OnceLock<bool>,
 }
@@ -270,6 +274,7 @@ impl Session {
             sole_client: AtomicBool::new(false),
             is_denied: AtomicBool::new(false),
             is_turned_away: AtomicBool::new(false),
+            owes_cancellation: AtomicBool::new(false),
             was_down_at_removal: OnceLock::new(),
         }
     }
@@ -315,13 +320,25 @@ impl Session {
     /// Keeps the changes whose callers have given up from taking effect later, unless the replica set is
     /// down. Their connections have been reset, but a primary may have read them before.
     pub fn cancel_abandoned(&self) {
+        self.cancel_abandoned_within(DOWN_AFTER);
+    }
+
+    /// Cancels the change of a caller that has given up. If that fails, the keepalives try again.
+    fn cancel_soon(&self) {
+        self.owes_cancellation.store(false, Ordering::Relaxed);
+        self.cancel_abandoned_within(CANCEL_TIMEOUT);
+        let is_left = !self.incarnation().to_cancel().is_empty();
+        self.owes_cancellation.fetch_or(is_left, Ordering::Relaxed);
+    }
+
+    fn cancel_abandoned_within(&self, timeout: Duration) {
         if self.incarnation().to_cancel().is_empty() {
             return;
         }
         // Any request with a slot carries the cancellations.
         let ops = vec![op::Op::Statfs(StatFsOp {}).into()];
         let call = Call::new(Caller::default(), ops, Idempotency::Repeatable);
-        let waiting = WaitPolicy::until(mortar_sys::now() + DOWN_AFTER).unless_set_down();
+        let waiting = WaitPolicy::until(mortar_sys::now() + timeout).unless_set_down();
         if let Err(error) = self.call_with_policy(call, &waiting) {
             tracing::debug!(%error, "cannot cancel the abandoned requests yet");
         }
@@ -334,8 +351,8 @@ impl Session {
         let _ = self.on_lost_locks.set(OnLostLocks(Box::new(callback)));
     }
 
-    /// Registers a callback for the news that the session has timed out or was evicted. It gets the length of
-    /// the outage, if a primary has confirmed it. It runs before any request is repeated, and must not wait for one.
+    /// Registers a callback for the news that the session has timed out or has ended. It gets the length of
+    /// the outage, if that is known. It runs before any request is repeated, and must not wait for one.
     pub fn set_timeout_callback(
         &self,
         callback: impl Fn(Option<Duration>) + Send + Sync + 'static,

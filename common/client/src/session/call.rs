@@ -199,6 +199,16 @@ impl Session {
                         false => Ok(self.reply_of_retired_set(request.ops)),
                     };
                 }
+                Err(error @ (FsError::Interrupted | FsError::TimedOut))
+                    if attempts.outcome_unknown
+                        && call.idempotency.is_change()
+                        && !mortar_sys::is_planted("run-abandoned-changes") =>
+                {
+                    // The primary may work on it for long, and then overwrite what follows the caller's exit.
+                    drop(slot);
+                    self.cancel_soon();
+                    return Err(error);
+                }
                 Err(error) => return Err(error),
             }
         }

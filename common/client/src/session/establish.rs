@@ -154,7 +154,14 @@ impl Session {
         }
         match end {
             EndReason::Expired => self.report_timeout(None),
-            EndReason::UnknownSession => self.caches.reset_loss_check(old.number()),
+            EndReason::UnknownSession => {
+                // No replica remembers when it last heard of this mount.
+                if !mortar_sys::is_planted("ignore-outage-before-restart") {
+                    let unheard_ms = self.route.primary_and_silence().1;
+                    self.report_timeout(Some(Duration::from_millis(unheard_ms)));
+                }
+                self.caches.reset_loss_check(old.number());
+            }
         }
         let incarnation = self.establish(waiting).map_err(|problem| {
             tracing::debug!("cannot reopen the lost session: {problem}");

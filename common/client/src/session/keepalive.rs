@@ -2,6 +2,7 @@
 //! this client is alive and which brick it considers primary. The replies let the client find the
 //! successor of a hung primary. Unlike heartbeats, keepalives can be relayed.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -68,6 +69,7 @@ impl Session {
             Some(_) | None => self.activity(),
         };
         primary.is_some_and(|it| self.route.is_relayed(it))
+            || self.owes_cancellation.load(Ordering::Relaxed)
             || self.liveness().needs_keepalives(activity, now_ms())
     }
 
@@ -208,6 +210,9 @@ fn send_keepalive(
                 .route
                 .record_primary_claim(address.brick, reply.epoch.as_ref());
             session.caches.record_joined(&reply.page_caches);
+            if session.owes_cancellation.load(Ordering::Relaxed) {
+                session.cancel_soon();
+            }
         }
         ReplyStatus::ReplyNotPrimary | ReplyStatus::ReplyNotReady => {
             session

@@ -420,9 +420,8 @@ impl Fs {
         if session.open_state().holds_lock_through(file.gfid, handle) {
             outcome = self.prepare_unlock(uninterruptible(caller), &session);
         }
-        // Nothing will confirm these locks for the buffers that remain. A single replica set needs no
-        // confirmation, because it refuses the buffers of a session that has lost its locks.
-        if outcome.is_err() && self.router.sets().len() > 1 {
+        // Nothing will confirm these locks for the buffers that remain.
+        if outcome.is_err() {
             self.router.open_table().suspects().record_loss();
         }
         if file.check_locks().is_err() {

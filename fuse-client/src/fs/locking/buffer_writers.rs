@@ -6,7 +6,7 @@ use std::time::Duration;
 use mortar_proto::mount::Holder;
 
 use super::lock_fence::has_taken;
-use super::processes::{Status, has_descriptor_of, is_thread_of, lineage_of, started_after};
+use super::processes::{Status, count_descriptors, is_thread_of, lineage_of, started_after};
 use crate::fs::Fs;
 use crate::fs::file_io::handles::File;
 
@@ -69,5 +69,5 @@ fn may_share(process: u32, holder: &Holder, file: &File) -> bool {
     };
     is_user(process)
         || holder.is_flock && lineage_of(process).any(is_user)
-        || has_descriptor_of(process, file.gfid.ino())
+        || count_descriptors(process, file.gfid.ino()) > 0
 }

@@ -15,7 +15,7 @@ use mortar_proto::data::{Caller, ClaimRef, op};
 use mortar_proto::mount::Holder;
 
 use super::buffer_writers::Writers;
-use super::processes::{has_descriptor_of, is_thread_of, lineage_of, started_after};
+use super::processes::{count_descriptors, is_thread_of, lineage_of, started_after};
 use crate::fs::file_io::handles::{File, OpenPurpose};
 use crate::fs::{Fs, FsResult};
 
@@ -198,21 +198,26 @@ impl Fs {
     /// Returns whether `thread` shares the descriptor of the lock of `holder` on `file`, as a command under
     /// flock(1) does. That holds for POSIX locks too, because the kernel sends an OFD lock as one of those.
     ///
-    /// `/proc` shows to which file a descriptor refers, but not to which of its handles. So only the handles of
-    /// the nearest ancestor that has opened the file count, and a process that may have another one is spared.
+    /// `/proc` shows to which file a descriptor refers, but not to which of its handles. So a process counts
+    /// as an heir if it has more descriptors of the file than other handles that it has opened itself. It is spared
+    /// if its ancestors have opened only other handles. A daemon has no such ancestor any more.
     fn has_inherited(&self, thread: u32, file: &File) -> bool {
         if !self.callers.are_visible() {
             return false;
         }
-        let all = self.handles.files_of(file.gfid);
-        let opened_by = |process: u32| {
-            let mut own = all.clone();
-            own.retain(|it| it.opener.is_some_and(|it| is_thread_of(it, process)));
-            (!own.is_empty()).then_some(own)
+        let mut others = self.handles.files_of(file.gfid);
+        others.retain(|it| !std::ptr::eq(&**it, file));
+        let lineage = Vec::from_iter(lineage_of(thread));
+        let Some((own, ancestors)) = lineage.split_first() else {
+            return false;
         };
-        let nearest = lineage_of(thread).find_map(opened_by);
-        matches!(&nearest.unwrap_or(all)[..], [only] if std::ptr::eq(&**only, file))
-            && has_descriptor_of(thread, file.gfid.ino())
+        let is_opened_by = |file: &File, processes: &[u32]| {
+            let opener = file.opener;
+            opener.is_some_and(|it| processes.iter().any(|process| is_thread_of(it, *process)))
+        };
+        let own_handles = others.iter().filter(|it| is_opened_by(it, &[*own])).count();
+        (is_opened_by(file, &lineage) || !others.iter().any(|it| is_opened_by(it, ancestors)))
+            && count_descriptors(thread, file.gfid.ino()) > own_handles
     }
 
     /// Fails if a lock taken through `file` is lost. If no loss is known, sends a GETATTR to verify

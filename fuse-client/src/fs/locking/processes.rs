@@ -47,13 +47,13 @@ pub(super) fn is_proc_ours() -> bool {
     })
 }
 
-/// Returns whether `thread` has a descriptor of the inode `ino`. Linux shows that from 5.14 on.
-pub(super) fn has_descriptor_of(thread: u32, ino: u64) -> bool {
+/// Returns how many descriptors of the inode `ino` the `thread` has. Linux shows them from 5.14 on.
+pub(super) fn count_descriptors(thread: u32, ino: u64) -> usize {
     let line = format!("ino:\t{ino}");
     let descriptors = std::fs::read_dir(format!("/proc/{thread}/fdinfo"));
-    descriptors.into_iter().flatten().flatten().any(|entry| {
-        std::fs::read_to_string(entry.path()).is_ok_and(|text| text.lines().any(|it| it == line))
-    })
+    let descriptors = descriptors.into_iter().flatten().flatten();
+    let texts = descriptors.filter_map(|it| std::fs::read_to_string(it.path()).ok());
+    texts.filter(|it| it.lines().any(|it| it == line)).count()
 }
 
 /// Returns whether `thread` is in the thread group `process`.

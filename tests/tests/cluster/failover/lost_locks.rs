@@ -72,14 +72,30 @@ fn a_command_that_has_inherited_a_lost_lock_is_fenced() {
     let cluster = Cluster::one_host();
     let mount = cluster.mount("client", "gfs01:/v01", "");
     let go = cluster.scratch_dir("signals").join("go");
-    let commands = [("flock", "flock flocked"), ("ofd", WITH_OFD_LOCK)].map(|(name, locker)| {
+    // The starter of a daemon has exited, and another process has its lock file open.
+    let script = format!(
+        "exec 3>of-daemon; until [ -e {} ]; do sleep 0.05; done",
+        go.display()
+    );
+    let bystander = RunningCommand::start(cluster.host("gfs01").script(mount.path(), &script));
+    wait_until(WITHIN, "it has the file", || {
+        mount.join("of-daemon").exists()
+    });
+    let lockers = [
+        ("flock", "flock flocked"),
+        ("ofd", WITH_OFD_LOCK),
+        ("daemon", "flock of-daemon setsid --fork"),
+        // Each command opens the file of its name, which for this one is the lock file.
+        ("opener", "flock opener"),
+    ];
+    let commands = lockers.map(|(name, locker)| {
         let script = format!(
-            "{locker} sh -c 'touch {name}; until [ -e {} ]; do sleep 0.05; done; \
-             mkdir late-{name} 2>&1' || :",
+            "{locker} sh -c 'exec 7>>{name}; touch locked-{name}; until [ -e {} ]; do sleep 0.05; done; \
+             mkdir late-{name} 2>&1' | cat",
             go.display()
         );
         let command = RunningCommand::start(cluster.host("gfs01").script(mount.path(), &script));
-        wait_until(WITHIN, "it has the lock", || mount.join(name).exists());
+        wait_until(WITHIN, "it has the lock", || mount.join(format!("locked-{name}")).exists());
         (name, command)
     });
     cluster.host("gfs01").kill_brickd();
@@ -87,6 +103,7 @@ fn a_command_that_has_inherited_a_lost_lock_is_fenced() {
     // This request starts the new session.
     fs::create_dir(mount.join("unrelated")).unwrap();
     fs::write(go, "").unwrap();
+    bystander.finish(WITHIN);
     for (name, command) in commands {
         let output = command.finish(WITHIN).combined_output();
         assert!(output.contains("Input/output error"), "{name}: {output}");

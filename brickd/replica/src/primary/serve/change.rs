@@ -120,11 +120,11 @@ impl Replica {
         if saves.has_begun {
             return operation.after_pieces(outcome);
         }
-        let attempt = outcome?;
-        if matches!(attempt, Attempt::Refused(_)) {
+        let is_cancelled = outcome.is_err() && self.cached_outcome(operation.origin).is_err();
+        if is_cancelled || matches!(outcome, Ok(Attempt::Refused(_))) {
             self.take_back(saves, others);
         }
-        Ok(attempt)
+        outcome
     }
 
     fn attempt_with_saves(

@@ -493,6 +493,12 @@ impl SessionTable {
             .filter(|it| self.opens.is_open(*it))
     }
 
+    /// Returns the orphans that no session has open.
+    pub fn closed_orphans(&self) -> impl Iterator<Item = Gfid> {
+        let orphans = self.orphans.iter().copied();
+        orphans.filter(|it| !self.opens.is_open(*it))
+    }
+
     /// Returns the orphans for which [`Self::frees_soon`] holds, including the deferred unlinks.
     pub fn pending_frees(&self) -> impl Iterator<Item = Gfid> {
         let orphans = self.orphans.iter().copied();

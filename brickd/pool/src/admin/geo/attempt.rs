@@ -23,9 +23,10 @@ use mortar_proto::registry::GeoRole::{
     self, GeoDemoted, GeoDemoting, GeoOpening, GeoPrimary, GeoPromoting, GeoSecondary,
 };
 use mortar_proto::registry::{self, GeoCost, GeoReport, GeoSession, GeoState, Snapshot, Volume};
-use mortar_sys::now_ms;
+use mortar_sys::{is_planted, now_ms};
 use prost::Message;
 
+use super::expiry::is_unnamed;
 use super::link::{self, Link};
 use super::session::TICK;
 use crate::admin::snapshots::explain;
@@ -364,13 +365,22 @@ impl Attempt<'_> {
             .with_tree(volume, "/", move |_| Ok(round.run(base)))
             .await?;
         self.progress.cost.lock().operations += target.operations();
-        outcome.map_err(|error| self.explain_round(error))?;
-        (epochs(self.order(SnapshotList).await?) == before).then_some(()).ok_or_else(|| Refusal::new("a replica set of the secondary has changed: wait while the round is compared again"))
+        outcome.map_err(|error| self.explain_round(volume, error))?;
+        let after = epochs(self.order(SnapshotList).await?);
+        if after != before && !is_planted("trust-round-across-epochs") {
+            return Err(Refusal::new(
+                "a replica set of the secondary has changed: wait while the round is compared again",
+            ));
+        }
+        Ok(())
     }
 
-    fn explain_round(&self, error: FsError) -> Refusal {
+    fn explain_round(&self, volume: &Volume, error: FsError) -> Refusal {
         let (name, known) = (self.name, self.progress.failure.lock().take());
         Refusal(known.unwrap_or_else(|| match error {
+            FsError::NoSpace if volume.shown_round().and_then(|it| it.round).is_some_and(|it| !it.is_copy) => format!(
+                "the secondary is full of its own last state: add bricks to {name} there and rebalance, or run 'promote force' there, remove files, 'demote' again, and delete the snapshots that keep those files"
+            ),
             FsError::NoSpace => format!(
                 "the secondary is full: wait ten minutes for its old rounds to expire, add bricks to {name} there and rebalance, or delete snapshots of {name}"
             ),
@@ -406,6 +416,24 @@ impl Attempt<'_> {
             .map_err(|it| link::explain(&self.session.host, &it))
     }
 
+    /// Deletes this volume's own rounds between their common `base` and its last state. The other site has
+    /// none of them, and they may keep files that were removed to make room.
+    async fn delete_unused_rounds(&self, volume: &Volume, base: u64) -> Result<(), Refusal> {
+        let newer = volume
+            .rounds(self.session.id)
+            .skip_while(|it| it.content() != base);
+        let unused = newer.filter(|it| {
+            it.content() != base
+                && it.round.is_some_and(|it| !it.is_copy)
+                && Some(*it) != volume.shown_round()
+                && is_unnamed(volume, it)
+        });
+        match Vec::from_iter(unused.map(|it| it.id)) {
+            ids if ids.is_empty() || is_planted("keep-unused-rounds") => Ok(()),
+            ids => self.admin.delete_snapshots(self.name, ids).await.map(drop),
+        }
+    }
+
     async fn pull(&self, volume: &Volume) -> Result<(), Refusal> {
         let (link, shown) = (
             Arc::new(self.admin.link(&self.session)?),
@@ -413,10 +441,11 @@ impl Attempt<'_> {
         );
         // A primary that lacks the newest copy has gone back in time.
         let is_copy = shown.round.is_some_and(|it| it.is_copy);
+        let accepts_older = !is_copy || is_planted("accept-older-base");
         let bases = Vec::from_iter(
             volume
                 .rounds(self.session.id)
-                .filter(|it| it.damaged_sets.is_empty() && (!is_copy || *it == shown)),
+                .filter(|it| it.damaged_sets.is_empty() && (accepts_older || *it == shown)),
         );
         let offer = self
             .fetch_offer(&link, Vec::from_iter(bases.iter().map(|it| it.content())))
@@ -426,6 +455,9 @@ impl Attempt<'_> {
             offer.settings.unwrap_or_default(),
         );
         self.enter(GeoSecondary).await?;
+        if let Some(base) = &offer.base {
+            self.delete_unused_rounds(volume, base.content()).await?;
+        }
         let own = shown.clone();
         let is_idle = offer.base.is_some()
             && wanted.content() == shown.content()

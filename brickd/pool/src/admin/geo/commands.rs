@@ -16,7 +16,7 @@ use mortar_proto::registry::{
 };
 
 use super::link::{endpoint, explain};
-use super::session::adopt;
+use super::session::{TICK, adopt};
 use crate::admin::snapshots::schedule::now_secs;
 use crate::admin::{AdminService, Refusal};
 use crate::registry::check_primary;
@@ -26,6 +26,8 @@ const INTERVAL_SECS_MAX: u64 = 30 * 86_400;
 const BYTES_PER_SEC_MIN: u64 = 16 << 10;
 /// Each replica set of a new secondary must have this much free space.
 const ACCEPT_BYTES_MIN: u64 = 1 << 20;
+/// How long a switch back waits for the former primary to follow.
+const FIRST_ROUND_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
 fn require(holds: bool, otherwise: impl ToString) -> Result<(), Refusal> {
     holds.then_some(()).ok_or_else(|| Refusal::new(otherwise))
@@ -41,14 +43,38 @@ fn check_started(volume: &Volume) -> Result<(), Refusal> {
     )
 }
 
+/// Returns whether the other site has been demoted, and is about to follow this one.
+fn awaits_first_round(session: &GeoSession) -> bool {
+    session.role() == GeoPrimary
+        && [GeoDemoting, GeoDemoted].contains(&session.other_role())
+        && session.settings().state() == GeoState::GeoStarted
+        && session.link_failure.is_empty()
+        && session.report().failure.is_empty()
+}
+
 /// Refuses a demotion whose last changes the other site could not take. Neither site would then accept writes.
 fn check_successor(session: &GeoSession) -> Result<(), Refusal> {
     let stall = match session.other_role() {
         GeoPrimary | GeoPromoting | GeoOpening => return Ok(()),
-        GeoDemoting | GeoDemoted | GeoSecondary if session.link_failure.is_empty() => {
-            session.report().failure
+        GeoDemoting | GeoDemoted | GeoSecondary if !session.link_failure.is_empty() => {
+            session.link_failure.clone()
         }
-        GeoDemoting | GeoDemoted | GeoSecondary => session.link_failure.clone(),
+        // Two demoted volumes would each keep a state that the other lacks.
+        GeoDemoting | GeoDemoted
+            if session.report().failure.is_empty()
+                && !mortar_sys::is_planted("demote-before-first-round") =>
+        {
+            let cure = match session.settings().state() {
+                GeoState::GeoStarted => "",
+                GeoState::GeoPaused => ": run 'resume'",
+                GeoState::GeoCreated | GeoState::GeoStopped => ": run 'start'",
+            };
+            format!(
+                "{} has had no round since its own demotion{cure}",
+                session.other()
+            )
+        }
+        GeoDemoting | GeoDemoted | GeoSecondary => session.report().failure,
     };
     require(
         stall.is_empty() || mortar_sys::is_planted("demote-despite-stall"),
@@ -460,10 +486,13 @@ impl AdminService {
         force: bool,
     ) -> Result<(), Refusal> {
         check_started(volume)?;
-        let (session, number) = (
-            self.refreshed(&volume.name, session).await?,
-            self.next_fence_number(volume).await?,
-        );
+        let mut session = self.refreshed(&volume.name, session).await?;
+        let deadline = mortar_sys::now() + FIRST_ROUND_TIMEOUT;
+        while !force && awaits_first_round(&session) && mortar_sys::now() < deadline {
+            tokio::time::sleep(TICK).await;
+            session = self.refreshed(&volume.name, &session).await?;
+        }
+        let number = self.next_fence_number(volume).await?;
         require(
             session.report().content != 0 || session.other_role() == GeoPrimary,
             "the first copy is incomplete: wait until 'status' shows when the secondary was last synced",

@@ -90,7 +90,8 @@ impl GeoService {
         }) {
             Some((volume, session)) => Ok((volume.clone(), session.clone())),
             None => Err(Status::permission_denied(format!(
-                "the session was deleted, or its token was revoked: {NEW_TOKEN}"
+                "the session was deleted, or its token was revoked: {NEW_TOKEN}. If the other site has been \
+                 promoted, it is the primary now: first run 'delete force' at the former one"
             ))),
         }
     }

@@ -23,6 +23,8 @@ use super::{Outcome, catalog_key};
 use crate::{Replica, Tenure};
 
 const QUIESCE_MS_MAX: u64 = 2_000;
+/// Of more files that wait to be freed, a snapshot keeps the rest needlessly.
+const CLOSED_ORPHANS_MAX: usize = 10_000;
 const HOLD_MS_MAX: u64 = 500;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
@@ -136,9 +138,15 @@ impl Replica {
             .is_some_and(|it| it.history.barrier.wait_while(|_| false).phase != Phase::Open)
     }
 
-    /// Notes the open files that have no name, so that they are neither saved nor kept for the snapshot `number`.
+    /// Notes the files that have no name, so that they are neither saved nor kept for the snapshot `number`.
     pub fn note_unnamed_files(&self, number: u32) {
-        let mut files = Vec::from_iter(self.lock_session_state().open_orphans());
+        let mut files = {
+            let state = self.lock_session_state();
+            // A demotion evicts the mounts just before its snapshot, which closes their files.
+            let closed = state.closed_orphans().take(CLOSED_ORPHANS_MAX);
+            let closed = closed.filter(|_| !mortar_sys::is_planted("keep-closed-orphans"));
+            Vec::from_iter(state.open_orphans().chain(closed))
+        };
         files.retain(|it| self.store.object(*it).is_ok_and(|it| it.nlink == 0));
         // A delayed request must not note a file that has lost its name after the cut.
         let _guard = self.lock_keys(catalog_key());

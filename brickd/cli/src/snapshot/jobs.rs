@@ -90,8 +90,8 @@ fn note_of(volume: &Volume, job: &Mirror) -> String {
             job.path
         )),
         (MirrorKind::MirrorBeside, "aborted") => notes.push(format!(
-            "after 'abort force', {0} may mix old and restored files: the replaced ones are then in \
-             {0}.{kept}, and the rest of the copy is in .restoring-{1:016x} beside it",
+            "{0} is unchanged, unless 'abort force' has stopped the replacement of its files. Then it \
+             mixes old and restored files: the replaced ones are in {0}.{kept}, and the rest of the copy is in .restoring-{1:016x} beside it",
             job.path, job.id
         )),
         (MirrorKind::MirrorClone, "failed" | "aborted") if job.is_aborted => notes.push(format!(

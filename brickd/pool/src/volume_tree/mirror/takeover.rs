@@ -12,6 +12,7 @@
 //! | a kept directory has its name | it has the old attributes of the live one |
 //! | an entry has left the copy | it is in its place |
 //! | a directory is both in the copy and kept, but not live | a user has taken it away, perhaps with restored files |
+//! | a kept directory has an entry in the snapshot that is neither in the copy nor live | the same, and its name is in use again |
 //! | a directory of the copy is gone | all below it is durably in place, and later changes there are left alone |
 
 use std::collections::BTreeSet;
@@ -140,9 +141,14 @@ impl Walk {
     }
 
     fn move_levels(&mut self, copy: Object, live: Object) -> Result<(), FsError> {
-        let kept = self.kept_directory(Node::of(&copy), &self.transient_name(), &live)?;
+        let (from, kept_name) = (node_of(&self.job.from)?, self.transient_name());
+        if self.live_directory(Node::of(&copy), &kept_name)?.is_some() {
+            let path = self.job.path.clone();
+            self.refill_if_incomplete(from, &copy, Some(&live), path)?;
+        }
+        let kept = self.kept_directory(Node::of(&copy), &kept_name, &live)?;
         let top = Level {
-            from: node_of(&self.job.from)?,
+            from,
             copy,
             live,
             kept,
@@ -181,16 +187,11 @@ impl Walk {
             return Ok(None);
         };
         let live = self.target.find(Node::of(&above.live), name)?;
-        let Some(live) = live.filter(Object::is_dir) else {
-            if self.live_directory(above.kept, name)?.is_some() {
-                let to = Node::of(&copy);
-                self.refill(&Pair {
-                    from,
-                    to,
-                    live: None,
-                    path,
-                })?;
-            }
+        let live = live.filter(Object::is_dir);
+        if self.live_directory(above.kept, name)?.is_some() {
+            self.refill_if_incomplete(from, &copy, live.as_ref(), path.clone())?;
+        }
+        let Some(live) = live else {
             return Ok(None);
         };
         let level = Level {
@@ -203,6 +204,33 @@ impl Walk {
         };
         self.enter_level((Node::of(&above.live), name), level)
             .map(Some)
+    }
+
+    /// Completes the `copy` of the directory `from`, unless what an earlier attempt has moved out of it is in `live`.
+    fn refill_if_incomplete(
+        &mut self,
+        from: Node,
+        copy: &Object,
+        live: Option<&Object>,
+        path: String,
+    ) -> Result<(), FsError> {
+        let to = Node::of(copy);
+        if let Some(live) = live.map(Node::of) {
+            let mut present = BTreeSet::from_iter(self.names_in(to)?);
+            present.extend(self.names_in(live)?);
+            let wanted = self.wanted(from, live)?;
+            if wanted.iter().all(|it| present.contains(&it.0.name))
+                || mortar_sys::is_planted("trust-recreated-directory")
+            {
+                return Ok(());
+            }
+        }
+        self.refill(&Pair {
+            from,
+            to,
+            live: None,
+            path,
+        })
     }
 
     /// Gives the live directory its restored permissions before any restored file, and lists its subdirectories.

@@ -201,9 +201,10 @@ fn heal_status_note(replica: &Replica) -> String {
              or of other programs from it"
         );
     }
-    match replica.recent_no_space_error() {
+    match replica.recent_refusal() {
         Some(why) => format!(
-            "heal in progress, but the disk has too little free space to apply a change: {why}"
+            "heal in progress, but the disk refuses a change ({why}): check its free space, its limits \
+             and the attributes of that file"
         ),
         None => "heal in progress".to_owned(),
     }

@@ -119,7 +119,8 @@ impl AdminService {
                 };
                 return Err(Refusal(format!(
                     "{}: its file system holds {limit}, and \
-                     {path} on the bricks has more: use the same file system and block size as the other bricks",
+                     {path} on the bricks has more: use the same file system and block size as the other bricks, \
+                     or remove that file and the snapshots that keep it",
                     error_prefix()
                 )));
             }

@@ -519,6 +519,9 @@ impl AdminService {
                 FsError::Io => format!(
                     "{path} has a split-brain conflict or an unreadable entry: see 'mortar doctor'"
                 ),
+                FsError::NoSpace => format!(
+                    "{path} in volume {name}: {error}; remove files, delete snapshots or add bricks"
+                ),
                 error => format!("{path} in volume {name}: {error}"),
             })
         })

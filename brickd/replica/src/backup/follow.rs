@@ -111,6 +111,20 @@ impl Follower {
     }
 }
 
+/// Returns whether `failure` stems from a limit or an attribute of the disk, which no heal can cure.
+fn is_refused_by_disk(failure: &BrickError) -> bool {
+    use mortar_common::FsError;
+    let errors = [
+        FsError::NotPermitted,
+        FsError::Access,
+        FsError::NameTooLong,
+        FsError::TooManyLinks,
+        FsError::FileTooLarge,
+        FsError::TooBig,
+    ];
+    errors.contains(&failure.fs_error()) && !mortar_sys::is_planted("hide-refused-heal")
+}
+
 impl Replica {
     /// Handles an incoming replication stream on the calling thread: accepts or refuses the
     /// primary's `hello`, then applies and acknowledges changes until the stream ends.
@@ -401,7 +415,7 @@ impl Replica {
                 let kind = AckKind::AckFailed.into();
                 if !refused {
                     self.disk_failed(&failure);
-                } else if failure.is_out_of_resources() {
+                } else if failure.is_out_of_resources() || is_refused_by_disk(&failure) {
                     self.space.refused(&failure);
                 }
                 Ack {

@@ -25,7 +25,7 @@ use crate::primary::streams::OrderedChange;
 /// A primary that is out of space steps down after this long, if another replica has applied the
 /// change.
 const STEP_DOWN_AFTER: Duration = Duration::from_secs(2);
-/// How long a rejection for lack of space is reported. A heal retries within this time.
+/// How long a rejection by the disk is reported. A heal retries within this time.
 const REPORT_TTL: Duration = Duration::from_secs(10);
 /// Delay between retries.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -134,8 +134,8 @@ impl Replica {
     }
 
     /// Returns the error with which this non-primary replica recently rejected a change for lack of
-    /// space, if any.
-    pub fn recent_no_space_error(&self) -> Option<String> {
+    /// space, or because its disk refused it.
+    pub fn recent_refusal(&self) -> Option<String> {
         let inner = self.space.lock();
         let (at, why) = inner.refused.as_ref()?;
         (at.elapsed() < REPORT_TTL).then(|| why.clone())

@@ -99,7 +99,13 @@ impl Inner {
             Step::Write(step) => {
                 // Such a write takes effect as a whole or not at all.
                 let is_in_one_page = step.offset % BLOCK_BYTES + u64::from(step.len) <= BLOCK_BYTES;
-                Ok(error == FsError::Quota && is_in_one_page
+                let is_hole = || match self.seek(required_gfid(step.gfid)?, step.offset, false) {
+                    Ok(data) => Ok(data >= step.offset + u64::from(step.len)),
+                    Err(Errno::NXIO) => Ok(true),
+                    Err(error) => Err(error),
+                };
+                Ok(error == FsError::Quota
+                    && (is_in_one_page || !is_planted("refuse-no-hole") && is_hole()?)
                     || is_past_end(step.gfid, step.offset)?)
             }
             Step::CopyRange(step) => is_past_end(step.to, step.to_offset),

@@ -45,6 +45,7 @@ use mortar_proto::data::EpochRef;
 use mortar_proto::registry::Epoch;
 
 pub use awaited::Awaited;
+pub use rollback::yielded_epoch;
 pub use siblings::{Pairing, Siblings, StandaloneChanges};
 pub use types::*;
 

@@ -93,6 +93,10 @@ impl Replica {
         let Some(stored) = stored.filter(is_left_out) else {
             return Ok(());
         };
+        let is_yielded = |it: &_| *next == crate::core::yielded_epoch(&stored, *it);
+        if next.in_sync.iter().any(is_yielded) && !mortar_sys::is_planted("distrust-after-yield") {
+            return Ok(());
+        }
         // This replica may have missed the epoch in which it rejoined.
         let in_sync = self.ports.last_in_sync(me, next.number);
         if in_sync.is_some_and(|it| it.number > stored.number) {

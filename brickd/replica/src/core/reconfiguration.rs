@@ -410,6 +410,12 @@ impl Core {
         now_ms: u64,
         out: &mut Vec<Command>,
     ) {
+        let next = self.next_epoch(self.epoch.number, in_sync, primary);
+        self.propose_epoch(next, now_ms, out);
+    }
+
+    /// Like [`Core::propose_members`], for a complete successor of the current epoch.
+    pub(super) fn propose_epoch(&mut self, next: Epoch, now_ms: u64, out: &mut Vec<Command>) {
         let (expect, ancestors) = match self.stale_registry_epoch() {
             Some(expect) => {
                 let mut ancestors = self.unregistered_after(expect);
@@ -418,7 +424,6 @@ impl Core {
             }
             None => (self.epoch_ref(), Vec::new()),
         };
-        let next = self.next_epoch(self.epoch.number, in_sync, primary);
         let proposal = Proposal {
             expect,
             next,

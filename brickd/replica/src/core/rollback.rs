@@ -10,7 +10,8 @@
 
 use mortar_common::{BrickId, Incarnation};
 use mortar_proto::data::CopySynced;
-use mortar_proto::registry::Copy;
+use mortar_proto::registry::{Copy, Epoch};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::history::{self, Relation};
 use super::{Awaited, Command, Core, PartnerState, RegistryView, Role};
@@ -143,7 +144,7 @@ impl Core {
     pub(super) fn yield_to(&mut self, better: Copy, now_ms: u64, out: &mut Vec<Command>) {
         // No heal log lists what this disk lacks. This makes the heal compare the whole brick.
         self.rolled_back = true;
-        self.propose_members(vec![better], BrickId(better.brick), now_ms, out);
+        self.propose_epoch(yielded_epoch(&self.epoch, better), now_ms, out);
     }
 
     /// Returns whether this disk was rolled back to an ancestor of the epoch in `view`. It then has no
@@ -153,6 +154,20 @@ impl Core {
             && view.epoch.number > self.epoch.number
             && view.history.contains(&self.entered)
             && !view.epoch.lists(self.me.0)
+    }
+}
+
+/// Returns the epoch in which `better` takes over from the only member of `previous`.
+///
+/// Its id is not random, so that its member can tell it from a forced start. That member lacks no more
+/// than a power loss may lose, and its snapshots are intact.
+pub fn yielded_epoch(previous: &Epoch, better: Copy) -> Epoch {
+    let content = [previous.id, better.brick, better.incarnation];
+    Epoch {
+        number: previous.number + 1,
+        id: xxh3_64(content.map(u64::to_le_bytes).as_flattened()).max(1),
+        in_sync: vec![better],
+        primary: better.brick,
     }
 }
 

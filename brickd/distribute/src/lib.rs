@@ -151,7 +151,7 @@ impl Distributor {
     /// Fails if `layout_version` does not arrive in time.
     pub fn newest_create_us(&self, layout_version: u64) -> Result<Option<u64>, String> {
         self.layout.newest_create_us(layout_version)?;
-        if self.is_primary() {
+        if self.is_primary() && !mortar_sys::is_planted("change-layout-without-recall") {
             self.replica.flush_change_logs().map_err(|it| it.reason)?;
         }
         self.layout.newest_create_us(layout_version)

@@ -113,6 +113,9 @@ impl Distributor {
 
     /// Waits until none of `objects` is delegated. Only a drain evicts a silent holder.
     pub(crate) fn recall_delegations(&self, objects: &[Gfid]) -> Result<(), FsError> {
+        if mortar_sys::is_planted("migrate-without-recall") {
+            return Ok(());
+        }
         let silent = if self.migrations.is_draining() {
             SilentHolder::Evict
         } else {

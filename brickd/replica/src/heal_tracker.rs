@@ -352,6 +352,7 @@ impl HealTracker {
         for change in unacked.filter(|change| !is_heal(change)) {
             log.mark(change)?;
         }
+        mortar_sys::simulation::Incident::ReplicaEvicted.report();
         info!(
             copy = (self.name_of)(brick_id),
             everything = !fully_tracked,

@@ -15,12 +15,32 @@ static SIMULATOR: OnceLock<&'static dyn Simulator> = OnceLock::new();
 /// A connection attempt of an async task.
 pub type Connecting = Pin<Box<dyn Future<Output = io::Result<Box<dyn AsyncStream>>> + Send>>;
 
+/// Something that a server has done, and that the simulator's checks depend on.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Incident {
+    /// A primary has begun to track the changes that an evicted replica misses.
+    ReplicaEvicted,
+    /// A primary has ended a session against its client's will.
+    SessionEnded,
+}
+
+impl Incident {
+    /// Tells the simulator, if there is one.
+    pub fn report(self) {
+        if let Some(simulator) = simulator() {
+            simulator.record(self);
+        }
+    }
+}
+
 /// A simulated operating system. Each call concerns the simulated process of the calling thread.
 pub trait Simulator: Sync {
     /// May run other threads before it returns.
     fn preempt(&self);
     /// Implements [`is_planted`].
     fn is_planted(&self, bug: &str) -> bool;
+    /// Implements [`Incident::report`].
+    fn record(&self, incident: Incident);
     /// Implements [`crate::since_boot`].
     fn since_boot(&self) -> Duration;
     /// Implements [`crate::file_clock`].

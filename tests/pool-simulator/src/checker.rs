@@ -110,6 +110,11 @@ impl Checker {
             .is_some_and(|(active, until)| *active > 0 || since < *until)
     }
 
+    /// Returns whether a fault that may have lost unsynced changes since `since` is over.
+    pub fn has_loss_ended_since(&self, since: Duration) -> bool {
+        self.applied_since(Excuse::UnsyncedLoss, since) && !self.applies(Excuse::UnsyncedLoss)
+    }
+
     /// Panics unless `anomaly` is allowed for data that has been synced.
     pub fn judge_durable(&self, anomaly: &Anomaly) {
         let is_allowed = match anomaly {
@@ -119,7 +124,7 @@ impl Checker {
                 FsError::Stale if self.applied_since(Excuse::BrokenRetry(*host), *since) => true,
                 FsError::Io | FsError::Stale
                     if self.applied_since(Excuse::Outage(*host), *since)
-                        && crate::os::log::has_session_ended_since(*since) =>
+                        && crate::os::incidents::has_session_ended_since(*since) =>
                 {
                     true
                 }

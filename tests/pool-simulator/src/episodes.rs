@@ -5,7 +5,9 @@ mod activities;
 mod excuses;
 mod model;
 mod name_race;
+mod snapshots;
 mod strikes;
+mod takeover;
 mod tree;
 
 use std::collections::BTreeMap;
@@ -15,15 +17,17 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::checker::Excuse;
-use crate::os::Host;
+use crate::os::incidents::evictions;
 use crate::os::scheduler::sleep;
 use crate::os::steps::{self, Sprung, Step};
+use crate::os::{Host, disk};
 use crate::plan::Part;
 use crate::pool::{PATIENCE, Pool};
 use crate::random::Random;
 use crate::world::{TOP, World};
-use activities::{Activity, Kind, Outcome, Snapshot};
+use activities::{Activity, Kind, Outcome};
 use excuses::Excuses;
+use snapshots::Snapshot;
 use strikes::{Redundancy, Strike, Victim};
 use tree::{ROOT, Tree};
 
@@ -35,10 +39,11 @@ const UNSYNCED_CHANGES_MAX: usize = 300;
 /// How long a second strike waits for its step.
 const RECOVERY_TIME: Duration = Duration::from_millis(1_500);
 /// The kinds of step, each with a first guess of how many an activity takes.
-const STEPS: [(Step, u64); 4] = [
+const STEPS: [(Step, u64); 5] = [
     (Step::Packet, 400),
     (Step::Lock, 20_000),
     (Step::DiskAccess, 30),
+    (Step::DiskChange, 300),
     (Step::Destruction, 4),
 ];
 
@@ -103,10 +108,20 @@ impl<'a> Episodes<'a> {
         let (kind, strike) = self.draw_rare_pair();
         println!("episode {}: {strike:?} during {kind:?}", self.number);
         let activity = self.prepare(kind, &excuses);
+        let evictions_before = evictions();
         let outcome = self.strike_during(&activity, (kind, strike), &excuses);
-        // A replica that has only just failed still counts as in sync.
-        sleep(Duration::from_secs(1));
+        activity.end_refusals();
+        // A replica that has only just failed still counts as in sync. After a silence, the peers
+        // must also reconnect before they can tell that a server is killed.
+        sleep(match excuses.longest_pause() > strikes::PAUSE_OF_KILL {
+            true => Duration::from_millis(2_500),
+            false => Duration::from_secs(1),
+        });
         self.pools().for_each(Pool::wait_healed);
+        assert!(
+            strike != Strike::Nothing || evictions() == evictions_before,
+            "a healthy replica was evicted"
+        );
         if excuses.losses().includes_unsynced {
             drop(world.checker.excuse(Excuse::UnsyncedLoss));
         }
@@ -114,6 +129,7 @@ impl<'a> Episodes<'a> {
         self.tree.verify(&excuses);
         if self.random.percent(30) {
             self.verify_a_snapshot();
+            self.verify_kept_files();
         }
         if self.tree.changes() > UNSYNCED_CHANGES_MAX {
             self.tree.settle();
@@ -124,8 +140,11 @@ impl<'a> Episodes<'a> {
     fn draw_rare_pair(&mut self) -> (Kind, Strike) {
         let kinds = self.possible_kinds();
         let drawn = [(); 2].map(|()| {
-            let strike = Strike::draw(self.world, &mut self.random);
-            (self.random.pick(&kinds), strike)
+            let kind = self.random.pick(&kinds);
+            match kind.is_a_fault() && self.random.percent(50) {
+                true => (kind, Strike::Nothing),
+                false => (kind, Strike::draw(self.world, &mut self.random)),
+            }
         });
         let rarer = drawn.into_iter().min_by_key(|it| self.pairs.get(it));
         let pair = rarer.expect("two pairs were drawn");
@@ -149,7 +168,7 @@ impl<'a> Episodes<'a> {
             (Some(secondary), Kind::Round) if self.random.percent(70) => &secondary.pool,
             _ => &world.pool,
         };
-        let (step, guess) = self.random.pick(&STEPS);
+        let (step, guess) = draw_step(&mut self.random);
         let length = self.lengths.entry((kind, step)).or_insert(guess);
         let calls = match activity.allows_calls() {
             true => self.random.within(10..40),
@@ -183,8 +202,8 @@ impl<'a> Episodes<'a> {
             };
             striker.strike(strike, sprung, random);
             self.faults += 1;
-            if random.percent(33) {
-                let (step, guess) = random.pick(&STEPS);
+            if strike != Strike::Nothing && random.percent(33) {
+                let (step, guess) = draw_step(random);
                 let sprung = striker.wait_for(step, random.within(0..guess), RECOVERY_TIME);
                 let second = Strike::draw(world, random);
                 println!("  and {second:?} during the recovery");
@@ -194,6 +213,16 @@ impl<'a> Episodes<'a> {
             work.join().unwrap()
         })
     }
+}
+
+/// Most strikes on simulated disks come between two of their calls.
+fn draw_step(random: &mut Random) -> (Step, u64) {
+    let weight = |step| match step {
+        Step::DiskChange => 4 * usize::from(disk::is_simulated()),
+        Step::Packet | Step::Lock | Step::DiskAccess | Step::Destruction => 1,
+    };
+    let weighted = STEPS.iter().flat_map(|it| vec![*it; weight(it.0)]);
+    random.pick(&Vec::from_iter(weighted))
 }
 
 /// Selects the victims of one episode.

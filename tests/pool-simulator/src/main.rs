@@ -26,6 +26,7 @@ mod world;
 
 use libtest_mimic::{Arguments, Trial};
 
+use os::disk::Disks;
 use plan::Plan;
 use random::Random;
 use search::{History, Script};
@@ -52,22 +53,25 @@ fn main() {
             scenarios::check_coverage,
         ),
     ];
-    trials
-        .extend(scenarios::all().map(|it| Trial::test(it.name, move || search::run_scenario(it))));
-    // They mount file systems. `tests/cargo-runner.sh` includes them where that is possible.
-    let trials = trials.into_iter().map(|it| it.with_ignored_flag(true));
-    libtest_mimic::run(&Arguments::from_args(), trials.collect()).exit();
+    // Real disks need root. `tests/cargo-runner.sh` includes the ignored tests where they can run.
+    let comparison = Trial::test("simulated_disks_behave_like_ext4", || {
+        search::run_seeds(Script::DiskComparison, 1)
+    });
+    trials.push(comparison.with_ignored_flag(true));
+    trials.extend(scenarios::all().map(|it| {
+        let run = move || search::run_seeds(Script::Scenario(it), it.seeds);
+        Trial::test(it.name, run).with_ignored_flag(it.disks == Disks::Real)
+    }));
+    let arguments = Arguments::from_args();
+    if !arguments.include_ignored && std::env::var_os(plan::DISKS).is_none() {
+        // SAFETY: no other thread exists.
+        unsafe { std::env::set_var(plan::DISKS, plan::ANY_SIMULATED) };
+    }
+    libtest_mimic::run(&arguments, trials).exit();
 }
 
 /// Runs one history. Prints its plan, and then its verdict as the last line.
 fn run(history: &History) -> ! {
-    let mut random = Random::new(history.seed);
-    let plan = match history.script {
-        Script::Plan => Plan::draw(&mut random, &history.skipped),
-        Script::Episodes => Plan::draw_for_episodes(&mut random, &history.skipped),
-        Script::Scenario(scenario) => Plan::of(scenario, &mut random),
-    };
-    print!("{plan}");
     // The product survives a panic, but it is a bug all the same.
     std::panic::set_hook(Box::new(|panic| {
         let (what, place) = (
@@ -80,7 +84,18 @@ fn run(history: &History) -> ! {
         }
         exit(1);
     }));
-    os::boot(&mut random);
+    let mut random = Random::new(history.seed);
+    let plan = match history.script {
+        Script::Plan => Plan::draw(&mut random, &history.skipped),
+        Script::Episodes => Plan::draw_for_episodes(&mut random, &history.skipped),
+        Script::Scenario(scenario) => Plan::of(scenario, &mut random),
+        Script::DiskComparison => {
+            os::disk::comparison::run(&mut random);
+            exit(0)
+        }
+    };
+    print!("{plan}");
+    os::boot(plan.disks, &mut random);
     // Dropping it would shut the servers down.
     let world = std::mem::ManuallyDrop::new(World::create(plan, &mut random));
     let mut faults = world.plan.fault_times().count();
@@ -88,6 +103,7 @@ fn run(history: &History) -> ! {
         Script::Plan => world.run_plan(),
         Script::Episodes => faults += episodes::run(&world, &mut random),
         Script::Scenario(scenario) => scenario.run(&world, &mut random),
+        Script::DiskComparison => unreachable!("it has no plan"),
     }
     println!("{}{faults}", search::FAULTS_LABEL);
     println!("reached {:?}", os::log::reached());

@@ -3,6 +3,7 @@
 pub mod bad_blocks;
 pub mod disk;
 pub mod group_quota;
+pub mod incidents;
 mod libc_overrides;
 pub mod log;
 pub mod network;
@@ -20,10 +21,11 @@ use std::time::Duration;
 
 use mortar_proto::claims::SUPERVISOR_NAME;
 use mortar_sys::net::{Listener, Stream};
-use mortar_sys::simulation::{Connecting, Simulator};
+use mortar_sys::simulation::{Connecting, Incident, Simulator};
 use mortar_sys::{DiskAccess, FileTimes};
 
 use crate::random::Random;
+use disk::Disks;
 use scheduler::Process;
 use steps::Step;
 
@@ -31,7 +33,7 @@ use steps::Step;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Host(pub usize);
 
-/// The kernel's clock for files stands still at this time.
+/// On real disks, the kernel's clock for files stands still at this time.
 const FILE_CLOCK_SECS: i64 = 1_000_000_000;
 /// Contains today, but no time of a simulated clock.
 const REAL_TIMES: RangeFrom<i64> = 1_600_000_000..;
@@ -67,8 +69,9 @@ pub fn in_the_past<T>(ago: Duration, work: impl FnOnce() -> T) -> T {
 }
 
 /// Makes the calling thread the first of the simulation. No other thread may exist.
-pub fn boot(random: &mut Random) {
-    disk::isolate();
+pub fn boot(disks: Disks, random: &mut Random) {
+    // Unlike a fork, a clone leaves the schedule the same on all kinds of disk.
+    disk::start(disks, random.clone());
     scheduler::start(random.fork());
     mortar_sys::simulation::install(&Os);
     log::start();
@@ -87,17 +90,28 @@ impl Simulator for Os {
         crate::planted_bugs::selected() == Some(bug)
     }
 
+    fn record(&self, incident: Incident) {
+        incidents::record(incident);
+    }
+
     fn since_boot(&self) -> Duration {
         scheduler::read_clock()
     }
 
     fn file_clock(&self) -> Duration {
-        Duration::from_secs(FILE_CLOCK_SECS as u64) - FILE_CLOCK_LAG.get()
+        let now = match disk::is_simulated() {
+            true => disk::file_clock(),
+            false => Duration::from_secs(FILE_CLOCK_SECS as u64),
+        };
+        now - FILE_CLOCK_LAG.get()
     }
 
     /// The real times differ from run to run. Only their order matters to a brick: a file that has the
     /// kernel's mtime was modified after the brick last stored its times.
     fn file_times(&self, real: FileTimes) -> FileTimes {
+        if disk::is_simulated() {
+            return real;
+        }
         let later = (
             FILE_CLOCK_SECS,
             (1 + Process::current().host().0 as u32) * 100_000_000,
@@ -125,8 +139,10 @@ impl Simulator for Os {
         if !bytes.is_empty() {
             disk::delay(access);
         }
-        group_quota::access(access, file, &bytes)?;
-        bad_blocks::access(access, file, bytes)
+        scheduler::observe(|| {
+            group_quota::access(access, file, &bytes)?;
+            bad_blocks::access(access, file, bytes)
+        })
     }
 
     /// Every application is one thread, and gets no other signal than SIGKILL.

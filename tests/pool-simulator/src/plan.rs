@@ -5,6 +5,7 @@ use std::time::Duration;
 use crate::faults::{Fault, ServerFault};
 use crate::maintenance::Task;
 use crate::os::Host;
+use crate::os::disk::{Disks, Format};
 use crate::random::Random;
 use crate::scenarios::Scenario;
 use crate::workload::Workload;
@@ -22,6 +23,7 @@ pub struct Plan {
     pub peers: usize,
     pub replicas: usize,
     pub sets: usize,
+    pub disks: Disks,
     /// By client.
     pub mount_options: Vec<&'static str>,
     /// What shrinking may leave out, each with its number and its own generator.
@@ -53,6 +55,7 @@ pub enum Part {
 
 pub const WRITE_BEHIND: &str = "performance.write-behind on";
 pub const FULL: &str = "write-behind=full";
+pub const DIRSYNC: &str = "dirsync";
 const SHORT_TIMEOUT: &str = "network.ping-timeout 2";
 const VOLUME_OPTIONS: [&str; 5] = [
     WRITE_BEHIND,
@@ -61,7 +64,8 @@ const VOLUME_OPTIONS: [&str; 5] = [
     "cluster.rebal-throttle aggressive",
     "cluster.failback-delay 3",
 ];
-const MOUNT_OPTIONS: [&str; 6] = [
+const MOUNT_OPTIONS: [&str; 7] = [
+    DIRSYNC,
     "",
     "",
     "",
@@ -69,6 +73,38 @@ const MOUNT_OPTIONS: [&str; 6] = [
     "attribute-timeout=0,entry-timeout=0",
     "direct-io-mode=enable",
 ];
+
+/// Overrides the disks that a history would have.
+pub const DISKS: &str = "MORTAR_SIM_DISKS";
+/// As its value, lets no random seed draw real disks.
+pub const ANY_SIMULATED: &str = "simulated";
+const REAL_DISKS_PERCENT: u64 = 10;
+const FORMATS: [&[Format]; 4] = [
+    &[Format::Ext4],
+    &[Format::Xfs],
+    &[Format::Ext4, Format::Xfs],
+    &[Format::Xfs, Format::Xfs, Format::Ext4, Format::Ext4],
+];
+
+/// Returns what [`DISKS`] selects, or else `usual`.
+fn choose_disks(usual: Disks, simulated: Disks) -> Disks {
+    match std::env::var(DISKS).as_deref() {
+        Err(_) => usual,
+        Ok(ANY_SIMULATED) => simulated,
+        Ok("real") => Disks::Real,
+        Ok("ext4") => Disks::Simulated(&[Format::Ext4]),
+        Ok("xfs") => Disks::Simulated(&[Format::Xfs]),
+        Ok(other) => {
+            panic!("{DISKS}={other} names no disks: use real, {ANY_SIMULATED}, ext4 or xfs")
+        }
+    }
+}
+
+fn draw_disks(random: &mut Random) -> Disks {
+    let is_real = random.percent(REAL_DISKS_PERCENT);
+    let simulated = Disks::Simulated(random.pick(&FORMATS));
+    choose_disks(if is_real { Disks::Real } else { simulated }, simulated)
+}
 
 /// Gives each part its number and its generator, and leaves out the `skipped` ones.
 fn numbered(
@@ -139,6 +175,7 @@ impl Plan {
                     random.pick(&MOUNT_OPTIONS)
                 }
             })),
+            disks: draw_disks(random),
         }
     }
 
@@ -167,6 +204,7 @@ impl Plan {
             replicas,
             sets: random.pick(&[1, 2, 2, 3]),
             mount_options: mount_options.to_vec(),
+            disks: draw_disks(random),
         }
     }
 
@@ -176,6 +214,7 @@ impl Plan {
             peers: scenario.peers,
             replicas: scenario.replicas,
             sets: scenario.sets,
+            disks: choose_disks(scenario.disks, scenario.disks),
             mount_options: vec![scenario.mount_options; CLIENTS.len()],
             parts: numbered(scenario.parts.to_vec(), &[], random),
         }
@@ -205,12 +244,13 @@ impl std::fmt::Display for Plan {
             peers,
             replicas,
             sets,
+            disks,
             mount_options,
             parts,
         } = self;
         writeln!(
             f,
-            "{peers} peers, {sets} sets of {replicas} replicas, mount options {mount_options:?}"
+            "{peers} peers, {sets} sets of {replicas} replicas, disks {disks:?}, mount options {mount_options:?}"
         )?;
         parts
             .iter()

@@ -115,6 +115,7 @@ fn add_sizes(app: &App, path: &str, sizes: &mut BTreeMap<u64, u64>) -> Result<()
     {
         match app.stat(&path) {
             Ok(attrs) if attrs.file_type() == libc::S_IFDIR => add_sizes(app, &path, sizes)?,
+            Ok(attrs) if attrs.file_type() != libc::S_IFREG => {}
             Ok(attrs) => _ = sizes.insert(attrs.ino, attrs.size.next_multiple_of(4096)),
             // A dangling entry.
             Err(failed) if failed.error == FsError::NotFound => {}

@@ -51,13 +51,14 @@ use mortar_common::FsError;
 use mortar_common::destruction::Site;
 
 use crate::kernel::{App, Failed};
-use crate::os::disk::Disk;
+use crate::os::disk::{Disk, Disks, Format};
 use crate::os::log::reached;
 use crate::os::scheduler::sleep;
 use crate::plan::{Part, WRITE_BEHIND};
 use crate::pool::eventually;
 use crate::random::Random;
 use crate::world::{TOP, World};
+pub use former_holders::take_service_lock;
 
 /// Only a peer of release 0.2.0 leaves the data that this place destroys.
 const UNREACHABLE: [Site; 1] = [Site::ForwardedCopy];
@@ -78,6 +79,7 @@ pub struct Scenario {
     pub sets: usize,
     pub replicas: usize,
     pub mount_options: &'static str,
+    pub disks: Disks,
     /// Volume options and features.
     pub parts: &'static [Part],
     /// How many seeds run by default.
@@ -101,6 +103,7 @@ const DEFAULTS: Scenario = Scenario {
     sets: 1,
     replicas: 2,
     mount_options: "",
+    disks: Disks::Simulated(&[Format::Ext4]),
     parts: &[],
     seeds: 1,
     reaches: &[],

@@ -7,12 +7,14 @@ use std::time::{Duration, Instant};
 
 use libtest_mimic::Failed;
 
+use crate::plan::{ANY_SIMULATED, DISKS};
 use crate::scenarios::Scenario;
 
 /// Makes this program run one history: `SEED`, `episodes@SEED` or `SCENARIO@SEED`. The suffix
 /// `-PART-PART...` leaves out parts of its plan.
 const HISTORY: &str = "MORTAR_SIM_HISTORY";
 const EPISODES: &str = "episodes";
+const DISK_COMPARISON: &str = "disks";
 const DEFAULT_SEEDS: u64 = 4;
 /// Begins the line in which a history counts its faults.
 pub const FAULTS_LABEL: &str = "faults: ";
@@ -25,6 +27,8 @@ pub enum Script {
     /// One long run of random workloads, maintenance and faults.
     Plan,
     Episodes,
+    /// Compares the simulated disk with real ext4.
+    DiskComparison,
     Scenario(&'static Scenario),
 }
 
@@ -54,6 +58,7 @@ impl std::fmt::Display for History {
         match self.script {
             Script::Plan => {}
             Script::Episodes => write!(f, "{EPISODES}@")?,
+            Script::DiskComparison => write!(f, "{DISK_COMPARISON}@")?,
             Script::Scenario(scenario) => write!(f, "{}@", scenario.name)?,
         }
         write!(f, "{}", self.seed)?;
@@ -82,6 +87,7 @@ impl History {
             script: match name {
                 None => Script::Plan,
                 Some(EPISODES) => Script::Episodes,
+                Some(DISK_COMPARISON) => Script::DiskComparison,
                 Some(name) => Script::Scenario(Scenario::named(name)),
             },
             seed,
@@ -234,10 +240,10 @@ pub fn search(script: Script) -> Result<(), Failed> {
     Err(history.failure(&outcome))
 }
 
-/// Runs `scenario` under its number of seeds, or for `MORTAR_SIM_SECONDS`.
-pub fn run_scenario(scenario: &'static Scenario) -> Result<(), Failed> {
-    for seed in wanted_seeds(scenario.seeds) {
-        let history = History::whole(Script::Scenario(scenario), seed);
+/// Runs `script` under this number of seeds, or for `MORTAR_SIM_SECONDS`.
+pub fn run_seeds(script: Script, seeds: u64) -> Result<(), Failed> {
+    for seed in wanted_seeds(seeds) {
+        let history = History::whole(script, seed);
         let outcome = history.run();
         if !outcome.has_passed {
             return Err(history.failure(&outcome));
@@ -246,15 +252,18 @@ pub fn run_scenario(scenario: &'static Scenario) -> Result<(), Failed> {
     Ok(())
 }
 
-/// Checks that two runs of a seed have the same schedule. The history is short, because the disks are real,
-/// and the kernel's background work on them follows the real clock.
+/// Checks that two runs of a long seed on simulated disks have the same schedule.
 pub fn replay() -> Result<(), Failed> {
-    let scenario = Scenario::named("a_migration_whose_source_is_killed_starts_again");
-    let seed = number("MORTAR_SIM_SEED").unwrap_or(1);
-    let history = History::whole(Script::Scenario(scenario), seed);
-    let [first, second] = [(); 2].map(|()| history.run().output);
-    match first == second && first.contains("with schedule") {
-        true => Ok(()),
-        false => Err(format!("two runs of seed {history}:\n{first}\n{second}").into()),
+    for seed in wanted_seeds(1) {
+        let history = History::whole(Script::Plan, seed);
+        let [first, second] = std::thread::scope(|scope| {
+            let runs =
+                [(); 2].map(|()| scope.spawn(|| history.run_with(&[(DISKS, ANY_SIMULATED)])));
+            runs.map(|it| it.join().unwrap().output)
+        });
+        if first != second || !first.contains("with schedule") {
+            return Err(format!("two runs of seed {history}:\n{first}\n{second}").into());
+        }
     }
+    Ok(())
 }

@@ -47,7 +47,8 @@ impl Workload {
     ];
 
     /// Runs until the pool has recovered from all faults, on paths that begin with `prefix`. After an
-    /// allowed anomaly the state of its files is unknown, so it starts again with new ones.
+    /// allowed anomaly or a loss of unsynced changes, the state of its files is unknown. It then starts
+    /// again with new ones, for which that fault excuses nothing.
     pub fn run(self, world: &World, prefix: &str, mut random: Random) {
         for attempt in 0.. {
             let (path, began) = (format!("{prefix}-{attempt}"), now());
@@ -62,6 +63,7 @@ impl Workload {
                 Workload::Preallocation => preallocate(world, &path, &mut random),
             };
             match outcome {
+                Ok(()) if world.checker.has_loss_ended_since(began) => {}
                 Ok(()) => return,
                 Err(anomaly) => world.checker.judge(&anomaly, began),
             }
@@ -85,7 +87,10 @@ fn run_together<State: Send>(
         for mut state in states {
             let (mut random, first, step) = (random.fork(), &first, &step);
             scope.spawn(move || {
-                while world.pause(&mut random) && first.get().is_none() {
+                while world.pause(&mut random)
+                    && first.get().is_none()
+                    && !world.checker.has_loss_ended_since(began)
+                {
                     if let Err(Err(later)) =
                         step(&mut state, &mut random).map_err(|it| first.set(it))
                     {

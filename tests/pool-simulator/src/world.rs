@@ -1,7 +1,7 @@
 //! Runs one history: sets up the pool, runs the plan, and checks what is left.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use mortar_common::{CpuLatency, FsError, cpu_latency};
@@ -11,7 +11,7 @@ use crate::geo::{self, Secondary};
 use crate::kernel::{App, Failed, Mount};
 use crate::os::Host;
 use crate::os::disk::Disk;
-use crate::os::log::evictions;
+use crate::os::incidents::evictions;
 use crate::os::network::address_of;
 use crate::os::scheduler::{now, sleep};
 use crate::plan::{CLIENTS, DURATION, PEERS, Part, Plan};
@@ -40,6 +40,7 @@ pub struct World {
     began: Duration,
     is_flat_out: AtomicBool,
     has_recovered: AtomicBool,
+    services: AtomicU64,
 }
 
 impl World {
@@ -118,6 +119,7 @@ impl World {
             began: now(),
             is_flat_out: AtomicBool::new(false),
             has_recovered: AtomicBool::new(false),
+            services: AtomicU64::new(0),
         };
         if world.plan.has(&Part::Archive) {
             (world.archive, world.began) = (Archive::create(&world, random), now());
@@ -289,6 +291,16 @@ impl World {
 
     pub fn mount_on(&self, client: Host) -> &Arc<Mount> {
         &self.mounts[client.0 - CLIENTS[0].0]
+    }
+
+    /// Returns the mount options of `client`.
+    pub fn options_of(&self, client: Host) -> &'static str {
+        self.plan.mount_options[client.0 - CLIENTS[0].0]
+    }
+
+    /// Returns the number of the next holder of the service lock.
+    pub fn next_service(&self) -> u64 {
+        self.services.fetch_add(1, Ordering::Relaxed) + 1
     }
 
     /// Starts one application on each mount.

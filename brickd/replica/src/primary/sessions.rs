@@ -166,6 +166,14 @@ impl Replica {
     ) -> Result<bool, ChangeError> {
         let state = self.lock_session_state().session_state(session);
         let step = Step::SessionEnd(SessionEndStep { session: session.0 });
+        // The session may end although this primary loses its role before it learns of that.
+        let is_due = |table: &SessionTable| {
+            let is_due = is_due(table);
+            if is_due {
+                mortar_sys::simulation::Incident::SessionEnded.report();
+            }
+            is_due
+        };
         let has_ended = self.run_internal_step(&step, is_due)?;
         if has_ended && let Some(it) = state.filter(|it| it.mount_point != INTER_SET_MOUNT_POINT) {
             let (volume, set) = (&self.setting.volume_name, self.setting.set);

@@ -84,6 +84,9 @@ pub(super) fn replace_file(
     write_all(&file, 0, bytes)?;
     sync_file(file.as_fd())?;
     rustix::fs::renameat(dir, temporary, dir, name)?;
+    if mortar_sys::is_planted("replace-without-directory-sync") {
+        return Ok(());
+    }
     sync_file(dir)
 }
 

@@ -4,18 +4,17 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use super::excuses::Excuses;
-use super::model::{Seen, State};
+use super::model::Seen;
+use super::snapshots::Snapshot;
 use super::strikes::{PAUSE_OF_KILL, has_logs};
 use super::tree::ROOT;
-use super::{Episodes, SHORT_BURST, name_race};
+use super::{Episodes, SHORT_BURST, name_race, takeover};
 use crate::os::Host;
-use crate::os::disk::{DISK_BYTES, Disk};
+use crate::os::disk::{DISK_BYTES, Disk, Refusal, is_simulated};
 use crate::os::scheduler::sleep;
 use crate::plan::CLIENTS;
 use crate::pool::{eventually, eventually_every};
 use crate::random::Random;
-use crate::snapshot_restores::outcome_of;
-use crate::snapshots::assert_same;
 use crate::world::{FILLER, TOP, World};
 
 const SNAPSHOTS_MAX: usize = 3;
@@ -30,6 +29,10 @@ pub enum Kind {
     NameRace,
     /// The calls meet a volume that a user has filled.
     FullVolume,
+    /// The calls meet disks that refuse some of them.
+    Refusals,
+    /// Another mount takes the lock of one that is cut off.
+    Takeover,
     Heal,
     Migration,
     Snapshot,
@@ -43,6 +46,9 @@ pub enum Activity {
     Calls,
     NameRace(Random),
     FullVolume,
+    /// The disks of these hosts refuse.
+    Refusals(Vec<Host>),
+    Takeover(Random),
     /// This host returns, and has missed some calls.
     Heal(Host),
     /// The replica set with these bricks is drained.
@@ -60,19 +66,25 @@ pub enum Outcome {
     SnapshotTaken(usize, usize),
 }
 
-/// A snapshot whose content is known.
-#[derive(Clone)]
-pub struct Snapshot {
-    name: String,
-    state: State,
+impl Kind {
+    pub fn is_a_fault(self) -> bool {
+        matches!(self, Kind::FullVolume | Kind::Refusals | Kind::Takeover)
+    }
 }
 
 impl Activity {
+    /// Lets a replica that has left its set be healed.
+    pub fn end_refusals(&self) {
+        if let Activity::Refusals(hosts) = self {
+            hosts.iter().for_each(|it| Disk(*it).refuse(None));
+        }
+    }
+
     /// Returns whether the mounts can use the tree meanwhile.
     pub fn allows_calls(&self) -> bool {
         !matches!(
             self,
-            Activity::NameRace(_) | Activity::Restore(_) | Activity::Round
+            Activity::NameRace(_) | Activity::Takeover(_) | Activity::Restore(_) | Activity::Round
         )
     }
 
@@ -80,7 +92,8 @@ impl Activity {
     pub fn run(&self, world: &World, excuses: &Excuses, changes: &AtomicUsize) -> Outcome {
         let pool = &world.pool;
         match self {
-            Activity::Calls | Activity::FullVolume => {}
+            Activity::Calls | Activity::FullVolume | Activity::Refusals(_) => {}
+            Activity::Takeover(random) => takeover::run(world, excuses, random.clone()),
             Activity::NameRace(random) => name_race::run(world, excuses, random.clone()),
             Activity::Heal(_) => pool.wait_healed(),
             Activity::Migration(bricks) => {
@@ -140,6 +153,8 @@ impl Episodes<'_> {
             (Kind::NameRace, true),
             // With several sets, the files that fill one would migrate.
             (Kind::FullVolume, plan.sets == 1 && !has_logs(self.world)),
+            (Kind::Refusals, is_simulated() && !has_logs(self.world)),
+            (Kind::Takeover, !has_logs(self.world)),
             (Kind::Heal, plan.replicas > 1),
             (Kind::Migration, plan.sets > 1),
             (Kind::Snapshot, snapshots < SNAPSHOTS_MAX),
@@ -153,7 +168,7 @@ impl Episodes<'_> {
     /// Does what must precede an activity of this kind.
     pub(super) fn prepare(&mut self, kind: Kind, excuses: &Excuses) -> Activity {
         let (world, pool) = (self.world, &self.world.pool);
-        if matches!(kind, Kind::Restore | Kind::Round) {
+        if matches!(kind, Kind::Restore | Kind::Round | Kind::Takeover) {
             self.tree.burst(SHORT_BURST, excuses, drop);
             self.tree.settle();
         }
@@ -167,6 +182,25 @@ impl Episodes<'_> {
                 excuses.allow_lack_of_space();
                 Activity::FullVolume
             }
+            Kind::Refusals => {
+                // A change of attributes that write-behind has buffered cannot be refused any more.
+                let refusals = [
+                    Refusal::Names,
+                    Refusal::Names,
+                    Refusal::Xattrs,
+                    Refusal::Owners,
+                ];
+                let refusal = match world.has_write_behind() {
+                    true => Refusal::Names,
+                    false => self.random.pick(&refusals),
+                };
+                let mut hosts = pool.brick_hosts.to_vec();
+                hosts.retain(|_| self.random.percent(60));
+                hosts.iter().for_each(|it| Disk(*it).refuse(Some(refusal)));
+                excuses.allow_lack_of_space();
+                Activity::Refusals(hosts)
+            }
+            Kind::Takeover => Activity::Takeover(self.random.fork()),
             Kind::Heal => {
                 let host = self.random.pick(pool.brick_hosts);
                 excuses.allow_pause(&CLIENTS, PAUSE_OF_KILL);
@@ -194,12 +228,14 @@ impl Episodes<'_> {
     pub(super) fn conclude(&mut self, activity: Activity, outcome: &Outcome) {
         let world = self.world;
         match activity {
-            Activity::Calls | Activity::Heal(_) => {}
-            Activity::NameRace(_) => eventually("the names are removed", || {
-                let app = world.any_app(&mut self.random);
-                let clear = |it: &&str| app.empty(it).and_then(|()| app.fsync_dir(it));
-                name_race::DIRECTORIES.iter().try_for_each(clear)
-            }),
+            Activity::Calls | Activity::Heal(_) | Activity::Refusals(_) => {}
+            Activity::NameRace(_) | Activity::Takeover(_) => {
+                eventually("the names are removed", || {
+                    let app = world.any_app(&mut self.random);
+                    let clear = |it: &&str| app.empty(it).and_then(|()| app.fsync_dir(it));
+                    name_race::DIRECTORIES.iter().try_for_each(clear)
+                })
+            }
             Activity::FullVolume => make_room(world),
             Activity::Migration(bricks) => {
                 eventually("the drain is stopped", || {
@@ -229,68 +265,5 @@ impl Episodes<'_> {
                 });
             }
         }
-    }
-
-    fn read_snapshot(&mut self, name: &str) -> Seen {
-        eventually(&format!("the snapshot {name} can be read"), || {
-            let app = self.world.any_app(&mut self.random);
-            Seen::read_tree(&app, &format!("/.snaps/{name}{ROOT}"))
-        })
-    }
-
-    /// Checks that the new snapshot shows the tree after `first` to `last` changes, and remembers it.
-    fn keep_snapshot(&mut self, name: String, first: usize, last: usize) {
-        let seen = self.read_snapshot(&name).image();
-        let states = self.tree.states_since(first);
-        let states = &states[..states.len().min(last - first + 1)];
-        if let Some(state) = states.iter().find(|it| it.image() == seen).cloned() {
-            return self.snapshots.push(Snapshot { name, state });
-        }
-        // A write that is buffered after the command has begun may be missing, although later calls are not.
-        assert!(
-            self.world.has_write_behind(),
-            "{name} shows no moment of the tree: {seen:?} instead of {:?}",
-            states[0].image()
-        );
-        self.delete_unknown_snapshots();
-    }
-
-    /// Checks that one of the snapshots has not changed.
-    pub(super) fn verify_a_snapshot(&mut self) {
-        if let Some(Snapshot { name, state }) = self.random.any(self.snapshots.clone()) {
-            assert_same(&name, &self.read_snapshot(&name).image(), &state.image());
-        }
-    }
-
-    fn delete_unknown_snapshots(&self) {
-        let pool = &self.world.pool;
-        eventually("the other snapshots are deleted", || {
-            let listed = pool.mortar("snapshot list v")?;
-            let is_unknown = |name: &&str| {
-                (name.starts_with('s') || name.starts_with("before-restore-"))
-                    && self.snapshots.iter().all(|it| it.name != *name)
-            };
-            let mut unknown = listed.lines().filter(is_unknown);
-            unknown.try_for_each(|it| pool.mortar(&format!("snapshot delete {it}")).map(drop))
-        });
-    }
-
-    fn conclude_restore(&mut self, Snapshot { name, state }: Snapshot) {
-        // Without a new job, the command has failed before it changed anything.
-        let job = outcome_of(self.world, &name).filter(|it| !self.jobs.contains(&it["job"]));
-        if let Some(job) = job {
-            assert_eq!(job["state"], "completed", "{job}");
-            self.jobs.push(job["job"].clone());
-            self.tree.continue_from(state);
-        }
-        eventually("the replaced files are removed", || {
-            let app = self.world.any_app(&mut self.random);
-            let paths = app.list(TOP)?.into_iter().map(|it| format!("{TOP}/{it}"));
-            for path in paths.filter(|it| it.contains(".before-restore-")) {
-                app.empty(&path).and_then(|()| app.remove(&path))?;
-            }
-            app.fsync_dir(TOP)
-        });
-        self.delete_unknown_snapshots();
     }
 }

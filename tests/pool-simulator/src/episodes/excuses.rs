@@ -57,7 +57,7 @@ impl Excuses {
         self.lock().losses.includes_unsynced = true;
     }
 
-    /// Lets changes fail with ENOSPC, except for removals. Such a change must have no effect.
+    /// Lets changes fail with ENOSPC or EDQUOT, except for removals. Such a change must have no effect.
     pub fn allow_lack_of_space(&self) {
         self.lock().lacks_space = true;
     }
@@ -68,6 +68,16 @@ impl Excuses {
 
     pub fn losses(&self) -> Losses {
         self.lock().losses.clone()
+    }
+
+    pub fn longest_pause(&self) -> Duration {
+        let granted = self.lock();
+        granted
+            .pauses
+            .iter()
+            .map(|it| it.2)
+            .max()
+            .unwrap_or_default()
     }
 
     /// Returns how long a call of `client` that began at `began` may have waited for faults.

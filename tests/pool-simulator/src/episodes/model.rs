@@ -36,6 +36,8 @@ pub struct State {
     inodes: Vec<Arc<Inode>>,
     /// By directory and name.
     pub entries: BTreeMap<(Id, String), Id>,
+    /// The files that were open when the call began.
+    pub open: Vec<Id>,
 }
 
 /// An object as a mount shows it, with all that is below it.
@@ -83,7 +85,16 @@ impl State {
         State {
             inodes: vec![Arc::new(Inode::new(libc::S_IFDIR | 0o755))],
             entries: BTreeMap::new(),
+            open: Vec::new(),
         }
+    }
+
+    /// Returns the size of the largest file that has a name or is open.
+    pub fn largest_file(&self) -> u64 {
+        let ids = self.entries.values().chain(&self.open);
+        ids.map(|it| self.inode(*it).data.len() as u64)
+            .max()
+            .unwrap_or(0)
     }
 
     /// Returns `None` if the object is created by a later call.

@@ -5,8 +5,9 @@ use std::time::Duration;
 use super::excuses::{Excuses, UNBOUNDED};
 use crate::checker::Excuse;
 use crate::faults::{ServerFault, black_out, isolate};
+use crate::os::disk::{Disk, Effect};
 use crate::os::scheduler::{Process, sleep};
-use crate::os::{Host, disk, network};
+use crate::os::{Host, disk, log, network};
 use crate::plan::{CLIENTS, FULL};
 use crate::pool::Pool;
 use crate::random::Random;
@@ -21,6 +22,8 @@ const PAUSE_OF_LEASE: Duration = Duration::from_millis(550);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Strike {
+    /// The activity is a fault by itself.
+    Nothing,
     Stop,
     Kill,
     PowerLoss,
@@ -31,6 +34,8 @@ pub enum Strike {
     Reset,
     /// The server's next write of file data stalls.
     SlowDisk,
+    /// One call of the server on its disk fails with EIO. The administrator then reboots the host.
+    DiskError(Effect),
     /// All servers of the pool are killed.
     KillAll,
     /// All hosts of the pool lose power.
@@ -87,6 +92,9 @@ impl Strike {
         if !has_logs(world) {
             possible.extend(Strike::OTHERS);
         }
+        if disk::is_simulated() && world.plan.replicas > 1 && !has_logs(world) {
+            possible.extend([Effect::Change, Effect::Sync].map(Strike::DiskError));
+        }
         possible.retain(|it| *it != Strike::KillClient || world.mounts[0].is_killable());
         random.pick(&possible)
     }
@@ -117,6 +125,10 @@ impl Strike {
             fault.run(pool, host, lasts);
         };
         match self {
+            Strike::Nothing => {}
+            Strike::Stop if victim.redundancy == Redundancy::Doubtful => {
+                log::allowing_unclean_stops(|| on_server(ServerFault::Stop, PAUSE_OF_KILL));
+            }
             Strike::Stop => on_server(ServerFault::Stop, PAUSE_OF_KILL),
             Strike::Kill => on_server(ServerFault::Kill, PAUSE_OF_KILL),
             Strike::PowerLoss => on_server(ServerFault::PowerLoss, PAUSE_OF_SILENCE),
@@ -134,6 +146,13 @@ impl Strike {
                 disk::stall_next_write(host, lasts);
                 sleep(lasts);
                 disk::stall_next_write(host, Duration::ZERO);
+            }
+            Strike::DiskError(effect) => {
+                victim.excuse(of_pool, ServerFault::PowerLoss, PAUSE_OF_KILL + lasts);
+                Disk(host).fail_next(Some(effect));
+                sleep(lasts);
+                Disk(host).fail_next(None);
+                on_server(ServerFault::PowerLoss, PAUSE_OF_SILENCE);
             }
             Strike::KillAll => {
                 of_pool.allow_pause(&CLIENTS, UNBOUNDED);

@@ -58,7 +58,7 @@ enum Target {
 enum Setback {
     /// A fault may have lost changes, so that the model no longer predicts the calls.
     Interrupted,
-    /// The volume is full, and nothing has changed.
+    /// The volume is full or a disk has refused, and nothing has changed.
     NoSpace,
 }
 
@@ -126,7 +126,9 @@ impl<'a> Tree<'a> {
         outcome.map_err(|failed| {
             let is_excused = match failed.error {
                 FsError::Io | FsError::Stale => losses.interrupted.contains(&host),
-                FsError::NoSpace if excuses.lacks_space() => return Setback::NoSpace,
+                FsError::NoSpace | FsError::Quota if excuses.lacks_space() => {
+                    return Setback::NoSpace;
+                }
                 // The call has met an older tree.
                 FsError::NotFound
                 | FsError::Exists
@@ -160,6 +162,7 @@ impl<'a> Tree<'a> {
     /// Records the `effect` of the next call. It stays in doubt until [`Tree::acknowledge`].
     fn expect(&mut self, target: Target, effect: impl FnOnce(&mut State)) {
         let mut next = self.state().clone();
+        next.open = Vec::from_iter(self.descriptors.iter().map(|it| it.id));
         effect(&mut next);
         self.states.push(next);
         self.last_target = target;

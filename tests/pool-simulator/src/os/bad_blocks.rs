@@ -14,6 +14,7 @@ use mortar_sys::DiskAccess;
 use rustix::fs::{AtFlags, SeekFrom, StatxFlags};
 use rustix::io::Errno;
 
+use super::scheduler::observe;
 use super::{Host, Process};
 
 /// An inode number and a time of birth. The number alone is reused.
@@ -31,10 +32,8 @@ fn id_of(file: impl AsFd) -> FileId {
 /// Makes the block at `offset` of the file `path` on `host` unreadable.
 pub fn add(host: Host, path: &Path, offset: u64) {
     tracing::info!("bad block at {offset} of {}", path.display());
-    let (key, mut bad) = (
-        (host, id_of(File::open(path).unwrap())),
-        BAD.lock().unwrap(),
-    );
+    let key = (host, observe(|| id_of(File::open(path).unwrap())));
+    let mut bad = BAD.lock().unwrap();
     bad.entry(key)
         .or_default()
         .insert(offset - offset % BLOCK_BYTES);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt::{Debug, Write};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{LazyLock, Mutex};
 
 use mortar_common::destruction::Site;
@@ -20,14 +20,10 @@ static PRINTED: LazyLock<Option<Level>> =
 
 static REACHED: Mutex<BTreeSet<Site>> = Mutex::new(BTreeSet::new());
 
-static EVICTIONS: AtomicUsize = AtomicUsize::new(0);
-
 /// The product logs more only if a thread retries without a pause.
 const EVENTS_PER_SECOND_MAX: usize = 10_000;
 /// The current second, and the product's events in it.
 static RATE: Mutex<(u64, usize)> = Mutex::new((0, 0));
-
-static LAST_SESSION_END: Mutex<Option<std::time::Duration>> = Mutex::new(None);
 
 /// The lines in which clients have explained why their requests block.
 static REPORTED_WAITS: Mutex<Vec<(Host, String)>> = Mutex::new(Vec::new());
@@ -37,7 +33,16 @@ const WAITS_TARGET: &str = "mortar_client::session::route";
 static OFFLINE_REASONS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 const REPLICA_TARGET: &str = "brickd_replica";
 
+static ALLOWS_UNCLEAN_STOPS: AtomicBool = AtomicBool::new(false);
+
 struct Log;
+
+/// Runs `work`, in which a server may stop while its threads wait for a replica set that is down.
+pub fn allowing_unclean_stops(work: impl FnOnce()) {
+    ALLOWS_UNCLEAN_STOPS.store(true, Ordering::Relaxed);
+    work();
+    ALLOWS_UNCLEAN_STOPS.store(false, Ordering::Relaxed);
+}
 
 pub fn offline_reasons() -> Vec<String> {
     OFFLINE_REASONS.lock().unwrap().clone()
@@ -47,16 +52,6 @@ pub fn offline_reasons() -> Vec<String> {
 pub fn reported_waits(host: Host) -> Vec<String> {
     let all = REPORTED_WAITS.lock().unwrap();
     Vec::from_iter(all.iter().filter(|it| it.0 == host).map(|it| it.1.clone()))
-}
-
-/// Returns whether a primary has ended a session against its client's will.
-pub fn has_session_ended_since(since: std::time::Duration) -> bool {
-    *LAST_SESSION_END.lock().unwrap() >= Some(since)
-}
-
-/// Returns how often a replica has been evicted from its set.
-pub fn evictions() -> usize {
-    EVICTIONS.load(Ordering::Relaxed)
 }
 
 /// Returns the places at which data has been freed or overwritten so far.
@@ -83,19 +78,17 @@ impl Subscriber for Log {
         let (level, target) = (*event.metadata().level(), event.metadata().target());
         let is_printed = PRINTED.is_some_and(|it| level <= it);
         let is_destruction = target == "mortar_common::destruction";
-        assert_ne!(target, "brickd::host::brick_shutdown", "a stop was unclean");
+        let is_unclean = target == "brickd::host::brick_shutdown";
+        assert!(
+            !is_unclean || ALLOWS_UNCLEAN_STOPS.load(Ordering::Relaxed),
+            "a stop was unclean"
+        );
         if !target.starts_with("pool_simulator") {
             let (second, mut rate) = (scheduler::now().as_secs(), RATE.lock().unwrap());
             *rate = (second, if rate.0 == second { rate.1 + 1 } else { 1 });
             assert!(rate.1 < EVENTS_PER_SECOND_MAX, "{target} spins");
         }
-        if !is_printed
-            && !is_destruction
-            && target != "brickd_replica::heal_tracker"
-            && !target.ends_with("sessions")
-            && target != WAITS_TARGET
-            && target != REPLICA_TARGET
-        {
+        if !is_printed && !is_destruction && target != WAITS_TARGET && target != REPLICA_TARGET {
             return;
         }
         let mut line = String::new();
@@ -111,12 +104,6 @@ impl Subscriber for Log {
                 Process::current().host(),
             );
             eprintln!("{time:11.6} host{} {level} {target}:{line}", host.0);
-        }
-        if line.contains("the heal log of an evicted replica") {
-            EVICTIONS.fetch_add(1, Ordering::Relaxed);
-        }
-        if line.contains("ing a client session") {
-            *LAST_SESSION_END.lock().unwrap() = Some(scheduler::now());
         }
         if line.contains("requests to a replica set block") {
             let host = Process::current().host();

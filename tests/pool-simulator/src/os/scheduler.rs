@@ -364,8 +364,15 @@ pub fn true_time() -> Duration {
 
 /// Returns the time of day on the calling thread's host.
 pub fn read_wall_clock() -> Duration {
-    let (now, host) = (read_clock(), Process::current().host());
-    lock().boot_times.get(&host).copied().unwrap_or(BOOT_TIME) + now
+    read_clock();
+    wall_clock_of(Process::current().host())
+}
+
+/// Returns the time of day on `host`, without advancing it.
+pub fn wall_clock_of(host: Host) -> Duration {
+    let scheduler = lock();
+    let boot_time = scheduler.boot_times.get(&host);
+    boot_time.copied().unwrap_or(BOOT_TIME) + scheduler.now
 }
 
 /// Steps the time of day on `host` to the correct time plus `error_secs`.

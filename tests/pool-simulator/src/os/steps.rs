@@ -13,6 +13,8 @@ pub enum Step {
     Lock,
     /// It reads or writes file data.
     DiskAccess,
+    /// It changes or syncs a simulated disk.
+    DiskChange,
     /// It frees or overwrites data on its own.
     Destruction,
 }

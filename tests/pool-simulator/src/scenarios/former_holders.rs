@@ -40,6 +40,10 @@ scenarios! {
     a_late_write_is_confirmed_while_its_lock_is_held { sets: 2, replicas: 1, parts: &[SPREAD] }
     an_outage_counts_across_a_restart_of_the_client { mount_options: "x-mortar.takeover-after=30" }
     a_long_outage_fences_the_writers_of_a_replaceable_mount { mount_options: "x-mortar.takeover-after=30" }
+    a_call_that_blocks_in_its_lookup_is_fenced { mount_options: "x-mortar.takeover-after=30" }
+    an_outage_counts_across_a_restart_of_all_replicas { mount_options: "x-mortar.takeover-after=30" }
+    a_replayed_change_is_fenced { mount_options: "x-mortar.takeover-after=30,entry-timeout=90,attribute-timeout=90" }
+    a_buffer_does_not_outlive_a_failed_release { parts: BUFFERING, mount_options: "io-timeout=3" }
     a_mapped_page_of_another_file_ends_with_the_lock {}
     a_blocked_truncation_spares_the_file_that_has_been_renamed {}
     a_former_service_changes_nothing_and_its_neighbours_continue {}
@@ -343,7 +347,74 @@ fn a_long_outage_fences_the_writers_of_a_replaceable_mount(world: &World, _: &mu
     drop(mapped.write_back(0, Duration::ZERO));
     assert_eq!(paths.map(|it| other.load(it).unwrap()), [b"new", b"OLD"]);
     drop((mapped, log));
+    sleep(5 * OUTAGE);
     app.store(paths[1], b"restarted").unwrap();
+}
+
+fn a_call_that_blocks_in_its_lookup_is_fenced(world: &World, _: &mut Random) {
+    let [app, other, _] = world.apps();
+    other.store("/top/state", b"old").unwrap();
+    let cut = isolate(CLIENTS[0]);
+    sleep(2 * SECOND);
+    let long_outage = || {
+        sleep(3 * OUTAGE);
+        other.store("/top/state", b"new").unwrap();
+        drop(cut);
+    };
+    assert_fails(
+        during(|| app.remove("/top/state"), long_outage),
+        FsError::Io,
+    );
+    assert_eq!(other.load("/top/state").unwrap(), b"new");
+}
+
+fn a_replayed_change_is_fenced(world: &World, _: &mut Random) {
+    let [app, other, _] = world.apps();
+    app.mount.allow_kills();
+    app.store("/top/state", b"old").unwrap();
+    app.stat("/top/state").unwrap();
+    let cut = isolate(CLIENTS[0]);
+    let crash = || {
+        app.mount.kill_client();
+        sleep(3 * OUTAGE);
+        drop(cut);
+        app.mount.restart_client();
+    };
+    assert_fails(
+        during(|| app.chmod("/top/state", 0o600), crash),
+        FsError::Io,
+    );
+    assert_eq!(other.stat("/top/state").unwrap().mode & 0o777, 0o644);
+}
+
+fn a_buffer_does_not_outlive_a_failed_release(world: &World, _: &mut Random) {
+    let [app, rival, _] = world.apps();
+    let locked = lock(&app, "/top/lock", LockKind::LockFlock);
+    let data = open_for_buffering(&app, "/top/data");
+    let cut = isolate(CLIENTS[0]);
+    at_once(|| data.write(0, b"new").unwrap());
+    drop(locked.close());
+    sleep(OUTAGE);
+    let _successor = lock(&rival, "/top/lock", LockKind::LockFlock);
+    drop(cut);
+    sleep(OUTAGE);
+    assert_eq!(rival.load("/top/data").unwrap(), b"old");
+    assert!(data.fsync().is_err());
+}
+
+fn an_outage_counts_across_a_restart_of_all_replicas(world: &World, _: &mut Random) {
+    let [app, other, _] = world.apps();
+    let file = open(&app, "/top/data");
+    let restart = || world.pool.while_stopped(&PEERS, || {});
+    restart();
+    file.write(0, b"old").unwrap();
+    let cut = isolate(CLIENTS[0]);
+    sleep(3 * OUTAGE);
+    restart();
+    eventually("the successor writes", || other.store("/top/data", b"new"));
+    drop(cut);
+    assert_fails(file.write(0, b"bad"), FsError::Io);
+    assert_eq!(other.load("/top/data").unwrap(), b"new");
 }
 
 fn a_mapped_page_of_another_file_ends_with_the_lock(world: &World, _: &mut Random) {
@@ -398,7 +469,7 @@ fn a_blocked_truncation_spares_the_file_that_has_been_renamed(world: &World, _: 
 
 /// Does what `mortar lock` does on `peer` before it starts its command. First breaks the lock, whose holder
 /// has the number before `holder`.
-pub(super) fn take_service_lock(peer: Host, holder: u64) -> ClaimRef {
+pub fn take_service_lock(peer: Host, holder: u64) -> ClaimRef {
     let claim = Claim {
         id: holder,
         name: "service".to_owned(),
@@ -424,7 +495,8 @@ pub(super) fn take_service_lock(peer: Host, holder: u64) -> ClaimRef {
         }
     };
     eventually("the lock is taken", || {
-        Process::new(peer).run(|| mortar_sys::runtime("cli", 0).unwrap().block_on(take()))
+        let attempt = async { tokio::time::timeout(OUTAGE, take()).await? };
+        Process::new(peer).run(|| mortar_sys::runtime("cli", 0).unwrap().block_on(attempt))
     })
 }
 

@@ -30,6 +30,7 @@ scenarios! {
     a_revived_session_erases_nothing { parts: &[Geo] }
     a_demotion_keeps_buffered_writes_and_ends_open_files { parts: &[Geo, VolumeOption(WRITE_BEHIND)] }
     a_full_secondary_says_so_and_can_be_promoted { parts: &[Geo] }
+    a_full_former_primary_can_make_room_and_follow { parts: &[Geo] }
     a_named_round_outlives_its_expiry_and_its_registry { parts: &[Geo] }
     a_primary_that_has_lost_data_stops_its_session { replicas: 1, parts: &[Geo] }
     a_round_sends_no_rotten_block { parts: &[Geo] }
@@ -283,6 +284,36 @@ fn a_full_secondary_says_so_and_can_be_promoted(world: &World, random: &mut Rand
     secondary.wait_for(&before);
 }
 
+fn a_full_former_primary_can_make_room_and_follow(world: &World, _: &mut Random) {
+    let ([app, ..], near, secondary) = (world.apps(), &world.pool, far(world));
+    near.checkpoint();
+    let cut = cut_link();
+    app.store("/top/runaway", &vec![1; 48 << 20]).unwrap();
+    PEERS.iter().for_each(|it| Disk(*it).fill(256 << 20));
+    secondary.pool.geo("promote force");
+    eventually("the new primary is writable", || {
+        secondary.app().store("/top/new", b"new")
+    });
+    drop(cut);
+    near.geo("demote");
+    wait_for_stall(near, "run 'promote force' there");
+    let kept = near.mortar("snapshot list v").unwrap();
+    near.geo("promote force");
+    eventually("the file is removed", || app.remove("/top/runaway"));
+    near.geo("demote");
+    for name in kept.lines().filter(|it| it.starts_with("before-demote-")) {
+        near.run_on(PEERS[0], &format!("snapshot delete {name}"));
+    }
+    secondary.pool.checkpoint();
+    assert_eq!(
+        eventually("it has followed", || app.load("/top/new")),
+        b"new"
+    );
+    PEERS.iter().for_each(|it| Disk(*it).free());
+    secondary.pool.geo("demote");
+    near.geo("promote");
+}
+
 fn a_named_round_outlives_its_expiry_and_its_registry(world: &World, random: &mut Random) {
     let (pool, app) = (&far(world).pool, far(world).app());
     pool.run_on(FAR_PEERS[0], &format!("registry backup {REGISTRY_BACKUP}"));
@@ -378,7 +409,7 @@ fn a_drill_replaces_no_real_data(world: &World, _: &mut Random) {
     pool.geo("promote force");
     eventually("the mount is writable", || app.store("/top/file", b"drill"));
     pool.geo("demote");
-    world.pool.geo("demote");
+    world.pool.geo("demote force");
     assert!(
         pool.volume("geo-replication v promote")
             .unwrap_err()

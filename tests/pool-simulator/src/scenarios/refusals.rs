@@ -1,6 +1,5 @@
 //! Changes that the disks of all or of some replicas refuse, mostly because a directory cannot grow.
 
-use std::ffi::CString;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -9,15 +8,15 @@ use libc::{O_CREAT, O_EXCL, O_RDONLY, O_WRONLY, RENAME_WHITEOUT};
 use mortar_common::FsError;
 use mortar_common::destruction::Site;
 use rustix::fs::XattrFlags;
-use rustix::mount::MountFlags;
 
 use super::snapshots;
 use super::{BUFFERING, QUICK_EVICTION, SPREAD, assert_fails, scenarios};
 use crate::kernel::{App, Failed};
 use crate::os::Host;
-use crate::os::disk::Disk;
+use crate::os::disk::{Disk, Refusal};
 use crate::os::group_quota::UsedUpQuota;
-use crate::os::log::{evictions, offline_reasons};
+use crate::os::incidents::evictions;
+use crate::os::log::offline_reasons;
 use crate::os::network::{Cut, reset_busy_connections, wait_for_packets};
 use crate::os::scheduler::{set_clock_error, sleep};
 use crate::plan::{FULL, PEERS, Part};
@@ -39,6 +38,7 @@ scenarios! {
     a_log_fails_at_its_refused_entry { parts: BUFFERING, mount_options: FULL }
     a_large_directory_is_not_delegated { parts: BUFFERING, mount_options: FULL }
     a_primary_that_leaves_names_the_file_and_the_errno {}
+    a_heal_that_a_disk_refuses_names_the_errno {}
     a_refused_xattr_is_undone { replicas: 3 }
     a_used_up_quota_of_a_disk_is_an_errno {}
     a_refused_orphan_keeps_its_name {}
@@ -53,7 +53,7 @@ scenarios! {
 }
 
 /// Holds about 40 of the names from [`long_name`], or 200 handles.
-const DIRECTORY_KIB: u32 = 16;
+const DIRECTORY_KIB: u64 = 16;
 /// More names than a limited directory holds.
 const TOO_MANY: usize = 100;
 const ORIGINAL: &str = "/top/original";
@@ -66,22 +66,20 @@ struct DirectoryLimit(Vec<Host>);
 impl DirectoryLimit {
     fn on(hosts: impl IntoIterator<Item = Host>) -> Self {
         let limit = DirectoryLimit(Vec::from_iter(hosts));
-        limit.set(DIRECTORY_KIB);
+        limit.set(Some(DIRECTORY_KIB));
         limit
     }
 
-    fn set(&self, kib: u32) {
-        let options = CString::new(format!("max_dir_size_kb={kib}")).unwrap();
+    fn set(&self, kib: Option<u64>) {
         for host in &self.0 {
-            rustix::mount::mount_remount(Disk(*host).path(), MountFlags::NOATIME, &*options)
-                .unwrap();
+            Disk(*host).limit_directories(kib);
         }
     }
 }
 
 impl Drop for DirectoryLimit {
     fn drop(&mut self) {
-        self.set(0);
+        self.set(None);
     }
 }
 
@@ -154,9 +152,9 @@ fn all_and_each(world: &World) -> Vec<Vec<Host>> {
 fn exhaust_on(world: &World, limited: &[Host], directory: &str) -> (Padding, DirectoryLimit) {
     let mut limit = DirectoryLimit::on(hosts_of(world, 0));
     let padding = Padding::exhaust(world, directory);
-    limit.set(0);
+    limit.set(None);
     limit.0 = limited.to_vec();
-    limit.set(DIRECTORY_KIB);
+    limit.set(Some(DIRECTORY_KIB));
     (padding, limit)
 }
 
@@ -377,6 +375,15 @@ fn a_large_directory_is_not_delegated(world: &World, _: &mut Random) {
     assert_eq!(evictions(), before);
 }
 
+fn a_heal_that_a_disk_refuses_names_the_errno(world: &World, _: &mut Random) {
+    let ([app, ..], backup) = (world.apps(), Disk(hosts_of(world, 0)[1]));
+    backup.refuse(Some(Refusal::Immutable));
+    app.store(ORIGINAL, b"data").unwrap();
+    let cause = FsError::NotPermitted.to_string();
+    world.pool.wait_for_text(backup.0, "doctor", &cause);
+    backup.refuse(None);
+}
+
 /// An overwrite cannot be undone.
 fn a_primary_that_leaves_names_the_file_and_the_errno(world: &World, _: &mut Random) {
     let ([app, ..], primary) = (world.apps(), world.pool.primary_of(0));
@@ -463,6 +470,10 @@ fn a_used_up_quota_of_a_disk_is_an_errno(world: &World, _: &mut Random) {
         app.store("/top/of-another-group", b"data").unwrap();
         check_replicas_match(world);
     }
+    let sparse = app.open(ORIGINAL, O_WRONLY).unwrap();
+    sparse.truncate(1 << 20).unwrap();
+    let _quota = UsedUpQuota::of(GROUP, &hosts_of(world, 0));
+    assert_fails(sparse.write(4_096, &[1; 7_777]), FsError::Quota);
     assert_eq!(evictions(), before);
 }
 

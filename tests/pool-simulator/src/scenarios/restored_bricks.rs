@@ -6,10 +6,10 @@ use mortar_proto::data::LockType;
 
 use super::failovers::QUICK_FAILBACK;
 use super::scenarios;
-use crate::os::disk::{Backup, corrupt};
+use crate::os::disk::{Backup, Disk, Effect, corrupt};
 use crate::os::scheduler::sleep;
 use crate::plan::PEERS;
-use crate::pool::Replica;
+use crate::pool::{Replica, eventually};
 use crate::random::Random;
 use crate::world::{TOP, World};
 
@@ -17,6 +17,7 @@ scenarios! {
     a_primary_that_was_rolled_back_by_seconds_does_not_take_over { peers: 2 }
     a_brick_from_a_torn_backup_does_not_take_over { peers: 2 }
     a_backup_from_before_an_eviction_does_not_overwrite_the_evicted_replica {}
+    a_power_loss_during_an_eviction_damages_no_snapshot {}
     a_restored_primary_reports_no_loss_after_its_heal { parts: &[QUICK_FAILBACK] }
 }
 
@@ -33,6 +34,24 @@ fn a_primary_that_was_rolled_back_by_seconds_does_not_take_over(world: &World, _
     let (backup, _) = back_up_between_commits(world);
     world.pool.while_killed(&PEERS[..2], || backup.restore());
     assert_eq!(world.contents(TOP).unwrap(), ["first", "kept"]);
+}
+
+/// The primary evicts its backup, but loses power before it has stored that epoch and its last changes.
+fn a_power_loss_during_an_eviction_damages_no_snapshot(world: &World, _: &mut Random) {
+    let ([app, ..], pool) = (world.apps(), &world.pool);
+    let [primary, backup] = [0, 1].map(|it| pool.replicas_of(0)[it].host);
+    app.commit("file");
+    pool.run_on(primary, "snapshot create s v no-timestamp");
+    world.sync_disks();
+    app.store("/top/unsynced", b"data").unwrap();
+    Disk(primary).fail_next(Some(Effect::Sync));
+    pool.kill(backup);
+    sleep(Duration::from_secs(1));
+    pool.power_off(primary);
+    [primary, backup].iter().for_each(|it| pool.start(*it));
+    pool.wait_healed();
+    let read = eventually("the snapshot is read", || app.load("/top/.snaps/s/file"));
+    assert_eq!(read, b"file");
 }
 
 /// The backup has read a file before a change, and `.mortar` after it.

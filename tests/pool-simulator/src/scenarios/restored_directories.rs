@@ -9,8 +9,8 @@ use super::{SPREAD, scenarios};
 use crate::faults::Fault;
 use crate::kernel::App;
 use crate::os::scheduler::sleep;
-use crate::plan::CLIENTS;
 use crate::plan::Part::Quota;
+use crate::plan::{CLIENTS, PEERS};
 use crate::pool::eventually;
 use crate::random::Random;
 use crate::snapshot_restores::outcome_of;
@@ -22,6 +22,7 @@ scenarios! {
     a_restore_reaches_the_mounts_of_its_directories as spread { sets: 3, parts: &[SPREAD, Quota] }
     a_restore_moves_its_files_in_across_a_power_loss { sets: 2, parts: &[SPREAD], seeds: 2 }
     a_late_abort_names_the_mix_that_it_leaves {}
+    a_restore_fills_a_directory_that_is_created_again {}
     a_restore_spares_a_directory_that_is_moved_away {}
     a_restore_spares_a_directory_that_is_moved_away as spread { sets: 2, parts: &[SPREAD] }
 }
@@ -162,6 +163,32 @@ fn a_late_abort_names_the_mix_that_it_leaves(world: &World, _: &mut Random) {
             .iter()
             .any(|it| app.load(&format!("{OWN}/{it}")).unwrap() == b"damaged")
     );
+}
+
+/// The job's host is killed, so it never sees the directory leave.
+fn a_restore_fills_a_directory_that_is_created_again(world: &World, _: &mut Random) {
+    let ([app, user, _], pool, inner) = (world.apps(), &world.pool, "/top/own/inner");
+    let paths = Vec::from_iter((0..40).map(|it| format!("{inner}/{it:02}")));
+    app.mkdir(OWN).unwrap();
+    app.mkdir(inner).unwrap();
+    paths.iter().for_each(|it| app.store(it, b"good").unwrap());
+    create(world, "s", "");
+    let wanted = image(&app, OWN).unwrap();
+    for (at, taken) in [inner, OWN].into_iter().enumerate() {
+        paths.iter().for_each(|it| app.remove(it).unwrap());
+        run(world, "restore s --directory /top/own --no-wait");
+        (0..100_000)
+            .inspect(|_| sleep(Duration::from_millis(1)))
+            .find(|_| user.stat(&paths[5]).is_ok())
+            .unwrap();
+        pool.while_killed(&PEERS[..1], || {
+            user.rename(taken, &format!("/top/saved{at}")).unwrap();
+            user.mkdir(taken).unwrap();
+        });
+        assert_eq!(outcome_of(world, "s").unwrap()["state"], "completed");
+        assert_same(OWN, &image(&app, OWN).unwrap(), &wanted);
+        pool.wait_healed();
+    }
 }
 
 fn a_restore_spares_a_directory_that_is_moved_away(world: &World, _: &mut Random) {

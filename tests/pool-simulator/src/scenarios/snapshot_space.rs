@@ -42,6 +42,8 @@ scenarios! {
     a_truncation_that_has_begun_survives_a_failover {}
     a_truncation_that_waits_holds_up_no_service_lock { replicas: 1 }
     a_lost_service_lock_stops_the_next_piece {}
+    a_truncation_ends_with_its_killed_caller {}
+    a_truncation_ends_with_its_killed_caller as cut_off { replicas: 3 }
     a_lost_service_lock_stops_a_change_that_has_its_keys { replicas: 1 }
     a_refused_change_leaves_no_saved_blocks { reaches: &[Site::NeedlessCopies] }
     a_large_folder_is_divided { sets: 2 }
@@ -406,6 +408,37 @@ fn a_lost_service_lock_stops_the_next_piece(world: &World, _: &mut Random) {
     assert_fails(truncated, FsError::Io);
     assert!(other.stat(LOG).unwrap().size > LOG_BYTES / 2);
     free(world);
+    verify();
+}
+
+fn a_truncation_ends_with_its_killed_caller(world: &World, _: &mut Random) {
+    let ([app, other, _], verify) = (world.apps(), store_log_and_fill(world));
+    let link = [PEERS[0], PEERS[1]];
+    slow_down_link(link, Duration::from_millis(200));
+    let (file, mut cut) = (app.open(LOG, O_RDWR).unwrap(), None);
+    let kill = |_: &dyn Fn()| {
+        app.kill();
+        // With three replicas, the first cancellation is lost.
+        cut = (world.plan.replicas == 3).then(|| isolate(CLIENTS[0]));
+    };
+    assert_fails(
+        after_first_piece(world, || file.truncate(0), kill),
+        FsError::Interrupted,
+    );
+    if cut.take().is_some() {
+        sleep(Duration::from_millis(1_500));
+    }
+    // A change waits for the piece that is in flight.
+    other.chmod(LOG, 0o600).unwrap();
+    let size = other.stat(LOG).unwrap().size;
+    sleep(Duration::from_secs(20));
+    assert!(size > 0 && other.stat(LOG).unwrap().size == size);
+    free(world);
+    eventually("there is room", || {
+        other.open(LOG, O_RDWR)?.write(0, b"new")
+    });
+    slow_down_link(link, Duration::ZERO);
+    assert!(other.load(LOG).unwrap().starts_with(b"new"));
     verify();
 }
 

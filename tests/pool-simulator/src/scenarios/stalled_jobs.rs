@@ -12,7 +12,7 @@ use super::snapshots::{create, run};
 use super::{SPREAD, scenarios};
 use crate::geo::{Secondary, cut_link, exact_image};
 use crate::os::Host;
-use crate::os::disk::{Disk, home};
+use crate::os::disk::{Disk, Disks, home};
 use crate::os::network::address_of;
 use crate::os::scheduler::sleep;
 use crate::plan::Part::{Geo, Quota};
@@ -34,9 +34,10 @@ scenarios! {
     a_job_is_refused_for_a_conflict { peers: 2, parts: &[Quota] }
     a_job_of_a_secondary_is_refused_for_a_conflict { peers: 2, parts: &[Geo] }
     a_job_does_not_demote_a_volume_without_room { parts: &[Geo] }
+    a_job_does_not_demote_both_sites { parts: &[Geo] }
     a_job_does_not_demote_without_a_successor { parts: &[Geo] }
     a_job_that_demotes_can_be_taken_back { parts: &[Geo] }
-    a_job_names_the_file_that_the_secondary_cannot_store { parts: &[Geo] }
+    a_job_names_the_file_that_the_secondary_cannot_store { disks: Disks::Real, parts: &[Geo] }
     a_job_frees_a_full_secondary { parts: &[Geo] }
     a_job_frees_a_full_volume {}
     the_space_that_is_reported_as_left_can_be_used {}
@@ -271,6 +272,21 @@ fn a_job_does_not_demote_without_a_successor(world: &World, _: &mut Random) {
     assert_eq!(world.pool.session()["role"], "secondary");
     world.pool.geo("promote force");
     drop(cut);
+    eventually("the mount is writable", || app.store("/top/file", b"new"));
+}
+
+fn a_job_does_not_demote_both_sites(world: &World, _: &mut Random) {
+    let ([app, ..], near, far) = (world.apps(), &world.pool, &far(world).pool);
+    app.commit("file");
+    near.checkpoint();
+    near.geo("pause");
+    near.geo("demote");
+    far.geo("promote");
+    let refusal = far.volume("geo-replication v demote").unwrap_err();
+    assert!(refusal.contains("run 'resume'"), "{refusal}");
+    far.geo("resume");
+    far.volume("geo-replication v demote").unwrap();
+    near.geo("promote");
     eventually("the mount is writable", || app.store("/top/file", b"new"));
 }
 

@@ -67,7 +67,9 @@ pub fn run(world: &World, root: &str, random: &mut Random) -> Result<(), Anomaly
 
 impl Tree<'_> {
     fn run(&mut self) -> Result<(), Anomaly> {
-        while self.world.pause(self.random) {
+        let first_began = now();
+        while self.world.pause(self.random) && !self.world.checker.has_loss_ended_since(first_began)
+        {
             let app = self.world.any_app(self.random);
             let (existing, any) = (self.existing_path(), self.any_path());
             let (began, mut host) = (now(), app.host());

@@ -75,6 +75,9 @@ impl Replica {
         {
             return Ok(plan::error_reply(FsError::Again));
         }
+        if operation.request.for_set && mortar_sys::is_planted("read-for-set-without-recall") {
+            return self.read_flushed(operation, others, output);
+        }
         for _ in 0..READ_ATTEMPTS_MAX {
             let ended = self
                 .recall_delegations_for(operation, &used)

@@ -147,6 +147,9 @@ impl Inner {
     /// is a symlink or special file. For those, `data_only` is satisfied by a journal commit.
     pub fn sync_object(&self, gfid: Gfid, data_only: bool) -> Result<(), Errno> {
         let inode = self.cached_inode(gfid)?;
+        if inode.is_file() && mortar_sys::is_planted("ignore-fsync") {
+            return Ok(());
+        }
         if !self.ordered_journal || !(inode.is_dir() || inode.is_file()) {
             self.write_back(&inode)?;
             return match data_only && self.has_journal {

@@ -8,6 +8,7 @@ use super::{Descriptor, ROOT, Setback, Target, Tree};
 use crate::episodes::excuses::Excuses;
 use crate::episodes::model::{Id, Inode, Seen, State};
 use crate::kernel::{App, Failed};
+use crate::plan::DIRSYNC;
 use crate::workload::{content, difference};
 
 const NAMES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
@@ -135,6 +136,12 @@ impl Tree<'_> {
         self.expect(Target::Names(names.collect()), effect);
         let result = self.call(excuses, app.host(), call)?;
         self.acknowledge();
+        // After a power loss, the paths may have led to other directories.
+        if self.world.options_of(app.host()) == DIRSYNC && excuses.losses().is_empty() {
+            let changes = self.changes();
+            self.synced
+                .extend(entries.iter().map(|it| (it.dir, changes)));
+        }
         Ok(result)
     }
 

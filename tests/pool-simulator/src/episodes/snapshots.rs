@@ -1,0 +1,134 @@
+//! Checks what the snapshots of episodes show and keep, and what their restores leave.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+
+use brickd_store::steps::BLOCK_BYTES;
+
+use super::Episodes;
+use super::model::{Seen, State};
+use super::tree::ROOT;
+use crate::pool::eventually;
+use crate::snapshot_restores::outcome_of;
+use crate::snapshots::assert_same;
+use crate::world::TOP;
+
+/// A closed file may stay open on the bricks for this many more changes.
+const RELEASE_CHANGES_MAX: usize = 5;
+
+/// A snapshot whose content is known.
+#[derive(Clone)]
+pub struct Snapshot {
+    pub name: String,
+    state: State,
+    largest_file: u64,
+}
+
+impl Episodes<'_> {
+    fn read_snapshot(&mut self, name: &str) -> Seen {
+        eventually(&format!("the snapshot {name} can be read"), || {
+            let app = self.world.any_app(&mut self.random);
+            Seen::read_tree(&app, &format!("/.snaps/{name}{ROOT}"))
+        })
+    }
+
+    /// Checks that the new snapshot shows the tree after `first` to `last` changes, and remembers it.
+    pub(super) fn keep_snapshot(&mut self, name: String, first: usize, last: usize) {
+        let tree = self.read_snapshot(&name);
+        let seen = tree.image();
+        let states = self.tree.states_since(first);
+        let states = &states[..states.len().min(last - first + 1)];
+        if let Some(state) = states.iter().find(|it| it.image() == seen).cloned() {
+            for (path, id) in state
+                .paths()
+                .iter()
+                .filter(|it| !state.inode(*it.1).is_dir())
+            {
+                let links = tree.paths()[path].map(|it| it.links);
+                assert_eq!(
+                    links,
+                    Some(state.links_of(*id)),
+                    "the links of {path} in {name}"
+                );
+            }
+            // A primary that takes over keeps the open files without a name too.
+            let near = self
+                .tree
+                .states_since(first.saturating_sub(RELEASE_CHANGES_MAX));
+            let near = near.iter().take(last - first + 2 * RELEASE_CHANGES_MAX);
+            let largest_file = near.map(State::largest_file).max().unwrap_or(0);
+            return self.snapshots.push(Snapshot {
+                name,
+                state,
+                largest_file,
+            });
+        }
+        // A write that is buffered after the command has begun may be missing, although later calls are not.
+        assert!(
+            self.world.has_write_behind(),
+            "{name} shows no moment of the tree: {seen:?} instead of {:?}",
+            states[0].image()
+        );
+        self.delete_unknown_snapshots();
+    }
+
+    /// Checks that one of the snapshots has not changed.
+    pub(super) fn verify_a_snapshot(&mut self) {
+        if let Some(Snapshot { name, state, .. }) = self.random.any(self.snapshots.clone()) {
+            assert_same(&name, &self.read_snapshot(&name).image(), &state.image());
+        }
+    }
+
+    /// Checks that the bricks keep no removed file that is larger than all that the snapshots show.
+    pub(super) fn verify_kept_files(&self) {
+        // The snapshots of a secondary's rounds are unknown.
+        if self.world.secondary.is_some() {
+            return;
+        }
+        let largest = self.snapshots.iter().map(|it| it.largest_file).max();
+        // One more block may hold xattrs.
+        let bytes_max = largest.unwrap_or(0).next_multiple_of(BLOCK_BYTES) + BLOCK_BYTES;
+        let is_too_large = |path: &PathBuf| {
+            path.extension().is_some_and(|it| it == "kept")
+                && path
+                    .metadata()
+                    .is_ok_and(|it| it.blocks() * 512 > bytes_max)
+        };
+        eventually(&format!("no kept file exceeds {bytes_max} bytes"), || {
+            let mut files = self.world.pool.stored_files().into_iter();
+            files.find(is_too_large).map_or(Ok(()), Err)
+        });
+    }
+
+    pub(super) fn delete_unknown_snapshots(&self) {
+        let pool = &self.world.pool;
+        eventually("the other snapshots are deleted", || {
+            let listed = pool.mortar("snapshot list v")?;
+            let is_unknown = |name: &&str| {
+                (name.starts_with('s') || name.starts_with("before-restore-"))
+                    && self.snapshots.iter().all(|it| it.name != *name)
+            };
+            let mut unknown = listed.lines().filter(is_unknown);
+            unknown.try_for_each(|it| pool.mortar(&format!("snapshot delete {it}")).map(drop))
+        });
+    }
+
+    pub(super) fn conclude_restore(&mut self, Snapshot { name, state, .. }: Snapshot) {
+        // Without a new job, the command has failed before it changed anything.
+        let job = outcome_of(self.world, &name).filter(|it| !self.jobs.contains(&it["job"]));
+        if let Some(job) = job {
+            assert_eq!(job["state"], "completed", "{job}");
+            self.jobs.push(job["job"].clone());
+            self.tree.continue_from(state);
+        }
+        eventually("the replaced files are removed", || {
+            let app = self.world.any_app(&mut self.random);
+            let paths = app.list(TOP)?.into_iter().map(|it| format!("{TOP}/{it}"));
+            for path in paths.filter(|it| it.contains(".before-restore-")) {
+                app.empty(&path).and_then(|()| app.remove(&path))?;
+            }
+            app.fsync_dir(TOP)
+        });
+        self.delete_unknown_snapshots();
+    }
+}

@@ -1,0 +1,173 @@
+//! Disks in memory, below the system calls. They need no root, and replay exactly.
+//!
+//! Each call can be delayed, fail, or be the last of its process. `journal` says what a power loss keeps.
+
+mod acl;
+mod file_system;
+mod image;
+mod journal;
+mod ranges;
+mod syscall;
+mod trap;
+mod vfs;
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::sync::{LazyLock, Mutex, MutexGuard};
+use std::time::Duration;
+
+use rustix::io::Errno;
+
+use super::{Format, Refusal};
+use crate::os::Host;
+use crate::os::scheduler::{self, Process};
+use crate::os::steps::{self, Step};
+use crate::random::Random;
+use file_system::FileSystem;
+use syscall::Call;
+pub use syscall::Effect;
+use vfs::{Last, Location, Node, Vfs};
+
+/// Reserved for experiments, so no real disk has it.
+const DEVICE_MAJOR: u32 = 240;
+
+struct State {
+    vfs: Vfs,
+    random: Random,
+    /// By mount, the kind of call that fails next.
+    failures: BTreeMap<usize, Effect>,
+}
+
+/// Only the running thread takes this lock, so it is never contended.
+static STATE: LazyLock<Mutex<State>> = LazyLock::new(|| {
+    Mutex::new(State {
+        vfs: Vfs::default(),
+        random: Random::new(0),
+        failures: BTreeMap::new(),
+    })
+});
+
+fn lock() -> MutexGuard<'static, State> {
+    STATE.lock().unwrap()
+}
+
+fn node_at(path: &Path) -> Node {
+    let location = Location(libc::AT_FDCWD, path.as_os_str().as_bytes());
+    lock().vfs.resolve(location, Last::Follow).unwrap()
+}
+
+/// Creates the root file system, and diverts the system calls.
+pub fn start(random: Random) {
+    let mut state = lock();
+    state.random = random;
+    state.vfs.mounts.push(FileSystem::new(Format::Xfs, Host(0)));
+    let directories = "run proc proc/self proc/sys proc/sys/kernel proc/sys/kernel/random \
+                       sys sys/dev sys/dev/block sys/fs sys/fs/ext4 sys/fs/xfs";
+    for path in directories.split(' ').map(|it| format!("/{it}")) {
+        let location = Location(libc::AT_FDCWD, path.as_bytes());
+        state
+            .vfs
+            .create(location, libc::S_IFDIR | 0o755, 0, b"")
+            .unwrap();
+    }
+    drop(state);
+    trap::install();
+    fs::write("/proc/sys/kernel/random/boot_id", "simulated\n").unwrap();
+    fs::write("/proc/self/mounts", "").unwrap();
+}
+
+/// Mounts a new file system of `host` on the directory `path`.
+pub fn mount(path: &Path, format: Format, host: Host) {
+    let point = node_at(path);
+    lock().vfs.mount(point, FileSystem::new(format, host));
+    let mount = node_at(path).mount;
+    std::os::unix::fs::symlink(
+        device_name(mount),
+        format!("/sys/dev/block/{DEVICE_MAJOR}:{mount}"),
+    )
+    .unwrap();
+    announce(mount);
+}
+
+fn device_name(mount: usize) -> String {
+    format!("disk{mount}")
+}
+
+/// Lists a file system in sysfs. As on Linux, its directory there has a new inode number after each mount.
+fn announce(mount: usize) {
+    let driver = match lock().vfs.mounts[mount].format {
+        Format::Ext4 => "ext4",
+        Format::Xfs => "xfs",
+    };
+    let settings = format!("/sys/fs/{driver}/{}", device_name(mount));
+    // The old directory stays, so that its number is not reused.
+    let retired = format!("{settings}-{}", lock().random.next());
+    let _ = fs::rename(&settings, retired);
+    fs::create_dir(&settings).unwrap();
+    fs::write(format!("{settings}/journal_task"), "1\n").unwrap();
+}
+
+/// Closes all descriptors of the file system at `path`.
+pub fn close_all(path: &Path) {
+    let mount = node_at(path).mount;
+    lock().vfs.close_all(mount);
+}
+
+/// Keeps a random legal subset of what is not synced on the file system at `path`. No file may be open.
+pub fn lose_power(path: &Path) {
+    let mount = node_at(path).mount;
+    {
+        let State { vfs, random, .. } = &mut *lock();
+        vfs.mounts[mount].lose_power(random);
+    }
+    announce(mount);
+}
+
+/// Keeps the directories of the file system at `path` from growing beyond `bytes`.
+pub fn limit_directories(path: &Path, bytes: u64) {
+    let mount = node_at(path).mount;
+    lock().vfs.mounts[mount].directory_bytes_max = bytes;
+}
+
+pub fn refuse(path: &Path, refusal: Option<Refusal>) {
+    let mount = node_at(path).mount;
+    lock().vfs.mounts[mount].refusal = refusal;
+}
+
+/// Makes the next call with this effect on the file system at `path` fail with EIO, or none.
+pub fn fail_next(path: &Path, effect: Option<Effect>) {
+    let (mount, mut state) = (node_at(path).mount, lock());
+    state.failures.remove(&mount);
+    state.failures.extend(effect.map(|it| (mount, it)));
+}
+
+/// Returns the time with which the calling process's kernel stamps files.
+pub fn file_clock() -> Duration {
+    let (secs, nanos) = file_system::file_clock(Process::current().host());
+    Duration::new(secs as u64, nanos)
+}
+
+/// Runs a diverted system call. Other threads may run before and after it.
+fn run(call: &Call) -> Result<usize, Errno> {
+    if call.effect == Effect::None || !scheduler::is_preemptible() {
+        return call.run(&mut lock().vfs);
+    }
+    if call.effect != Effect::Read {
+        steps::record(Step::DiskChange);
+    }
+    scheduler::preempt();
+    let State { vfs, failures, .. } = &mut *lock();
+    if !failures.is_empty()
+        && let Ok(node) = vfs.resolve(Location(call.subject().0, b""), Last::Follow)
+        && failures.get(&node.mount) == Some(&call.effect)
+    {
+        failures.remove(&node.mount);
+        if call.effect == Effect::Sync {
+            vfs.mounts[node.mount].journal.fail_writeback(node.id);
+        }
+        return Err(Errno::IO);
+    }
+    call.run(vfs)
+}

@@ -18,7 +18,7 @@ use serde_json::Value;
 
 use crate::checker::Excuse;
 use crate::os::incidents::evictions;
-use crate::os::scheduler::sleep;
+use crate::os::scheduler::{now, sleep};
 use crate::os::steps::{self, Sprung, Step};
 use crate::os::{Host, disk};
 use crate::plan::Part;
@@ -53,6 +53,7 @@ struct Episodes<'a> {
     tree: Tree<'a>,
     /// That of the running episode.
     number: usize,
+    began: Duration,
     faults: usize,
     snapshots: Vec<Snapshot>,
     /// The job numbers of the restores that have ended.
@@ -86,6 +87,7 @@ pub fn run(world: &World, random: &mut Random) -> usize {
         tree: Tree::new(world, random.fork()),
         random: random.fork(),
         number: 0,
+        began: now(),
         faults: 0,
         snapshots: Vec::new(),
         jobs: Vec::new(),
@@ -94,7 +96,7 @@ pub fn run(world: &World, random: &mut Random) -> usize {
     };
     episodes.tree.settle();
     for number in 0..EPISODES_PER_SEED {
-        episodes.number = number;
+        (episodes.number, episodes.began) = (number, now());
         episodes.run_one();
     }
     episodes.tree.settle();

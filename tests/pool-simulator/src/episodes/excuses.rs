@@ -18,6 +18,7 @@ pub struct Excuses(Mutex<Granted>);
 struct Granted {
     losses: Losses,
     lacks_space: bool,
+    has_lost_power: bool,
     /// Each pause with its client, and the time at which its cause began.
     pauses: Vec<(Host, Duration, Duration)>,
 }
@@ -50,6 +51,18 @@ impl Excuses {
 
     pub fn allow_interruption(&self, clients: &[Host]) {
         self.lock().losses.interrupted.extend(clients);
+    }
+
+    /// Records that a server has lost its page cache.
+    pub fn record_power_loss(&self) {
+        self.lock().has_lost_power = true;
+    }
+
+    /// Grants what follows from the end of the last servers that are in sync. One that has lost power may take over.
+    pub fn allow_restart_of_all(&self) {
+        self.allow_interruption(&CLIENTS);
+        let mut granted = self.lock();
+        granted.losses.includes_unsynced |= granted.has_lost_power;
     }
 
     pub fn allow_loss_of_unsynced(&self) {

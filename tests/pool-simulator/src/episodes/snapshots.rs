@@ -2,19 +2,20 @@
 
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use brickd_store::steps::BLOCK_BYTES;
 
 use super::Episodes;
-use super::model::{Seen, State};
+use super::model::{Id, Seen, State};
 use super::tree::ROOT;
 use crate::pool::eventually;
 use crate::snapshot_restores::outcome_of;
 use crate::snapshots::assert_same;
 use crate::world::TOP;
 
-/// A closed file may stay open on the bricks for this many more changes.
-const RELEASE_CHANGES_MAX: usize = 5;
+/// A snapshot may keep a file that was removed and closed this long before it.
+const FREE_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// A snapshot whose content is known.
 #[derive(Clone)]
@@ -39,24 +40,11 @@ impl Episodes<'_> {
         let states = self.tree.states_since(first);
         let states = &states[..states.len().min(last - first + 1)];
         if let Some(state) = states.iter().find(|it| it.image() == seen).cloned() {
-            for (path, id) in state
-                .paths()
-                .iter()
-                .filter(|it| !state.inode(*it.1).is_dir())
-            {
-                let links = tree.paths()[path].map(|it| it.links);
-                assert_eq!(
-                    links,
-                    Some(state.links_of(*id)),
-                    "the links of {path} in {name}"
-                );
-            }
-            // A primary that takes over keeps the open files without a name too.
-            let near = self
+            self.check_links(&name, &tree, &state);
+            let largest_file = self
                 .tree
-                .states_since(first.saturating_sub(RELEASE_CHANGES_MAX));
-            let near = near.iter().take(last - first + 2 * RELEASE_CHANGES_MAX);
-            let largest_file = near.map(State::largest_file).max().unwrap_or(0);
+                .largest_file_since(self.began.saturating_sub(FREE_TIME_MAX));
+            let largest_file = largest_file.max(state.largest_file());
             return self.snapshots.push(Snapshot {
                 name,
                 state,
@@ -70,6 +58,29 @@ impl Episodes<'_> {
             states[0].image()
         );
         self.delete_unknown_snapshots();
+    }
+
+    /// Checks the link counts that the snapshot `name` shows as `seen`, and that should be those of `state`.
+    fn check_links(&self, name: &str, seen: &Seen, state: &State) {
+        let ([app, ..], now) = (self.world.apps(), self.tree.state());
+        // An interrupted rename or link may have left a surplus link, which the mounts show too.
+        let may_have_surplus = |id: Id| {
+            let path = now.paths().into_iter().find(|it| it.1 == id);
+            let stat = path.and_then(|it| app.stat(&format!("{ROOT}{}", it.0)).ok());
+            stat.is_none_or(|it| it.nlink > now.links_of(id))
+        };
+        for (path, id) in state.paths() {
+            let (links, expected) = (
+                seen.paths()[&path].map_or(0, |it| it.links),
+                state.links_of(id),
+            );
+            assert!(
+                state.inode(id).is_dir()
+                    || links == expected
+                    || links > expected && may_have_surplus(id),
+                "{path} has {links} links in {name}, not {expected}"
+            );
+        }
     }
 
     /// Checks that one of the snapshots has not changed.
@@ -96,7 +107,11 @@ impl Episodes<'_> {
         };
         eventually(&format!("no kept file exceeds {bytes_max} bytes"), || {
             let mut files = self.world.pool.stored_files().into_iter();
-            files.find(is_too_large).map_or(Ok(()), Err)
+            // The snapshot of a command that was cut off appears two minutes later.
+            let found = files
+                .find(is_too_large)
+                .inspect(|_| self.delete_unknown_snapshots());
+            found.map_or(Ok(()), Err)
         });
     }
 

@@ -156,7 +156,7 @@ impl Strike {
             }
             Strike::KillAll => {
                 of_pool.allow_pause(&CLIENTS, UNBOUNDED);
-                of_pool.allow_interruption(&CLIENTS);
+                of_pool.allow_restart_of_all();
                 pool.while_killed(pool.hosts, || sleep(lasts));
             }
             Strike::Blackout => {
@@ -203,13 +203,16 @@ fn excuse_silence(world: &World, client: Host, excuses: &Excuses) {
 
 impl Victim<'_> {
     fn excuse(&self, excuses: &Excuses, fault: ServerFault, pause: Duration) {
+        if fault == ServerFault::PowerLoss {
+            excuses.record_power_loss();
+        }
         if self.redundancy == Redundancy::Intact {
             return excuses.allow_pause(&CLIENTS, pause);
         }
         excuses.allow_pause(&CLIENTS, UNBOUNDED);
         match fault {
             ServerFault::PowerLoss => excuses.allow_loss_of_unsynced(),
-            ServerFault::Stop | ServerFault::Kill => excuses.allow_interruption(&CLIENTS),
+            ServerFault::Stop | ServerFault::Kill => excuses.allow_restart_of_all(),
             ServerFault::Freeze
             | ServerFault::Isolate
             | ServerFault::CutFromPeers

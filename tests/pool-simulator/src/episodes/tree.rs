@@ -34,6 +34,8 @@ pub struct Tree<'a> {
     /// For a file with writes that a client may have buffered, the index of the state before them.
     buffered: BTreeMap<(Id, Host), usize>,
     descriptors: Vec<Descriptor>,
+    /// For each state that has ended, when it did, and the size of its largest file.
+    largest_files: Vec<(Duration, u64)>,
     /// What the last change has touched by path. After a power loss, that path may have led elsewhere.
     last_target: Target,
 }
@@ -72,6 +74,7 @@ impl<'a> Tree<'a> {
             synced: BTreeMap::new(),
             buffered: BTreeMap::new(),
             descriptors: Vec::new(),
+            largest_files: Vec::new(),
             last_target: Target::Nothing,
         }
     }
@@ -161,11 +164,25 @@ impl<'a> Tree<'a> {
 
     /// Records the `effect` of the next call. It stays in doubt until [`Tree::acknowledge`].
     fn expect(&mut self, target: Target, effect: impl FnOnce(&mut State)) {
+        self.record_largest_file();
         let mut next = self.state().clone();
         next.open = Vec::from_iter(self.descriptors.iter().map(|it| it.id));
         effect(&mut next);
         self.states.push(next);
         self.last_target = target;
+    }
+
+    fn record_largest_file(&mut self) {
+        self.largest_files
+            .push((now(), self.state().largest_file()));
+    }
+
+    /// Returns the size of the largest file that has had a name or has been open since `since`.
+    pub fn largest_file_since(&self, since: Duration) -> u64 {
+        let ended = self.largest_files.iter().filter(|it| it.0 >= since);
+        ended
+            .map(|it| it.1)
+            .fold(self.state().largest_file(), u64::max)
     }
 
     fn acknowledge(&mut self) {
@@ -226,6 +243,7 @@ impl<'a> Tree<'a> {
 
     /// Takes `state` for the content of the tree, as after a restore.
     pub fn continue_from(&mut self, state: State) {
+        self.record_largest_file();
         self.states.push(state);
         self.settle();
     }

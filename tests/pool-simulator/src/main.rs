@@ -82,6 +82,9 @@ fn run(history: &History) -> ! {
         if std::env::var_os("RUST_BACKTRACE").is_some() {
             eprintln!("{}", std::backtrace::Backtrace::capture());
         }
+        if std::env::var_os("MORTAR_SIM_FILES").is_some() {
+            os::disk::print_files();
+        }
         exit(1);
     }));
     let mut random = Random::new(history.seed);

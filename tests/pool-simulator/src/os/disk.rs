@@ -6,7 +6,7 @@ mod ext4;
 mod simulated;
 
 use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
@@ -79,6 +79,34 @@ pub fn start(disks: Disks, random: Random) {
 /// Returns the directory that holds all files of `host`.
 pub fn home(host: Host) -> PathBuf {
     Path::new(TOP).join(format!("host{}", host.0))
+}
+
+/// Prints the names on all simulated disks, which no other process can see.
+pub fn print_files() {
+    let mut pending = vec![PathBuf::from(TOP)];
+    while let Some(path) = pending
+        .pop()
+        .filter(|_| DISKS.get().is_some_and(|it| *it != Disks::Real))
+    {
+        observe(|| {
+            let (it, target) = (
+                path.symlink_metadata().unwrap(),
+                path.read_link().unwrap_or_default(),
+            );
+            eprintln!(
+                "{} {:o} inode {} links {} bytes {} {}",
+                path.display(),
+                it.mode(),
+                it.ino(),
+                it.nlink(),
+                it.len(),
+                target.display()
+            );
+            if it.is_dir() {
+                pending.extend(fs::read_dir(path).unwrap().map(|it| it.unwrap().path()));
+            }
+        });
+    }
 }
 
 /// Closes the descriptors that the killed process of `host` has left open, which releases its file locks.

@@ -257,7 +257,13 @@ pub fn is_empty(set: &Distributor) -> Result<bool, BrickError> {
     let mut is_empty = !has_root && list_records(set)?.is_empty();
     set.store().each_handle(&|_| true, &mut |gfid| {
         let is_container = || set.store().object(gfid).is_ok_and(|it| it.is_dir());
-        is_empty &= gfid == Gfid::ROOT || is_internal(gfid) && is_container();
+        // A crash in the middle of a mkdir or an rmdir leaves the handle of a directory that does not exist.
+        let is_stale = || {
+            let error = set.store().object(gfid).err().map(|it| it.fs_error());
+            error == Some(mortar_common::FsError::Stale)
+                && !mortar_sys::is_planted("count-stale-handles")
+        };
+        is_empty &= gfid == Gfid::ROOT || is_internal(gfid) && is_container() || is_stale();
         is_empty
     })?;
     Ok(is_empty && set.is_current())

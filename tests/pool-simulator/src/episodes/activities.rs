@@ -169,7 +169,11 @@ impl Episodes<'_> {
     pub(super) fn prepare(&mut self, kind: Kind, excuses: &Excuses) -> Activity {
         let (world, pool) = (self.world, &self.world.pool);
         if matches!(kind, Kind::Restore | Kind::Round | Kind::Takeover) {
-            self.tree.burst(SHORT_BURST, excuses, drop);
+            let before = Excuses::default();
+            self.tree.burst(SHORT_BURST, &before, drop);
+            if !before.losses().is_empty() {
+                self.tree.verify(&before);
+            }
             self.tree.settle();
         }
         match kind {

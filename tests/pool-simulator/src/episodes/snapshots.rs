@@ -9,6 +9,7 @@ use brickd_store::steps::BLOCK_BYTES;
 use super::Episodes;
 use super::model::{Id, Seen, State};
 use super::tree::ROOT;
+use crate::checker::Excuse;
 use crate::pool::eventually;
 use crate::snapshot_restores::outcome_of;
 use crate::snapshots::assert_same;
@@ -135,6 +136,9 @@ impl Episodes<'_> {
             assert_eq!(job["state"], "completed", "{job}");
             self.jobs.push(job["job"].clone());
             self.tree.continue_from(state);
+            let checker = &self.world.checker;
+            self.tree.may_report_old_loss =
+                checker.applied_since(Excuse::UnsyncedLoss, Duration::ZERO);
         }
         eventually("the replaced files are removed", || {
             let app = self.world.any_app(&mut self.random);

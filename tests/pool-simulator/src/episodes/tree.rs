@@ -38,6 +38,8 @@ pub struct Tree<'a> {
     largest_files: Vec<(Duration, u64)>,
     /// What the last change has touched by path. After a power loss, that path may have led elsewhere.
     last_target: Target,
+    /// Whether a restore has brought back files whose loss a mount has yet to report.
+    pub may_report_old_loss: bool,
 }
 
 struct Descriptor {
@@ -76,6 +78,7 @@ impl<'a> Tree<'a> {
             descriptors: Vec::new(),
             largest_files: Vec::new(),
             last_target: Target::Nothing,
+            may_report_old_loss: false,
         }
     }
 
@@ -127,7 +130,15 @@ impl<'a> Tree<'a> {
             "a call on {host:?} took {took:?}, but may take only {limit:?}"
         );
         outcome.map_err(|failed| {
+            // With `dirsync`, a link or a rename syncs its file.
+            let syncs = ["fsync", "link", "rename"]
+                .iter()
+                .any(|it| failed.call.starts_with(it));
             let is_excused = match failed.error {
+                FsError::Io if syncs && self.may_report_old_loss => {
+                    excuses.allow_interruption(&[host]);
+                    true
+                }
                 FsError::Io | FsError::Stale => losses.interrupted.contains(&host),
                 FsError::NoSpace | FsError::Quota if excuses.lacks_space() => {
                     return Setback::NoSpace;
@@ -238,6 +249,7 @@ impl<'a> Tree<'a> {
             let app = self.any_app();
             app.empty(ROOT).and_then(|()| app.fsync_dir(ROOT))
         });
+        self.may_report_old_loss = false;
         self.continue_from(State::empty());
     }
 

@@ -1,5 +1,7 @@
 //! A mount still holds locks, files or directories of a replica set that has been removed.
 
+use std::collections::BTreeMap;
+use std::fs;
 use std::time::Duration;
 
 use mortar_common::FsError;
@@ -16,7 +18,31 @@ scenarios! {
     an_evicted_lock_holder_is_fenced { sets: 2, replicas: 1, parts: &[SPREAD] }
     an_evicted_lock_holder_is_fenced_although_a_lookup_finds_the_file_first { sets: 2, replicas: 1, parts: &[SPREAD] }
     an_evicted_lock_holder_is_fenced_although_no_set_has_the_file { sets: 2, replicas: 1, parts: &[SPREAD] }
+    the_handle_of_a_removed_directory_holds_up_no_drain { sets: 2, replicas: 1 }
     a_migrated_file_is_not_missing_while_its_new_set_is_down { sets: 2, replicas: 1, parts: &[SPREAD] }
+}
+
+/// The brick was killed between the removal of the directory and that of its handle.
+fn the_handle_of_a_removed_directory_holds_up_no_drain(world: &World, _: &mut Random) {
+    let ([app, ..], brick) = (world.apps(), &world.pool.replicas_of(1)[0]);
+    let handles = || {
+        let buckets = fs::read_dir(brick.path.join(".mortar/handle")).unwrap();
+        let all = buckets.flat_map(|it| fs::read_dir(it.unwrap().path()).unwrap());
+        let paths = all.map(|it| it.unwrap().path());
+        BTreeMap::from_iter(paths.filter_map(|it| Some((it.read_link().ok()?, it))))
+    };
+    let directory = world.mkdir_in(1, "/top/gone");
+    let before = handles();
+    app.remove(&directory).unwrap();
+    sleep(Duration::from_secs(5));
+    world.pool.while_killed(&[brick.host], || {
+        let after = handles();
+        let mut removed = before.iter().filter(|it| !after.contains_key(it.0));
+        let (target, path) = removed.next().expect("the handle is removed");
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::os::unix::fs::symlink(target, path).unwrap();
+    });
+    world.remove_set(1);
 }
 
 /// Cuts off an application that has locked a file in set 1, until another has the lock. Then removes set 1,

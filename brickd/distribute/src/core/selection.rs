@@ -12,9 +12,9 @@ use brickd_namespace::keys::{Key, Keys, Mode};
 use brickd_namespace::plan::{is_internal, pointer_dir_of};
 use brickd_store::brick::BrickError;
 use bytes::Bytes;
-use mortar_common::Gfid;
 use mortar_common::link_dir::LinkDir;
 use mortar_common::placement::SetIndex;
+use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Object, ReadDir};
 
 use super::migration::{BATCH_BYTES_MAX, BATCH_OBJECTS_MAX, SMALL_FILE_BYTES, Unit, list_records};
@@ -259,9 +259,11 @@ pub fn is_empty(set: &Distributor) -> Result<bool, BrickError> {
         let is_container = || set.store().object(gfid).is_ok_and(|it| it.is_dir());
         // A crash in the middle of a mkdir or an rmdir leaves the handle of a directory that does not exist.
         let is_stale = || {
-            let error = set.store().object(gfid).err().map(|it| it.fs_error());
-            error == Some(mortar_common::FsError::Stale)
-                && !mortar_sys::is_planted("count-stale-handles")
+            !mortar_sys::is_planted("count-stale-handles")
+                && set
+                    .store()
+                    .object(gfid)
+                    .is_err_and(|it| it.fs_error() == FsError::Stale)
         };
         is_empty &= gfid == Gfid::ROOT || is_internal(gfid) && is_container() || is_stale();
         is_empty

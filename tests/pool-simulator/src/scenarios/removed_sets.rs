@@ -1,6 +1,5 @@
 //! A mount still holds locks, files or directories of a replica set that has been removed.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::time::Duration;
 
@@ -22,25 +21,30 @@ scenarios! {
     a_migrated_file_is_not_missing_while_its_new_set_is_down { sets: 2, replicas: 1, parts: &[SPREAD] }
 }
 
-/// The brick was killed between the removal of the directory and that of its handle.
+/// The brick was killed between the removal of a directory that had migrated to it, and that of its handle.
 fn the_handle_of_a_removed_directory_holds_up_no_drain(world: &World, _: &mut Random) {
-    let ([app, ..], brick) = (world.apps(), &world.pool.replicas_of(1)[0]);
-    let handles = || {
-        let buckets = fs::read_dir(brick.path.join(".mortar/handle")).unwrap();
+    let [app, ..] = world.apps();
+    let bricks = [0, 1].map(|it| world.pool.replicas_of(it).remove(0));
+    // Returns the name of a directory's handle below the brick, and its content.
+    let removed_handle = |set: u32| {
+        let brick = &bricks[set as usize].path;
+        let directory = world.mkdir_in(set, &format!("/top/gone-{set}"));
+        let buckets = fs::read_dir(brick.join(".mortar/handle")).unwrap();
         let all = buckets.flat_map(|it| fs::read_dir(it.unwrap().path()).unwrap());
         let paths = all.map(|it| it.unwrap().path());
-        BTreeMap::from_iter(paths.filter_map(|it| Some((it.read_link().ok()?, it))))
+        let handles = Vec::from_iter(paths.filter_map(|it| Some((it.read_link().ok()?, it))));
+        app.remove(&directory).unwrap();
+        sleep(Duration::from_secs(5));
+        let (content, path) = handles.into_iter().find(|it| !it.1.is_symlink()).unwrap();
+        (path.strip_prefix(brick).unwrap().to_owned(), content)
     };
-    let directory = world.mkdir_in(1, "/top/gone");
-    let before = handles();
-    app.remove(&directory).unwrap();
-    sleep(Duration::from_secs(5));
-    world.pool.while_killed(&[brick.host], || {
-        let after = handles();
-        let mut removed = before.iter().filter(|it| !after.contains_key(it.0));
-        let (target, path) = removed.next().expect("the handle is removed");
+    let (path, content) = (
+        bricks[1].path.join(removed_handle(0).0),
+        removed_handle(1).1,
+    );
+    world.pool.while_killed(&[bricks[1].host], || {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
-        std::os::unix::fs::symlink(target, path).unwrap();
+        std::os::unix::fs::symlink(content, path).unwrap();
     });
     world.remove_set(1);
 }

@@ -237,6 +237,7 @@ impl Call {
     }
 
     /// Returns the structure whose address is the argument `at`.
+    #[expect(clippy::mut_from_ref, reason = "the structure belongs to the caller")]
     fn pointee<T>(&self, at: usize) -> Option<&mut T> {
         // SAFETY: see `decode`.
         unsafe { (self.arguments[at] as *mut T).as_mut() }

@@ -17,7 +17,7 @@ mod page_cache;
 mod restart;
 mod snapshots;
 
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -36,7 +36,7 @@ use coherence::invalidations::{Invalidation, InvalidationQueue};
 use coherence::listing_cache::ListingCache;
 use file_io::handles::{File, Handles};
 use locking::lock_fence::{Fence, NeededLocks};
-use locking::takeovers::UntilTakeover;
+use locking::takeovers::{Takeovers, UntilTakeover};
 
 pub use coherence::invalidations;
 pub use coherence::recalls::RecallNotifier;
@@ -133,10 +133,7 @@ pub struct Fs {
     dangling: distribution::dangling_pointers::Placeholders,
     lock_waiters: locking::lock::Waiters,
     callers: locking::service_locks::Callers,
-    /// How often this process has assumed a takeover.
-    takeovers: AtomicU64,
-    /// When it last did, on the clock of [`mortar_sys::now_ms`].
-    last_takeover_ms: AtomicU64,
+    takeovers: Takeovers,
     pending_releases: Arc<PendingReleases>,
     failed_unlocks: locking::failed_unlocks::FailedUnlocks,
     set_space: distribution::placement::SetSpaceCache,
@@ -224,8 +221,7 @@ impl Fs {
             dangling: distribution::dangling_pointers::Placeholders::default(),
             lock_waiters: locking::lock::Waiters::default(),
             callers: locking::service_locks::Callers::default(),
-            takeovers: AtomicU64::new(0),
-            last_takeover_ms: AtomicU64::new(0),
+            takeovers: Takeovers::inherit(store),
             pending_releases: Arc::default(),
             failed_unlocks: Default::default(),
             set_space: distribution::placement::SetSpaceCache::default(),
@@ -246,6 +242,12 @@ impl Fs {
                 fs.invalidate_after_lock_loss(files);
             }
         });
+        if fs
+            .upgrade()
+            .is_none_or(|it| it.settings.takeover_after.is_none())
+        {
+            return;
+        }
         let of_timeouts = fs.clone();
         session.set_timeout_callback(move |outage| {
             if let Some(fs) = of_timeouts.upgrade() {

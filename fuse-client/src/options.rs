@@ -35,8 +35,8 @@ Mount options (-o), in addition to the generic ones (ro, noatime, nosuid, …):
   negative-timeout=SECONDS      how long negative lookups are cached [0]
   io-timeout=SECONDS            fail I/O after waiting this long for an unavailable
                                 volume [0: wait forever]
-  x-mortar.takeover-after=SECS  after being cut off for this long, fail the blocked changes and
-                                the descriptors that are open for writing [0: never]
+  x-mortar.takeover-after=SECS  after being cut off for this long, fail all changes of the
+                                programs that are running [0: never]
   inode-limit=N                 maximum number of inodes in the kernel's cache [500000]
   write-behind=off              buffer no writes, even with performance.write-behind
   write-behind=full             with it, also buffer creates, renames and removals until fsync

@@ -61,7 +61,8 @@ fn group_name(index: u8) -> String {
 
 /// Returns the folder `number` and all groups that it may have, in the order of a listing.
 fn directories(number: u32) -> impl Iterator<Item = Gfid> {
-    let groups = (0..GROUPS).map(move |it| Gfid::folder_group(number, it));
+    let groups = (0..GROUPS).filter(|_| !mortar_sys::is_planted("overlook-groups"));
+    let groups = groups.map(move |it| Gfid::folder_group(number, it));
     std::iter::once(Gfid::folder(number)).chain(groups)
 }
 

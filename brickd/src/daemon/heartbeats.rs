@@ -155,6 +155,7 @@ impl Client {
     fn reply(&mut self, heartbeat: &Heartbeat) -> HeartbeatReply {
         let mut reply = HeartbeatReply {
             interval_ms: IDLE_INTERVAL_MS,
+            clock_ms: now_ms(),
             ..HeartbeatReply::default()
         };
         let interval_ms = heartbeat.interval_ms.clamp(INTERVAL_MS, IDLE_INTERVAL_MS);

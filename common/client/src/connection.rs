@@ -118,19 +118,25 @@ pub struct Connection {
     clock: BrickClock,
 }
 
-/// The last reading of a brick's clock, and when it arrived on this host's.
+/// A reading of a brick's clock, and when it arrived on this host's.
 #[derive(Clone, Copy, Debug, Default)]
-struct BrickClock {
-    read_ms: u64,
-    received_ms: u64,
+pub(crate) struct BrickClock {
+    /// 0 if the brick's release does not report its clock.
+    pub read_ms: u64,
+    pub received_ms: u64,
 }
 
 impl BrickClock {
-    fn received(read_ms: u64) -> Self {
+    pub fn received(read_ms: u64) -> Self {
         BrickClock {
             read_ms,
             received_ms: mortar_sys::now_ms(),
         }
+    }
+
+    /// Returns how far the brick's clock is ahead.
+    pub fn offset_ms(self) -> i64 {
+        self.read_ms.wrapping_sub(self.received_ms) as i64
     }
 }
 
@@ -257,6 +263,10 @@ impl Connection {
         }
         self.clock = BrickClock::received(reply.clock_ms);
         Ok((reply, frame.payload))
+    }
+
+    pub(crate) fn clock(&self) -> BrickClock {
+        self.clock
     }
 
     /// Converts a time on this host's clock to one on the brick's that is not later. Returns `None` if the

@@ -40,7 +40,7 @@ kinds! {
     Identity = 2, View = 3, Session = 4, ServedEpoch = 5, PageCaches = 6, Call = 7, Open = 8,
     Migration = 9, Lock = 10, Holder = 11, LostLocks = 12, Unlock = 13, Handle = 14, Unsynced = 15,
     Buffered = 16, Padding = 17, Dentry = 18, Invalidation = 19, SnapshotInode = 20,
-    MountedSnapshot = 21, Backlog = 22,
+    MountedSnapshot = 21, Backlog = 22, Takeover = 23,
 }
 
 /// The records of one mount. The default store keeps nothing.

@@ -12,6 +12,7 @@ mod keepalive;
 mod leases;
 mod liveness;
 pub mod open_state;
+mod outage_timer;
 mod page_caches;
 mod request;
 mod restart;
@@ -25,11 +26,11 @@ use std::time::{Duration, Instant};
 
 use mortar_common::latency::Latencies;
 use mortar_common::placement::SetIndex;
-use mortar_common::{FsError, Gfid};
+use mortar_common::{BrickId, FsError, Gfid};
 use mortar_proto::data::{Caller, Op, SessionClose, StatFsOp, op};
 use mortar_sys::{Mutex, MutexGuard};
 
-use crate::connection::Connection;
+use crate::connection::{BrickClock, Connection};
 use crate::lease::LeaseCache;
 use crate::records::Store;
 use crate::view::{BrickAddress, SetView, ViewWatch};
@@ -246,6 +247,7 @@ impl Session {
             route: Route::default().with_served_epoch(store.keep(mount::ServedEpoch {
                 set: set.0,
                 epoch: None,
+                time_ms: Some(mortar_sys::now_ms()),
             })),
             liveness: Mutex::default(),
             keepalives: Default::default(),
@@ -351,13 +353,29 @@ impl Session {
         let _ = self.on_lost_locks.set(OnLostLocks(Box::new(callback)));
     }
 
-    /// Registers a callback for the news that the session has timed out or has ended. It gets the length of
+    /// Registers a callback for the end of an outage in which the session may have timed out. It gets the length of
     /// the outage, if that is known. It runs before any request is repeated, and must not wait for one.
     pub fn set_timeout_callback(
         &self,
         callback: impl Fn(Option<Duration>) + Send + Sync + 'static,
     ) {
         let _ = self.on_timeout.set(OnTimeout(Box::new(callback)));
+    }
+
+    /// Notes the `clock` of `brick`, and reports the present outage if a session can time out in it. Returns whether it has.
+    /// This must precede every change, and every confirmation of a primary.
+    fn report_outage(&self, brick: BrickId, clock: BrickClock) -> bool {
+        /// The shortest timeout of a session.
+        const OUTAGE_MIN: Duration = Duration::from_secs(8);
+        if self.on_timeout.get().is_none() || mortar_sys::is_planted("time-outages-at-the-primary")
+        {
+            return false;
+        }
+        let outage = self.route.time_outage(brick, clock);
+        if outage >= OUTAGE_MIN {
+            self.report_timeout(Some(outage));
+        }
+        outage >= OUTAGE_MIN
     }
 
     fn report_timeout(&self, outage: Option<Duration>) {

@@ -26,5 +26,6 @@ pub use random::{HashMap, HashSet, random, random_below};
 pub use signal::Signal;
 pub use simulation::is_planted;
 pub use thread::{
-    runtime, sleep, spawn, spawn_scoped, spawn_with_stack, status_of_thread, title_of_process,
+    runtime, sleep, spawn, spawn_scoped, spawn_with_stack, start_of_process, status_of_thread,
+    title_of_process,
 };

@@ -56,6 +56,8 @@ pub trait Simulator: Sync {
     ) -> rustix::io::Result<()>;
     /// Implements [`crate::status_of_thread`].
     fn status_of_thread(&self, thread: u32) -> io::Result<String>;
+    /// Implements [`crate::start_of_process`].
+    fn start_of_process(&self, process: u32) -> Option<Duration>;
     /// Implements [`crate::title_of_process`].
     fn title_of_process(&self, process: u32) -> io::Result<String>;
     /// Implements [`crate::net::listen`].

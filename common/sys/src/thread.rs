@@ -65,6 +65,23 @@ pub fn status_of_thread(thread: u32) -> io::Result<String> {
     }
 }
 
+/// Returns when `process` started, on the clock of [`crate::since_boot`] and up to 10 ms too early. Returns
+/// `None` if `/proc` does not show it.
+pub fn start_of_process(process: u32) -> Option<Duration> {
+    /// `starttime` of proc_pid_stat(5), counted from the field after the command name.
+    const START_TIME_FIELD: usize = 19;
+    /// `USER_HZ` is 100.
+    const TICK_MS: u64 = 10;
+    if let Some(simulator) = simulator() {
+        return simulator.start_of_process(process);
+    }
+    let stat = std::fs::read(format!("/proc/{process}/stat")).ok()?;
+    let stat = String::from_utf8_lossy(&stat);
+    let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
+    let ticks: u64 = fields.nth(START_TIME_FIELD)?.parse().ok()?;
+    Some(Duration::from_millis(ticks.saturating_mul(TICK_MS)))
+}
+
 /// Returns the first word of the command line of `process`.
 ///
 /// # Errors

@@ -38,15 +38,15 @@ impl Succession {
     /// # Errors
     /// Fails if a thread cannot be spawned.
     pub fn take_over(self, died_ms: u64) -> Result<BTreeMap<u64, Arc<InFlight>>, String> {
+        // The first reply to a heartbeat may end an outage.
+        for session in &self.sessions {
+            Fs::watch_losses(&Arc::downgrade(&self.fs), session);
+        }
         Session::keep_alive(&self.sessions);
         mortar_sys::sleep(Duration::from_millis(
             LEASE_WAIT_MS.saturating_sub(mortar_sys::now_ms().saturating_sub(died_ms)),
         ));
-        for session in &self.sessions {
-            // A keepalive may resume it at once.
-            Fs::watch_losses(&Arc::downgrade(&self.fs), session);
-            session.take_over();
-        }
+        self.sessions.iter().for_each(|it| it.take_over());
         self.fs.serve_sessions()?;
         Ok(ManuallyDrop::into_inner(self.requests))
     }

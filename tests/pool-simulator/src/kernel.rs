@@ -10,7 +10,7 @@ mod mappings;
 mod names;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -27,7 +27,8 @@ use mortar_proto::data::{Caller, ClaimRef};
 use mortar_sys::Mutex;
 
 use crate::os::Host;
-use crate::os::scheduler::{self, FIRST_PID, Process};
+use crate::os::applications::{self, Application};
+use crate::os::scheduler::{self, Process};
 use crate::pool::KEY_DIR;
 pub use files::File;
 use inode::Inode;
@@ -119,14 +120,17 @@ impl Mount {
 
 impl App {
     pub fn new(mount: &Arc<Mount>) -> Self {
-        static NEXT_PID: AtomicU32 = AtomicU32::new(2 * FIRST_PID);
+        App::start(mount, Application::default())
+    }
+
+    fn start(mount: &Arc<Mount>, application: Application) -> Self {
         App {
             mount: mount.clone(),
             queue_time: Duration::ZERO,
             read_delay: Duration::ZERO,
             resume_delay: Duration::ZERO,
             is_overtaken: false,
-            pid: NEXT_PID.fetch_add(1, Ordering::Relaxed),
+            pid: applications::start(application),
         }
     }
 
@@ -137,14 +141,35 @@ impl App {
 
     /// Starts another application on the same mount, as `mortar lock` does under `claim`.
     pub fn fork_service(&self, claim: ClaimRef) -> App {
-        let (supervisor, service) = (self.fork(), self.fork());
-        crate::os::supervise(service.pid, supervisor.pid, claim.to_title());
-        service
+        let supervisor = Application {
+            title: Some(claim.to_title()),
+            ..Application::default()
+        };
+        App::start(&self.mount, supervisor).fork_child()
+    }
+
+    /// Starts a container on the same mount.
+    pub fn fork_container(&self) -> App {
+        let init = Application {
+            is_in_container: true,
+            ..Application::default()
+        };
+        App::start(&self.mount, init)
+    }
+
+    /// Starts a child process.
+    pub fn fork_child(&self) -> App {
+        let child = Application {
+            parent: self.pid,
+            is_in_container: applications::get(self.pid).is_in_container,
+            ..Application::default()
+        };
+        App::start(&self.mount, child)
     }
 
     /// Makes the system call in progress give up as soon as the client notices.
     pub fn kill(&self) {
-        crate::os::kill(self.pid);
+        applications::kill(self.pid);
     }
 
     pub fn host(&self) -> Host {

@@ -1,5 +1,6 @@
 //! The simulated operating system: processes, threads, clocks, entropy, the network and disks.
 
+pub mod applications;
 pub mod bad_blocks;
 pub mod disk;
 pub mod group_quota;
@@ -11,15 +12,12 @@ pub mod scheduler;
 pub mod steps;
 
 use std::cell::Cell;
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::ops::{Range, RangeFrom};
 use std::os::fd::BorrowedFd;
-use std::sync::Mutex;
 use std::time::Duration;
 
-use mortar_proto::claims::SUPERVISOR_NAME;
 use mortar_sys::net::{Listener, Stream};
 use mortar_sys::simulation::{Connecting, Incident, Simulator};
 use mortar_sys::{DiskAccess, FileTimes};
@@ -42,23 +40,7 @@ thread_local! {
     static FILE_CLOCK_LAG: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 
-static KILLED: Mutex<BTreeSet<u32>> = Mutex::new(BTreeSet::new());
-/// The titles of the applications that supervise a service.
-static SUPERVISORS: Mutex<BTreeMap<u32, String>> = Mutex::new(BTreeMap::new());
-static PARENTS: Mutex<BTreeMap<u32, u32>> = Mutex::new(BTreeMap::new());
-
 struct Os;
-
-/// Makes the application `pid` a child of `supervisor`, whose command line starts with `title`.
-pub fn supervise(pid: u32, supervisor: u32, title: String) {
-    SUPERVISORS.lock().unwrap().insert(supervisor, title);
-    PARENTS.lock().unwrap().insert(pid, supervisor);
-}
-
-/// Sends SIGKILL to the application `pid`.
-pub fn kill(pid: u32) {
-    KILLED.lock().unwrap().insert(pid);
-}
 
 /// Runs `work` with a clock for files that is `ago` behind.
 pub fn in_the_past<T>(ago: Duration, work: impl FnOnce() -> T) -> T {
@@ -145,23 +127,16 @@ impl Simulator for Os {
         })
     }
 
-    /// Every application is one thread, and gets no other signal than SIGKILL.
     fn status_of_thread(&self, thread: u32) -> io::Result<String> {
-        let pending = u32::from(KILLED.lock().unwrap().contains(&thread)) << (libc::SIGKILL - 1);
-        let parent = PARENTS.lock().unwrap().get(&thread).copied().unwrap_or(0);
-        let name = match SUPERVISORS.lock().unwrap().contains_key(&thread) {
-            true => SUPERVISOR_NAME,
-            false => "application",
-        };
-        Ok(format!(
-            "Name:\t{name}\nTgid:\t{thread}\nPPid:\t{parent}\nGroups:\t0\n\
-             SigPnd:\t{pending:x}\nShdPnd:\t0\nSigBlk:\t0\n"
-        ))
+        Ok(applications::get(thread).status(thread))
+    }
+
+    fn start_of_process(&self, process: u32) -> Option<Duration> {
+        Some(applications::get(process).started)
     }
 
     fn title_of_process(&self, process: u32) -> io::Result<String> {
-        let title = SUPERVISORS.lock().unwrap().get(&process).cloned();
-        Ok(title.unwrap_or_default())
+        Ok(applications::get(process).title.unwrap_or_default())
     }
 
     fn listen(&self, address: SocketAddr) -> io::Result<Box<dyn Listener>> {

@@ -16,7 +16,7 @@ use super::incarnation::{SessionIncarnation, SlotGuard};
 use super::route::BrickSearch;
 use super::{Call, CallReply, Idempotency, Journal, Precondition, RECHECK_AFTER_MS};
 use super::{IdleConnection, OPEN_POLL_INTERVAL, Session, WaitPolicy};
-use crate::connection::{Connection, ConnectionError};
+use crate::connection::{BrickClock, Connection, ConnectionError};
 use crate::view::{BrickAddress, SetView, Volume};
 
 /// How long a client retries after access is denied, before it returns EACCES.
@@ -277,6 +277,7 @@ impl Session {
                         self.caches.record_reply(request, &reply, attempts.effect);
                         incarnation.record_locks(request, &reply);
                         self.is_denied.store(false, Ordering::Relaxed);
+                        self.report_outage(brick.brick, BrickClock::received(reply.clock_ms));
                         self.route
                             .confirm_primary(brick.brick, reply.epoch.as_ref());
                         self.route.set_served_epoch(reply.epoch);
@@ -316,7 +317,10 @@ impl Session {
                         return Ok(SendOutcome::Silent(reply.silences, reply.broken_locks));
                     }
                     ReplyStatus::ReplyFenced => return Ok(SendOutcome::Expired),
-                    ReplyStatus::ReplyUnknownSession => return Ok(SendOutcome::UnknownSession),
+                    ReplyStatus::ReplyUnknownSession => {
+                        self.report_outage(brick.brick, BrickClock::received(reply.clock_ms));
+                        return Ok(SendOutcome::UnknownSession);
+                    }
                     ReplyStatus::ReplyMalformed => {
                         tracing::error!(
                             "{brick} rejected a request as malformed: {}",
@@ -377,11 +381,15 @@ impl Session {
         keep_waiting: &dyn Fn() -> bool,
     ) -> Result<Result<(Reply, Bytes), ConnectionError>, FsError> {
         let should_cancel = || !keep_waiting();
+        let report_outage = |clock| self.report_outage(brick.brick, clock);
         request.layout_version = set.layout_version;
         while let Some(mut idle) = self.take_idle(brick, incarnation.id()) {
-            attempts.recheck_if_late()?;
-            let outcome =
-                attempts.send(&mut idle.connection, (request, payload), &should_cancel)?;
+            let outcome = attempts.send(
+                &mut idle.connection,
+                (request, payload),
+                &should_cancel,
+                &report_outage,
+            )?;
             match outcome {
                 Ok(answer) => {
                     self.keep_idle(idle);
@@ -411,8 +419,12 @@ impl Session {
             Ok(connection) => connection,
             Err(lost) => return Ok(Err(lost)),
         };
-        attempts.recheck_if_late()?;
-        let outcome = attempts.send(&mut connection, (request, payload), &should_cancel)?;
+        let outcome = attempts.send(
+            &mut connection,
+            (request, payload),
+            &should_cancel,
+            &report_outage,
+        )?;
         let Ok(answer) = outcome else {
             return Ok(outcome);
         };
@@ -539,7 +551,12 @@ impl<'a> Attempts<'a> {
         connection: &mut Connection,
         (request, payload): (&mut Request, &[u8]),
         should_cancel: &dyn Fn() -> bool,
+        report_outage: &dyn Fn(BrickClock) -> bool,
     ) -> Result<Result<(Reply, Bytes), ConnectionError>, FsError> {
+        match self.deadline_ms.is_some() && report_outage(connection.clock()) {
+            true => self.check_precondition()?,
+            false => self.recheck_if_late()?,
+        }
         connection.scale_relay_timeout(self.relay_timeouts);
         let mut outcome = self.transmit(connection, (request, payload), should_cancel);
         for _ in 0..CONFIRMATIONS_MAX {
@@ -547,6 +564,7 @@ impl<'a> Attempts<'a> {
                 Ok((reply, _)) if reply.is_late => self.outcome_unknown |= !reply.untouched,
                 Ok(_) | Err(_) => break,
             }
+            report_outage(connection.clock());
             self.check_precondition()?;
             request.reuses_payload = true;
             outcome = self.transmit(connection, (request, &[]), should_cancel);

@@ -156,9 +156,8 @@ impl Session {
             EndReason::Expired => self.report_timeout(None),
             EndReason::UnknownSession => {
                 // No replica remembers when it last heard of this mount.
-                if !mortar_sys::is_planted("ignore-outage-before-restart") {
-                    let unheard_ms = self.route.primary_and_silence().1;
-                    self.report_timeout(Some(Duration::from_millis(unheard_ms)));
+                if self.route.has_lost_clock() {
+                    self.report_timeout(None);
                 }
                 self.caches.reset_loss_check(old.number());
             }
@@ -211,20 +210,15 @@ impl Session {
         }
         self.lease_cache().reset(mortar_sys::now_ms());
         self.opens_confirmed_in.store(0, Ordering::Release);
-        let began_ms = mortar_sys::now_ms();
-        let unheard_ms = self.route.primary_and_silence().1;
         let mut fenced = Vec::new();
         for _ in 0..RESUME_ROUNDS_MAX {
             let mut request = resume_request(incarnation, silences, &fenced);
             let progress = (&mut Attempts::default(), &mut BrickSearch::default());
             match self.send_until_processed(incarnation, &mut request, &[], progress, waiting)? {
                 SendOutcome::Replied(reply) => {
-                    // This host's clock misses a paused VM and a predecessor of this process. The
-                    // primary's misses the time in which it did not serve.
-                    let own_ms = unheard_ms.saturating_add(mortar_sys::now_ms() - began_ms);
+                    // An older release reports neither the silence nor its clock.
                     let outage_ms = match reply.results.first().and_then(|it| it.ok.as_ref()) {
-                        _ if mortar_sys::is_planted("time-outages-locally") => Some(own_ms),
-                        Some(result::Ok::Count(reported_ms)) => Some(own_ms.max(*reported_ms)),
+                        Some(result::Ok::Count(reported_ms)) => Some(*reported_ms),
                         _ => None,
                     };
                     self.report_timeout(outage_ms.map(Duration::from_millis));

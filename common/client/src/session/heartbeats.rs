@@ -23,7 +23,7 @@ use tonic::{Code, Status, Streaming};
 use super::Session;
 use super::keepalive::LatencyReports;
 use super::liveness::{Activity, Beat};
-use crate::connection::client_hello;
+use crate::connection::{BrickClock, client_hello};
 use crate::view::{BrickAddress, Channels, Host, SetView};
 
 /// Interval between the heartbeats of a mount that is busy or misses a renewal.
@@ -171,7 +171,7 @@ impl Heartbeats {
         loop {
             let reply = self.next_reply(&mut replies).await?;
             for (sent, report) in sessions.iter().zip(&reply.sessions) {
-                sent.record(report, &mut latencies);
+                sent.record(report, BrickClock::received(reply.clock_ms), &mut latencies);
             }
             let due = async {
                 let interval = Duration::from_millis(interval_ms.into());
@@ -262,7 +262,7 @@ struct SentSession {
 }
 
 impl SentSession {
-    fn record(&self, report: &SessionReport, latencies: &mut LatencyReports) {
+    fn record(&self, report: &SessionReport, clock: BrickClock, latencies: &mut LatencyReports) {
         let Some(session) = self
             .session
             .upgrade()
@@ -271,7 +271,10 @@ impl SentSession {
             return;
         };
         let mut standing = report.standing();
-        if standing == Standing::Renewed {
+        if standing != Standing::Renewed {
+            session.route.time_outage(self.brick, clock);
+        } else {
+            session.report_outage(self.brick, clock);
             session
                 .route
                 .record_primary_claim(self.brick, report.epoch.as_ref());

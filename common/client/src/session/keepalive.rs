@@ -203,9 +203,11 @@ fn send_keepalive(
     let deadline = mortar_sys::now() + REPLY_TIMEOUT;
     let should_cancel = || mortar_sys::now() >= deadline || session.is_closing();
     let (reply, _) = connection.exchange(&request, &[], &should_cancel).ok()?;
+    session.route.time_outage(address.brick, connection.clock());
     match reply.status() {
         ReplyStatus::ReplyOk => {
             *reports = reported;
+            session.report_outage(address.brick, connection.clock());
             session
                 .route
                 .record_primary_claim(address.brick, reply.epoch.as_ref());

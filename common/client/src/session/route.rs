@@ -8,6 +8,8 @@ use mortar_common::BrickId;
 use mortar_proto::data::EpochRef;
 use mortar_sys::{Mutex, Signal};
 
+use super::outage_timer::OutageTimer;
+use crate::connection::BrickClock;
 use crate::records::Kept;
 use crate::view::{BrickAddress, Host, SetView};
 use mortar_proto::mount::ServedEpoch;
@@ -22,6 +24,8 @@ const BACKOFF_MAX: Duration = Duration::from_millis(100);
 const DIRECT_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// A primary that has not replied for this many ms is suspected to have failed.
 pub const PRIMARY_SUSPECT_MS: u64 = 1_500;
+/// How far the stored time of the last reply may lag.
+const SERVED_PRECISION_MS: u64 = 1_000;
 /// Reply timeout for a brick that is not known to be the primary.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -54,6 +58,7 @@ struct State {
     outside_turns: usize,
     /// The primary to which the last attempt to connect was cancelled.
     cut_short: Option<BrickId>,
+    outage: OutageTimer,
 }
 
 /// A brick that this client can reach only through a relay.
@@ -131,9 +136,17 @@ impl Default for Route {
 }
 
 impl Route {
-    /// Keeps [`Route::served_epoch`] in `served`.
+    /// Keeps [`Route::served_epoch`] and the start of an outage in `served`.
     pub fn with_served_epoch(self, served: Kept<ServedEpoch>) -> Self {
-        self.lock().served = served;
+        let mut state = self.lock();
+        let inherited_ms = served
+            .time_ms
+            .filter(|_| !mortar_sys::is_planted("forget-outage-in-a-crash"));
+        state
+            .outage
+            .reset(inherited_ms.unwrap_or_else(mortar_sys::now_ms));
+        state.served = served;
+        drop(state);
         self
     }
 
@@ -239,10 +252,30 @@ impl Route {
     pub fn confirm_primary(&self, brick: BrickId, epoch: Option<&EpochRef>) {
         self.last_reply_ms.store(self.now_ms(), Ordering::Relaxed);
         let number = epoch.map_or(0, |epoch| epoch.number);
-        let mut state = self.lock();
+        let (mut state, now_ms) = (self.lock(), mortar_sys::now_ms());
+        state.outage.reset(now_ms);
+        if state
+            .served
+            .time_ms
+            .is_none_or(|it| it + SERVED_PRECISION_MS <= now_ms)
+        {
+            state.served.update(|it| it.time_ms = Some(now_ms));
+        }
         if number >= state.epoch && (state.primary != Some(brick) || number > state.epoch) {
             self.set_primary(&mut state, brick, number);
         }
+    }
+
+    /// Notes the `clock` of `brick`, and returns for how long no primary has been confirmed.
+    pub(super) fn time_outage(&self, brick: BrickId, clock: BrickClock) -> Duration {
+        let mut state = self.lock();
+        state.outage.record(brick, clock);
+        state.outage.elapsed(mortar_sys::now_ms())
+    }
+
+    /// Returns whether [`Route::time_outage`] may have missed a pause of this host.
+    pub fn has_lost_clock(&self) -> bool {
+        self.lock().outage.has_lost_clock()
     }
 
     /// Records the epoch in which a primary last executed an operation of this client.

@@ -15,6 +15,8 @@ pub(super) struct Status {
     pub name: String,
     /// Whether it has given up its descriptors.
     pub is_exiting: bool,
+    /// Whether it is in a nested PID namespace.
+    pub is_in_container: bool,
 }
 
 impl Status {
@@ -27,6 +29,7 @@ impl Status {
             parent: field("PPid:")?.parse().ok()?,
             name: field("Name:")?.to_owned(),
             is_exiting: field("FDSize:") == Some("0"),
+            is_in_container: is_nested(&text),
         })
     }
 }
@@ -41,10 +44,13 @@ pub(super) fn lineage_of(thread: u32) -> impl Iterator<Item = u32> {
 /// Returns whether `/proc` numbers processes as the kernel's requests do. It does not if it belongs to
 /// an outer PID namespace.
 pub(super) fn is_proc_ours() -> bool {
-    std::fs::read_to_string("/proc/self/status").is_ok_and(|text| {
-        let numbers = text.lines().find_map(|it| it.strip_prefix("NSpid:"));
-        numbers.is_none_or(|it| it.split_whitespace().count() == 1)
-    })
+    std::fs::read_to_string("/proc/self/status").is_ok_and(|it| !is_nested(&it))
+}
+
+/// Returns whether the process with this `status` file is in a PID namespace below that of `/proc`.
+fn is_nested(status: &str) -> bool {
+    let numbers = status.lines().find_map(|it| it.strip_prefix("NSpid:"));
+    numbers.is_some_and(|it| it.split_whitespace().count() > 1)
 }
 
 /// Returns how many descriptors of the inode `ino` the `thread` has. Linux shows them from 5.14 on.
@@ -79,18 +85,7 @@ pub(super) fn is_thread_of(thread: u32, process: u32) -> bool {
 /// Returns whether `process` started after `time` (measured since boot), to detect that a lock
 /// holder's PID has been reused. Returns `false` if `/proc` does not show the process.
 pub(super) fn started_after(process: u32, time: Duration) -> bool {
-    /// `starttime` of proc_pid_stat(5), counted from the field after the command name.
-    const START_TIME_FIELD: usize = 19;
-    /// `USER_HZ` is 100.
-    const TICK_MS: u64 = 10;
-    let start = || {
-        let stat = std::fs::read(format!("/proc/{process}/stat")).ok()?;
-        let stat = String::from_utf8_lossy(&stat);
-        let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
-        let ticks: u64 = fields.nth(START_TIME_FIELD)?.parse().ok()?;
-        Some(Duration::from_millis(ticks.saturating_mul(TICK_MS)))
-    };
-    start().is_some_and(|start| start > time)
+    mortar_sys::start_of_process(process).is_some_and(|start| start > time)
 }
 
 #[cfg(test)]

@@ -25,6 +25,18 @@ const SEARCHES_MAX: usize = 4;
 pub(in crate::fs) struct Origin {
     pub process: u32,
     pub claims: Vec<ClaimRef>,
+    /// If the process is in a container: its first ancestor there, or else itself.
+    pub container: Option<u32>,
+}
+
+impl Origin {
+    /// Returns the origin of `thread` without a search.
+    pub fn of_thread(thread: u32) -> Origin {
+        Origin {
+            process: thread,
+            ..Origin::default()
+        }
+    }
 }
 
 /// The origins of the recent callers and of their ancestors, by thread, each with the time of its search.
@@ -56,11 +68,11 @@ impl Callers {
 
     fn search(&self, thread: u32) -> Option<Origin> {
         let mut lineage = Vec::new();
-        let mut claims = Vec::new();
+        let mut origin = Origin::default();
         let mut next = thread;
         while next != 0 && lineage.len() < DEPTH_MAX {
             if let Some(ancestor) = self.cached(next).filter(|_| next != thread) {
-                claims = ancestor.claims;
+                origin = ancestor;
                 break;
             }
             let Some(status) = Status::of(next) else {
@@ -72,17 +84,15 @@ impl Callers {
             let id = std::mem::replace(&mut next, status.parent);
             lineage.push((id, status));
         }
-        let mut origin = Origin::default();
         for (id, status) in lineage.into_iter().rev() {
             if status.name == SUPERVISOR_NAME {
-                claims.extend(ClaimRef::from_title(
+                origin.claims.extend(ClaimRef::from_title(
                     &mortar_sys::title_of_process(id).ok()?,
                 ));
             }
-            origin = Origin {
-                process: status.process,
-                claims: claims.clone(),
-            };
+            origin.process = status.process;
+            origin.container =
+                (origin.container).or(status.is_in_container.then_some(status.process));
             self.store(id, origin.clone());
         }
         Some(origin)
@@ -93,10 +103,7 @@ impl Fs {
     /// Returns the origin of `caller`. One that `/proc` does not show has no service locks.
     pub(in crate::fs) fn origin_of(&self, caller: Caller) -> Origin {
         let (callers, thread) = (&self.callers, caller.pid);
-        let unknown = || Origin {
-            process: thread,
-            claims: Vec::new(),
-        };
+        let unknown = || Origin::of_thread(thread);
         if thread == 0 || !callers.are_visible() {
             return unknown();
         }

@@ -1,24 +1,62 @@
 //! Fences a mount whose programs an orchestrator replaces without any lock, as Kubernetes does with the pod
 //! of a ReadWriteOnce claim. The mount assumes such a takeover after an outage of `x-mortar.takeover-after`.
 //!
-//! The primaries refuse every request of a session that has timed out. So the mount can fail the blocked
-//! calls, the buffers and the writable handles before any of them arrives.
+//! A session reports its outage before it sends a change, and the primaries refuse the changes that were sent
+//! earlier. So the mount can fail the blocked calls, the buffers and the writable handles before any of them arrives.
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use mortar_client::records::{Kept, Record, Store};
 use mortar_client::session::{Idempotency, Precondition};
 use mortar_common::FsError;
-use mortar_proto::data::ClaimRef;
+use mortar_proto::data::{Caller, ClaimRef};
+use mortar_proto::mount::Takeover;
+use mortar_sys::Mutex;
 
-use super::lock_fence::{Fence, NeededLocks};
+use super::lock_fence::Fence;
 use super::processes::started_after;
 use crate::fs::{Fs, FsResult};
 
-/// A system call may have been blocked in a lookup, or in the kernel behind another call. FUSE does not show
-/// that. And a replaced program runs until its orchestrator stops it. So for this long after a takeover,
-/// every change of a thread that ran before it fails.
-const OLD_THREADS_FENCED_MS: u64 = 60_000;
+/// The sessions of a mount report one outage several times, within this time.
+const REPORTS_MS: u64 = 5_000;
+
+/// The takeovers that a mount has assumed.
+#[derive(Debug)]
+pub(in crate::fs) struct Takeovers {
+    /// How many this process has assumed.
+    count: AtomicU64,
+    /// The time of the last one, on the clock of [`mortar_sys::now_ms`], or 0.
+    last_ms: AtomicU64,
+    /// Keeps that time for the successors of this process.
+    record: Mutex<Record>,
+}
+
+impl Takeovers {
+    /// Continues from the record of a predecessor, if `store` has one.
+    pub fn inherit(store: Store) -> Self {
+        let mut last = store.inherit::<Takeover>().next();
+        Takeovers {
+            count: AtomicU64::new(0),
+            last_ms: AtomicU64::new(last.as_ref().map_or(0, |it| it.assumed_ms)),
+            record: Mutex::new(last.as_mut().map_or(store.empty(), Kept::take_record)),
+        }
+    }
+
+    fn count(&self) -> u64 {
+        self.count.load(Ordering::SeqCst)
+    }
+
+    /// Returns whether this is the first report of an outage.
+    fn add(&self) -> bool {
+        let mut record = self.record.lock();
+        let assumed_ms = mortar_sys::now_ms();
+        record.set(&Takeover { assumed_ms });
+        let previous_ms = self.last_ms.swap(assumed_ms, Ordering::SeqCst);
+        self.count.fetch_add(1, Ordering::SeqCst);
+        previous_ms == 0 || previous_ms + REPORTS_MS < assumed_ms
+    }
+}
 
 /// Adds to a [`Fence`] that a change fails if a takeover is assumed while it is blocked.
 #[derive(Debug)]
@@ -30,7 +68,7 @@ pub(in crate::fs) struct UntilTakeover<'a> {
 
 impl<'a> UntilTakeover<'a> {
     pub fn new(fence: Fence<'a>, effect: Idempotency) -> Self {
-        let takeovers = effect.is_change().then(|| fence.fs.takeover_count());
+        let takeovers = effect.is_change().then(|| fence.fs.takeovers.count());
         UntilTakeover { fence, takeovers }
     }
 
@@ -39,25 +77,13 @@ impl<'a> UntilTakeover<'a> {
         let takeovers = (!mortar_sys::is_planted("replay-after-takeover")).then_some(0);
         UntilTakeover { fence, takeovers }
     }
-
-    /// Returns whether the system call of this change may have begun before the last takeover.
-    fn may_have_been_blocked(&self) -> bool {
-        let Fence { fs, caller, needs } = &self.fence;
-        let takeover_ms = fs.last_takeover_ms.load(Ordering::SeqCst);
-        fs.takeover_count() > 0
-            && matches!(needs, NeededLocks::OfProcess(_))
-            && mortar_sys::now_ms() < takeover_ms + OLD_THREADS_FENCED_MS
-            && !started_after(caller.pid, Duration::from_millis(takeover_ms))
-            && !mortar_sys::is_planted("fence-only-blocked-requests")
-    }
 }
 
 impl Precondition for UntilTakeover<'_> {
     fn check(&self) -> FsResult<()> {
         self.fence.check()?;
         match self.takeovers {
-            Some(before) if before != self.fence.fs.takeover_count() => Err(FsError::Io),
-            Some(_) if self.may_have_been_blocked() => Err(FsError::Io),
+            Some(before) if before != self.fence.fs.takeovers.count() => Err(FsError::Io),
             Some(_) | None => Ok(()),
         }
     }
@@ -73,20 +99,30 @@ impl Precondition for UntilTakeover<'_> {
 }
 
 impl Fs {
-    fn takeover_count(&self) -> u64 {
-        self.takeovers.load(Ordering::SeqCst)
+    /// Fails with EIO if the process of `caller`, or its container, may have run before the last takeover.
+    ///
+    /// Its system call may have been blocked in a lookup, or in the kernel behind another call. FUSE does not show
+    /// that. And a replaced program runs until its orchestrator stops it, which may take any time.
+    pub(super) fn check_not_replaced(&self, caller: Caller) -> FsResult<()> {
+        let takeover_ms = self.takeovers.last_ms.load(Ordering::SeqCst);
+        if takeover_ms == 0 || mortar_sys::is_planted("fence-only-blocked-requests") {
+            return Ok(());
+        }
+        let origin = self.origin_of(caller);
+        let oldest = origin.container.unwrap_or(origin.process);
+        let is_new =
+            self.callers.are_visible() && started_after(oldest, Duration::from_millis(takeover_ms));
+        is_new.then_some(()).ok_or(FsError::Io)
     }
 
-    /// Fences the present writers if a session has timed out or ended in an `outage` that is long enough for a takeover,
+    /// Fences the present writers after an `outage` that is long enough for a takeover,
     /// or whose length is unknown.
     pub(in crate::fs) fn fence_after_outage(&self, outage: Option<Duration>) {
         let is_short = |limit| outage.is_some_and(|it| it < limit);
         if self.settings.takeover_after.is_none_or(is_short) {
             return;
         }
-        self.last_takeover_ms
-            .store(mortar_sys::now_ms(), Ordering::SeqCst);
-        self.takeovers.fetch_add(1, Ordering::SeqCst);
+        let is_news = self.takeovers.add();
         let suspects = self.router.open_table().suspects();
         suspects.record_loss();
         let mut files = self.handles.all_files();
@@ -95,9 +131,13 @@ impl Fs {
             suspects.fence_handle(file.record.number(), &file.locks_lost);
             self.invalidate_after_lock_loss(&[file.gfid]);
         }
+        if !is_news {
+            return;
+        }
         tracing::warn!(
             "this mount was cut off for {}, so another host may have taken over (x-mortar.takeover-after). \
-             Its blocked changes fail with EIO, and so do {} descriptors that are open for writing",
+             All changes of the programs that are running fail with EIO, and so do {} descriptors that are \
+             open for writing: restart these programs",
             outage.map_or_else(
                 || "an unknown time".to_owned(),
                 |it| format!("up to {} s", it.as_secs())

@@ -40,6 +40,8 @@ scenarios! {
     a_late_write_is_confirmed_while_its_lock_is_held { sets: 2, replicas: 1, parts: &[SPREAD] }
     an_outage_counts_across_a_restart_of_the_client { mount_options: "x-mortar.takeover-after=30" }
     a_long_outage_fences_the_writers_of_a_replaceable_mount { mount_options: "x-mortar.takeover-after=30" }
+    a_replaced_program_stays_fenced { mount_options: "x-mortar.takeover-after=30" }
+    an_outage_that_only_the_replicas_can_time_counts { mount_options: "x-mortar.takeover-after=30" }
     a_call_that_blocks_in_its_lookup_is_fenced { mount_options: "x-mortar.takeover-after=30" }
     an_outage_counts_across_a_restart_of_all_replicas { mount_options: "x-mortar.takeover-after=30" }
     a_replayed_change_is_fenced { mount_options: "x-mortar.takeover-after=30,entry-timeout=90,attribute-timeout=90" }
@@ -322,6 +324,20 @@ fn an_outage_counts_across_a_restart_of_the_client(world: &World, _: &mut Random
     assert_eq!(other.load("/top/log").unwrap(), b"old");
 }
 
+/// Like a paused VM, the new client has no time of its own for the outage.
+fn an_outage_that_only_the_replicas_can_time_counts(world: &World, _: &mut Random) {
+    let [app, other, _] = world.apps();
+    app.mount.allow_kills();
+    let log = open(&app, "/top/log");
+    app.mount.kill_client();
+    sleep(3 * OUTAGE);
+    world.pool.while_stopped(&PEERS, || {});
+    eventually("the successor writes", || other.store("/top/log", b"new"));
+    app.mount.restart_client();
+    assert_fails(log.write(0, b"bad"), FsError::Io);
+    assert_eq!(other.load("/top/log").unwrap(), b"new");
+}
+
 fn a_long_outage_fences_the_writers_of_a_replaceable_mount(world: &World, _: &mut Random) {
     let [app, other, _] = world.apps();
     let paths = ["/top/mapped", "/top/log"];
@@ -347,8 +363,32 @@ fn a_long_outage_fences_the_writers_of_a_replaceable_mount(world: &World, _: &mu
     drop(mapped.write_back(0, Duration::ZERO));
     assert_eq!(paths.map(|it| other.load(it).unwrap()), [b"new", b"OLD"]);
     drop((mapped, log));
-    sleep(5 * OUTAGE);
-    app.store(paths[1], b"restarted").unwrap();
+    sleep(SECOND);
+    app.fork().store(paths[1], b"restarted").unwrap();
+}
+
+fn a_replaced_program_stays_fenced(world: &World, _: &mut Random) {
+    let [app, other, _] = world.apps();
+    let pod = app.fork_container();
+    app.mount.allow_kills();
+    let cut = isolate(CLIENTS[0]);
+    sleep(3 * OUTAGE);
+    other.store("/top/state", b"new").unwrap();
+    drop(cut);
+    for _ in 0..2 {
+        sleep(5 * OUTAGE);
+        for replaced in [&app, &pod, &pod.fork_child()] {
+            assert_fails(replaced.open("/top/state", O_RDWR), FsError::Io);
+            assert_fails(replaced.remove("/top/state"), FsError::Io);
+            assert_eq!(replaced.load("/top/state").unwrap(), b"new");
+        }
+        for new in [app.fork_child(), app.fork_container().fork_child()] {
+            new.store("/top/own", b"kept").unwrap();
+        }
+        assert!(app.mount.drain_buffers());
+        app.mount.kill_client();
+        app.mount.restart_client();
+    }
 }
 
 fn a_call_that_blocks_in_its_lookup_is_fenced(world: &World, _: &mut Random) {

@@ -64,6 +64,9 @@ impl Replica {
             op.and_then(mortar_proto::routing_target)
                 .or(operation.previous),
         );
+        if request.for_set && mortar_sys::is_planted("read-for-set-without-recall") {
+            return self.read_once(operation, others, output);
+        }
         // Monitoring must not cost a silent mount its log. A change that follows from such a read does evict it.
         if request.for_set && request.split_work() == SplitWork::SplitNone {
             self.recall_from_responsive(&used)
@@ -74,9 +77,6 @@ impl Replica {
             && self.is_delegated_to_other(operation, &used)
         {
             return Ok(plan::error_reply(FsError::Again));
-        }
-        if operation.request.for_set && mortar_sys::is_planted("read-for-set-without-recall") {
-            return self.read_flushed(operation, others, output);
         }
         for _ in 0..READ_ATTEMPTS_MAX {
             let ended = self

@@ -1,0 +1,62 @@
+//! What `/proc` shows of the applications. Each is one thread, and gets no other signal than SIGKILL.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use mortar_proto::claims::SUPERVISOR_NAME;
+
+use super::scheduler::{FIRST_PID, now};
+
+#[derive(Clone, Default)]
+pub struct Application {
+    pub started: Duration,
+    pub parent: u32,
+    /// The first word of its command line, if it supervises a service.
+    pub title: Option<String>,
+    pub is_in_container: bool,
+    pub is_killed: bool,
+}
+
+/// By PID.
+static ALL: Mutex<BTreeMap<u32, Application>> = Mutex::new(BTreeMap::new());
+
+/// Returns the PID of the new `application`.
+pub fn start(application: Application) -> u32 {
+    let (started, mut all) = (now(), ALL.lock().unwrap());
+    let pid = 2 * FIRST_PID + all.len() as u32;
+    all.insert(
+        pid,
+        Application {
+            started,
+            ..application
+        },
+    );
+    pid
+}
+
+pub fn get(pid: u32) -> Application {
+    ALL.lock().unwrap().get(&pid).cloned().unwrap_or_default()
+}
+
+/// Sends SIGKILL.
+pub fn kill(pid: u32) {
+    ALL.lock().unwrap().entry(pid).or_default().is_killed = true;
+}
+
+impl Application {
+    /// Returns the content of `/proc/PID/status`.
+    pub(super) fn status(&self, pid: u32) -> String {
+        let pending = u32::from(self.is_killed) << (libc::SIGKILL - 1);
+        let name = self
+            .title
+            .as_ref()
+            .map_or("application", |_| SUPERVISOR_NAME);
+        let inner_pid = if self.is_in_container { "1" } else { "" };
+        format!(
+            "Name:\t{name}\nTgid:\t{pid}\nPPid:\t{}\nGroups:\t0\nNSpid:\t{pid}\t{inner_pid}\n\
+             SigPnd:\t{pending:x}\nShdPnd:\t0\nSigBlk:\t0\n",
+            self.parent
+        )
+    }
+}

@@ -27,6 +27,8 @@ const PREFETCH_BYTES_MAX: u32 = 64 << 10;
 const EXEC_RELEASE_TIMEOUT: Duration = Duration::from_millis(100);
 /// Interval between checks whether a file is still executing.
 const EXEC_RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// After this time, a change that was sent is past its deadline, or TCP has given it up.
+const ATTEMPT_LIFETIME: Duration = Duration::from_secs(5);
 
 /// The arguments of an open.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -420,6 +422,8 @@ impl Fs {
         // Nothing will confirm these locks for the buffers that remain.
         if outcome.is_err() && !mortar_sys::is_planted("trust-failed-release") {
             self.router.open_table().suspects().record_loss();
+            // The close ends the locks, so an attempt that is on its way must expire first.
+            mortar_sys::sleep(ATTEMPT_LIFETIME);
         }
         if file.check_locks().is_err() {
             self.discard_pages_of_holders(caller, handle);

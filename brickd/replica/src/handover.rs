@@ -31,6 +31,7 @@ impl Replica {
                     volume,
                     brick, "handing the primary role to the preferred brick"
                 );
+                mortar_sys::simulation::Incident::Handover.report();
                 replica.event(|core, now| core.hand_over(to, stable_ms, now));
             }
         });

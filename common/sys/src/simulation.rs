@@ -22,6 +22,8 @@ pub enum Incident {
     ReplicaEvicted,
     /// A primary has ended a session against its client's will.
     SessionEnded,
+    /// A primary hands its role back to the preferred brick.
+    Handover,
 }
 
 impl Incident {

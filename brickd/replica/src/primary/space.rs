@@ -28,6 +28,7 @@ use mortar_proto::data::{BeaconAnswer, DiskSpace, StatFs};
 use mortar_sys::{HashMap, Mutex, MutexGuard, now_ms};
 
 use crate::Replica;
+use crate::core::Role;
 
 /// Maximum age of the cached measurement of the local disk.
 const MEASUREMENT_TTL: Duration = Duration::from_millis(100);
@@ -303,6 +304,8 @@ impl Replica {
         while begin.elapsed() < REFRESH_TIMEOUT
             && !self.is_stopped()
             && !self.space.has_blocked_changes()
+            // A backup gets no reports, and its caller must find the new primary.
+            && (self.role().0 == Role::Primary || mortar_sys::is_planted("wait-for-space-as-backup"))
         {
             if settled_ms.is_none() {
                 let frees_soon = self.lock_session_state().frees_soon();

@@ -475,7 +475,10 @@ impl Replica {
                 self.wait_for_fresh_space_reports();
                 self.lock_core().may_read(now_ms())?;
             }
-            Obstacle::FullDisk => self.wait_for_fresh_space_reports(),
+            Obstacle::FullDisk => {
+                self.wait_for_fresh_space_reports();
+                self.lock_core().may_read(now_ms())?;
+            }
             Obstacle::BadBlocks(gfid, range) => {
                 let repaired = self.read_and_repair(gfid, range);
                 let repaired = repaired.map_err(|error| NotServed::not_ready(error.to_string()))?;

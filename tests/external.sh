@@ -1,6 +1,6 @@
 #!/bin/sh
-# Installs the third-party programs that some tests use, and runs those tests. Needs root and
-# Debian or a derivative. Arguments go to the test program:
+# Runs the cluster tests that `cargo test --workspace` leaves out, and first installs the third-party programs
+# that some of them use. Needs root and Debian or a derivative. Arguments go to the test program:
 #
 #   tests/external.sh [--no-install] [FILTER]
 set -eu

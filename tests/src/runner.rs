@@ -60,7 +60,7 @@ pub fn main() -> ExitCode {
     let trial = |case: Case| {
         // libtest-mimic prints no reason for the ignored flag, so set it only for `--ignored` and
         // `--list`.
-        let flagged = case.is_external() && (arguments.ignored || arguments.list);
+        let flagged = !case.is_default() && (arguments.ignored || arguments.list);
         let runner = Arc::clone(&runner);
         Trial::ignorable_test(case.name.clone(), move || runner.trial(&case))
             .with_ignored_flag(flagged)

@@ -23,6 +23,7 @@ pub(super) struct Machine {
     /// The sandbox prerequisite that is missing on this machine, if any.
     lacking: Option<String>,
     runs_external: bool,
+    has_filter: bool,
     is_ci: bool,
 }
 
@@ -36,6 +37,7 @@ impl Machine {
         Machine {
             lacking,
             runs_external: arguments.ignored || arguments.include_ignored,
+            has_filter: arguments.filter.is_some(),
             is_ci: std::env::var_os("CI").is_some_and(|ci| ci == "true"),
         }
     }
@@ -52,6 +54,11 @@ impl Machine {
         }
         if case.is_external() && !self.runs_external {
             return Verdict::Ignore(external(&programs));
+        }
+        if !case.is_default() && !self.runs_external && !self.has_filter {
+            return Verdict::Ignore(format!(
+                "of the second test command; run: {AS_ROOT} tests/external.sh"
+            ));
         }
         programs.retain(|program| !is_installed(program));
         if !programs.is_empty() {

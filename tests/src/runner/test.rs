@@ -16,6 +16,7 @@ pub struct Test {
     length: Length,
     network: Network,
     scale: Scale,
+    subject: Subject,
 }
 
 inventory::collect!(Test);
@@ -38,6 +39,12 @@ enum Scale {
     Full,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Subject {
+    Guarantee,
+    Detail,
+}
+
 impl Test {
     /// Declares a test with the defaults: it mostly waits, and needs only the base system.
     pub const fn new(path: &'static str, body: fn()) -> Self {
@@ -51,7 +58,15 @@ impl Test {
             length: Length::Short,
             network: Network::Private,
             scale: Scale::Any,
+            subject: Subject::Detail,
         }
+    }
+
+    /// Declares the one test on real processes that `cargo test --workspace` runs for a guarantee or a feature.
+    /// `tests/external.sh` runs its variants, and all other tests.
+    pub const fn guarantee(self) -> Self {
+        let subject = Subject::Guarantee;
+        Test { subject, ..self }
     }
 
     /// Declares the third-party programs that the test runs, as names in `PATH` or absolute paths.
@@ -142,6 +157,11 @@ impl Case {
 
     pub fn is_external(&self) -> bool {
         !self.programs().is_empty()
+    }
+
+    /// Returns whether `cargo test --workspace` runs the case, instead of `tests/external.sh`.
+    pub fn is_default(&self) -> bool {
+        self.test.subject == Subject::Guarantee && self.variant.is_none() && !self.is_external()
     }
 
     pub fn devices(&self) -> &'static [&'static str] {

@@ -21,7 +21,7 @@ use kubelet::Kubelet;
 
 const SOON: Duration = Duration::from_secs(60);
 
-#[test(also(Rebalance))]
+#[test(guarantee, also(Rebalance))]
 fn claim_is_shared_limited_expanded_and_deleted() {
     let cluster = Cluster::three_peers_and(2, &["one", "two"]);
     cluster.secure();

@@ -83,7 +83,7 @@ fn guarantees_hold_under_host_faults() {
 
 /// Write-behind, a quota, scrubs, snapshots and drains are all active, and clients are evicted while their
 /// processes hold locks and open files.
-#[test(also(ChangeLog), long)]
+#[test(guarantee, also(ChangeLog), long)]
 fn guarantees_hold_with_all_features_combined() {
     let total = run_rounds(1, Features::Combined);
     report::measurement(&format!("features: {}", total.features()));

@@ -127,7 +127,7 @@ impl Sites {
     }
 }
 
-#[test(long)]
+#[test(guarantee, long)]
 fn the_manual_leads_through_a_drill_a_disaster_and_back() {
     let sites = Sites::start();
     sites.shell("paris", "cd /mnt; mkdir -p d/sub q; mortar volume quota v01 enable; mortar volume quota v01 limit-usage /q 1MB; \

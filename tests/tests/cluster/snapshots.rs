@@ -167,7 +167,7 @@ fn users_get_their_files_back_with_the_old_permissions() {
     cluster.assert_logs_clean(&[]);
 }
 
-#[test]
+#[test(guarantee)]
 fn a_restore_names_and_fences_open_files() {
     let cluster = Cluster::one_host();
     let mount = cluster.mount("client", "gfs01:/v01", "");

@@ -237,7 +237,7 @@ const AS_ROOT: &str = r#"
     chmod 600 open/new && cat open/new && rm open/new
 "#;
 
-#[test]
+#[test(guarantee)]
 fn root_squash_maps_root_on_clients_to_nobody() {
     let cluster = Cluster::two_hosts();
     let source = "gfs01,gfs02:/v01";

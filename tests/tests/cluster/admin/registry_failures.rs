@@ -23,7 +23,7 @@ fn assert_volume_set_succeeds(host: &Host, value: usize) {
 
 /// A host that lost its data directory rejoins under the same name. The registry treats it as a new
 /// peer that inherits the old peer's brick, which is healed incrementally instead of rebuilt.
-#[test]
+#[test(guarantee)]
 fn host_that_lost_its_data_directory_regains_its_brick_after_a_probe() {
     let cluster = Cluster::three_peers();
     let mount = cluster.mount("client", "gfs01,gfs02,gfs03:/v01", "");

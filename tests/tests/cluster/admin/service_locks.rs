@@ -39,7 +39,7 @@ fn wait_for_runs(dir: &Path, expected: &[&str]) {
     assert_eq!(runs(dir), expected);
 }
 
-#[test]
+#[test(guarantee)]
 fn locked_command_runs_on_one_host_and_fails_over() {
     let cluster = Cluster::three_peers();
     let dir = cluster.scratch_dir("service");
@@ -157,7 +157,7 @@ open('log', 'a', 1).write(sys.argv[1] + '\\n')
 time.sleep(int(sys.argv[2]))
 ";
 
-#[test]
+#[test(guarantee)]
 fn a_mapped_page_is_stored_after_an_exit_but_not_after_a_takeover() {
     let cluster = Cluster::one_host();
     let dir = cluster.scratch_dir("service");

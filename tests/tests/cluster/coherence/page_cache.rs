@@ -27,7 +27,7 @@ fn readers_see_the_appends_of_their_own_mount_without_leases() {
     check("own", 500, "attribute-timeout=1");
 }
 
-#[test(busy)]
+#[test(guarantee, busy)]
 fn readers_see_no_padding_while_both_mounts_append() {
     check("both", 300, "");
 }

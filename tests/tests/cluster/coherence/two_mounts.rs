@@ -83,7 +83,7 @@ const BY_FCNTL: LockFn = |file, how| fcntl_lock(file, how);
 
 /// An unlinked file cannot be opened by name, even if another kernel has a fresh dentry for it or a
 /// process still has it open. Otherwise a deleted rollback journal could be replayed.
-#[test]
+#[test(guarantee)]
 fn a_name_that_the_other_mount_removed_is_not_opened() {
     const ROUNDS: usize = 20;
     let cluster = Cluster::two_hosts();

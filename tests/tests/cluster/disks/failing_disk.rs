@@ -160,7 +160,7 @@ fn read_errors_evict_the_replica_and_the_other_one_serves() {
 
 /// A disk is never trusted after a failed fsync: its replica stays evicted until the brick is
 /// rebuilt on a new disk.
-#[test]
+#[test(guarantee)]
 fn write_errors_evict_the_replica_until_its_disk_is_replaced() {
     let pool = Pool::new();
     let meter = StallMeter::start(pool.mount.path());

@@ -49,7 +49,7 @@ fn assert_intact_then_delete_and_write_again(mount: &Mount, written: usize) {
     });
 }
 
-#[test]
+#[test(guarantee)]
 fn full_volume_returns_enospc_and_stays_intact() {
     let cluster = Cluster::new(&["gfs01", "client"]);
     let host = cluster.host("gfs01");

@@ -55,7 +55,7 @@ fn all_hosts_lose_power() {
     assert!(lost > 0, "no power cut lost any unsynced data");
 }
 
-#[test(also(Xfs), busy, long)]
+#[test(guarantee, also(Xfs), busy, long)]
 fn snapshots_do_not_change_when_all_hosts_lose_power() {
     let mut random = Random::of_this_run();
     let pool = Pool::new(&mut random);
@@ -94,7 +94,7 @@ fn snapshots_do_not_change_when_all_hosts_lose_power() {
 
 /// The client host keeps its power while all servers lose theirs, so the application's writes since
 /// its last fsync are no longer in any page cache.
-#[test]
+#[test(guarantee)]
 fn fsync_returns_eio_after_all_servers_lose_unsynced_writes() {
     let mut random = Random::of_this_run();
     let pool = Pool::new(&mut random);

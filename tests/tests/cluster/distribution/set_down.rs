@@ -150,7 +150,7 @@ fn other_sets_keep_serving_while_the_root_set_is_down() {
     cluster.assert_volume_check_clean(VOLUME);
 }
 
-#[test]
+#[test(guarantee)]
 fn root_directory_is_usable_while_another_set_is_down() {
     let cluster = cluster();
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", "io-timeout=8");

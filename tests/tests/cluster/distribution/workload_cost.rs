@@ -156,7 +156,7 @@ fn write_durably(path: &Path, text: &str) {
     file.sync_all().unwrap();
 }
 
-#[test]
+#[test(guarantee)]
 fn editor_saves_a_file() {
     const TIMES: usize = 20;
     assert_same_cost("saving", DirRenames::SameParent, |_, dir| {

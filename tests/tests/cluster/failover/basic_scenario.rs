@@ -132,7 +132,7 @@ fn brickd_of_the_first_host_is_stopped_gracefully() {
     assert_survives_host_outage("gfs01", "gfs02", take_down, CLEAN_FAILOVER_WITHIN);
 }
 
-#[test(also(Fuser))]
+#[test(guarantee, also(Fuser))]
 fn the_first_host_loses_power() {
     let take_down = |cluster: &Cluster| cluster.host("gfs01").power_off();
     assert_survives_host_outage("gfs01", "gfs02", take_down, TIMEOUT_FAILOVER_WITHIN);

@@ -339,7 +339,7 @@ fn a_lost_lock_fences_its_process(fuse_loop: &str, kind: LockKind) {
     ]);
 }
 
-#[test]
+#[test(guarantee)]
 fn a_lost_posix_lock_fences_its_process() {
     a_lost_lock_fences_its_process("fuse-loop=own", LockKind::Posix);
 }

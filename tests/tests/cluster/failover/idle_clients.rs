@@ -20,7 +20,7 @@ fn wait_until_idle(client: &Host, peers: &[&Host]) {
     });
 }
 
-#[test(long)]
+#[test(guarantee, long)]
 fn idle_mount_holds_one_connection_per_host_and_keeps_its_locks_in_a_failover() {
     let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "idle", "client"]);
     cluster.bootstrap_sets(&PEERS, 2, SETS);

@@ -26,7 +26,7 @@ fn change_volume(cluster: &Cluster, words: &str) {
     cluster.mortar("gfs01", &format!("volume {words}")).ok();
 }
 
-#[test]
+#[test(guarantee)]
 fn files_in_a_new_replica_set_are_never_reported_missing() {
     let cluster = Cluster::three_peers();
     let [follower, other] = mounts_with_isolated_witness(&cluster);

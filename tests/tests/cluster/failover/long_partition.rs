@@ -14,7 +14,7 @@ const PARTITION_DURATION: Duration = Duration::from_secs(28);
 const HEALED_WITHIN: Duration = Duration::from_secs(15);
 const NOTICED_WITHIN: Duration = Duration::from_secs(25);
 
-#[test]
+#[test(guarantee)]
 fn replica_is_healed_promptly_after_a_long_partition() {
     let cluster = Cluster::three_peers();
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");

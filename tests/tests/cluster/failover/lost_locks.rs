@@ -14,7 +14,7 @@ use tests::mapping::{Access, Mapping};
 const CONTENT: [u8; 4096] = [b'a'; 4096];
 const WITHIN: Duration = Duration::from_secs(60);
 
-#[test]
+#[test(guarantee)]
 fn all_io_fails_on_a_descriptor_whose_lock_is_lost() {
     let cluster = Cluster::one_host();
     let mount = cluster.mount("client", "gfs01:/v01", "");

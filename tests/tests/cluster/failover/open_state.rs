@@ -39,7 +39,7 @@ const ROUNDS: [Role; 4] = [Role::Backup, Role::Primary, Role::Backup, Role::Prim
 
 /// Each replica is killed once as the primary and once as the backup. State opened while a replica
 /// is offline must have reached it by the time it is the only replica left.
-#[test(busy, long)]
+#[test(guarantee, busy, long)]
 fn open_state_survives_the_loss_and_return_of_either_brick() {
     let cluster = Cluster::two_hosts();
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");

@@ -93,7 +93,7 @@ fn primaries_return_under_load_with_a_witness() {
     check_failback(&["gfs01", "gfs02", "gfs03"], &[0, 1, 0, 1]);
 }
 
-#[test(busy)]
+#[test(guarantee, busy)]
 fn primaries_return_under_load_with_two_peers() {
     check_failback(&["gfs01", "gfs02"], &[0]);
 }

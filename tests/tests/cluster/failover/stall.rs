@@ -131,7 +131,7 @@ fn two_hosts_the_primarys_link_is_cut() {
     on_two_hosts(Victim::Primary, Fault::Cut, "primary's link cut");
 }
 
-#[test(also(Secured), timed)]
+#[test(guarantee, also(Secured), timed)]
 fn three_peers_the_primary_is_killed() {
     on_three_peers(Victim::Primary, Fault::Kill, "primary killed");
 }
@@ -155,7 +155,7 @@ fn three_peers_the_primary_that_leads_the_registry_is_killed() {
     );
 }
 
-#[test(timed)]
+#[test(guarantee, timed)]
 fn three_peers_the_primary_freezes() {
     on_three_peers(Victim::Primary, Fault::Freeze, "primary frozen");
 }

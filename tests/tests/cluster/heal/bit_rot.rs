@@ -88,7 +88,7 @@ fn split_brain(cluster: &Cluster) -> String {
         .ok()
 }
 
-#[test]
+#[test(guarantee)]
 fn mismatch_between_two_replicas_keeps_both_until_resolved() {
     let cluster = Cluster::with_brick_disks(FileSystem::Ext4);
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");

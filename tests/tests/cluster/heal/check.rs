@@ -61,7 +61,7 @@ fn settle(cluster: &Cluster) {
     cluster.assert_healed_and_equal();
 }
 
-#[test]
+#[test(guarantee)]
 fn check_reports_all_brick_damage_and_nothing_else() {
     let (cluster, mount) = mounted();
     populate(mount.path());

@@ -119,7 +119,7 @@ fn new_files_heal_in_less_than_ten_seconds() {
     cluster.assert_healed_and_equal();
 }
 
-#[test]
+#[test(guarantee)]
 fn interrupted_heal_resumes_under_live_writes() {
     let cluster = Cluster::two_hosts();
     let mount = cluster.mount("client", "gfs01:/v01", "");

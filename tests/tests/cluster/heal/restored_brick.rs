@@ -229,7 +229,7 @@ fn restore_from_before_an_eviction<'p>(pool: &'p Pool, save: &str, restore: &str
     [restored, partner]
 }
 
-#[test]
+#[test(guarantee)]
 fn snapshot_from_before_an_eviction_does_not_overwrite_the_evicted_replica() {
     let pool = Pool::with_witness();
     let save = "fsfreeze -f disk; cp --sparse=always disk.img saved; fsfreeze -u disk";

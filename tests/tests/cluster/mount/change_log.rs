@@ -170,7 +170,7 @@ fn a_mount_with_a_log_refuses_synchronous_options() {
     mount(&synced, "remount,sync,dirsync,noatime").ok();
 }
 
-#[test]
+#[test(guarantee)]
 fn a_killed_client_leaves_a_prefix_and_its_mount_fails() {
     let cluster = Cluster::three_peers_and(2, &["client"]);
     let (mounts, mut attempts) = (two_mounts(&cluster), 0..);

@@ -13,7 +13,7 @@ use rustix::io::Errno;
 use tests::counted::CountedVolume;
 use tests::report;
 
-#[test]
+#[test(guarantee)]
 fn change_costs_one_request_plus_the_lookup_of_its_new_name() {
     let counted = CountedVolume::new(1);
     let at = |name: &str| counted.mount.join(name);

@@ -73,7 +73,7 @@ fn kill_under_load(kills: u32, scripts: &[&str]) {
     cluster.assert_logs_clean(&[RESTARTED]);
 }
 
-#[test]
+#[test(guarantee)]
 fn programs_see_only_pauses_when_the_client_is_killed() {
     kill_under_load(8, &[]);
 }
@@ -289,7 +289,7 @@ fn a_crash_loop_ends_in_enotconn() {
     cluster.host("gfs01").thaw_brickd();
 }
 
-#[test]
+#[test(guarantee)]
 fn a_lock_survives_an_outage_with_a_crash_unless_a_rival_tests_it() {
     shorten_sessions();
     let cluster = Cluster::one_host();

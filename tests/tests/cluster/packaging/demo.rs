@@ -160,7 +160,7 @@ fn assert_demo_prints(options: &[&str], steps: &[&str]) {
     demo.assert_nothing_is_left();
 }
 
-#[test]
+#[test(guarantee)]
 fn demo_prints_its_steps_and_cleans_up() {
     let steps = [
         "three brickd started",

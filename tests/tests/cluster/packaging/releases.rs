@@ -15,7 +15,7 @@ use tests::trees::repository;
 
 const SOON: Duration = Duration::from_secs(20);
 
-#[test(long)]
+#[test(guarantee, long)]
 fn volumes_stored_by_every_release_open_intact() {
     let volumes = stored::all();
     let script = fs::read_to_string(repository().join("tests/releases.sh")).unwrap();

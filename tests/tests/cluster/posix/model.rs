@@ -29,7 +29,7 @@ fn run_sequences(bricks: BrickOutages, cases: u32) {
     }
 }
 
-#[test]
+#[test(guarantee)]
 fn random_operations_match_the_local_file_system() {
     run_sequences(BrickOutages::Disabled, scale::pick(16, 2_000));
 }

@@ -143,7 +143,7 @@ fn overshoot(sets: usize) -> u64 {
     bytes.saturating_sub(64 << 20)
 }
 
-#[test]
+#[test(guarantee)]
 fn no_overshoot_in_one_set() {
     assert_eq!(overshoot(1), 0);
 }

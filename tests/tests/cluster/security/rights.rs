@@ -189,7 +189,7 @@ fn every_method_is_open_only_to_its_callers() {
     }
 }
 
-#[test]
+#[test(guarantee)]
 fn every_role_is_open_only_to_its_callers() {
     let (cluster, mut callers) = callers();
     let (host, volume) = (cluster.backup(VOLUME), cluster.volume(VOLUME));

@@ -196,7 +196,7 @@ fn detached_host_runs_bricks_after_a_new_probe() {
 
 /// With a witness: the only in-sync replica is lost, and the stale one is forced to start. When the
 /// lost replica returns, the changes that only it had are merged.
-#[test]
+#[test(guarantee)]
 fn forcing_a_stale_replica_loses_no_data_once_the_other_returns() {
     let cluster = Cluster::three_peers();
     let mount = cluster.mount("client", "gfs01,gfs02,gfs03:/v01", "");

@@ -37,7 +37,7 @@ fn every_slot_caches_its_reply_and_out_of_range_slots_are_rejected() {
 /// A create fails with EEXIST, and a duplicate of it arrives after the name is unlinked. The
 /// duplicate must not create the file, either on the same primary or on the next one after a
 /// failover.
-#[test]
+#[test(guarantee)]
 fn late_duplicate_of_a_failed_request_changes_nothing() {
     let cluster = Cluster::two_hosts();
     let volume = cluster.volume(VOLUME);
@@ -64,7 +64,7 @@ fn late_duplicate_of_a_failed_request_changes_nothing() {
     assert_eq!(late.create_as((2, 2), b"name"), Some(0));
 }
 
-#[test]
+#[test(guarantee)]
 fn an_abandoned_request_does_not_take_effect_after_a_later_one() {
     let cluster = Cluster::one_host();
     let mut client = RawClient::open(cluster.host("gfs01"), &cluster.volume(VOLUME));
@@ -75,7 +75,7 @@ fn an_abandoned_request_does_not_take_effect_after_a_later_one() {
     assert_eq!(client.create_as((1, 2), b"next"), Some(0));
 }
 
-#[test]
+#[test(guarantee)]
 fn invalid_names_on_the_wire_are_rejected() {
     let cluster = Cluster::one_host();
     let host = cluster.host("gfs01");

@@ -14,7 +14,7 @@ use super::*;
 
 const USER: User = User::ordinary(1001, 1001);
 
-#[test(also(Fuser))]
+#[test(guarantee, also(Fuser))]
 fn a_change_is_visible_when_it_returns() {
     let cases = [
         dentry_cases().as_slice(),

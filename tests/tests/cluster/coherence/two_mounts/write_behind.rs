@@ -83,7 +83,7 @@ fn buffered_changes_are_seen_by_both_mounts_and_flushed_in_time() {
     pair.verify_and_unmount();
 }
 
-#[test]
+#[test(guarantee)]
 fn late_writes_of_a_stopped_client_do_not_replace_newer_data() {
     let pair = pair_with_write_behind();
     let client = pair.one.pid();
@@ -112,7 +112,7 @@ fn late_writes_of_a_stopped_client_do_not_replace_newer_data() {
     });
 }
 
-#[test]
+#[test(guarantee)]
 fn overlapping_batches_survive_a_failover() {
     const BLOCK_BYTES: usize = 100_000;
     let pair = pair_with_write_behind();

@@ -64,7 +64,7 @@ fn count_migrated(brick: &str) -> usize {
     files.filter(whole).count()
 }
 
-#[test(busy, long)]
+#[test(guarantee, busy, long)]
 fn files_migrate_to_a_new_set_while_in_use() {
     let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "gfs04", "client", "other"]);
     let disk = |host: &str| cluster.host(host).small_disk(DISK_MIB, "noatime");

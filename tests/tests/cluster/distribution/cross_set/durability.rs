@@ -36,7 +36,7 @@ fn create_remote_file(mount: &Mount, brick: &Path, prefix: &str) -> String {
     remote.expect("no file is placed in the other set")
 }
 
-#[test(also(Xfs))]
+#[test(guarantee, also(Xfs))]
 fn fsync_of_a_new_remote_file_makes_its_name_survive_a_power_cut() {
     let (cluster, brick) = cluster_on_power_disks();
     let mut random = Random::of_this_run();

@@ -45,7 +45,7 @@ fn cause_conflicts(option: &str) -> (SplitBrain, File) {
     (split, open_file.recv().unwrap())
 }
 
-#[test]
+#[test(guarantee)]
 fn conflicting_files_return_eio_until_resolved() {
     let (split, still_open) = cause_conflicts("");
     split.wait_merged();

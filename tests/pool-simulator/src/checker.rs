@@ -12,6 +12,7 @@ use mortar_common::FsError;
 use crate::kernel::Failed;
 use crate::os::Host;
 use crate::os::scheduler::now;
+use crate::pauses::Pauses;
 
 /// A documented exception to the guarantees.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -26,12 +27,16 @@ pub enum Excuse {
     BrokenRetry(Host),
     /// A client is killed again and again, so its calls may wait.
     CrashLoop,
+    /// Some client may not answer, so the others wait for its lease and its buffers.
+    SilentClient,
     /// The client may see old names and attributes.
     Stall(Host),
     /// Changes that were not synced may be lost.
     UnsyncedLoss,
     /// A brick is being replaced, and so leaves its set.
     Replacement,
+    /// A replica set is being removed.
+    SetRemoval,
     NoSpace,
     WrongTimes,
 }
@@ -41,10 +46,11 @@ impl Excuse {
     fn aftermath(self) -> Duration {
         Duration::from_secs(match self {
             Excuse::CrashLoop | Excuse::Degraded | Excuse::UnsyncedLoss => 0,
-            Excuse::BrokenRetry(_) | Excuse::Stall(_) => 1,
+            Excuse::BrokenRetry(_) | Excuse::SilentClient | Excuse::Stall(_) => 1,
             Excuse::Eviction(_)
             | Excuse::Outage(_)
             | Excuse::Replacement
+            | Excuse::SetRemoval
             | Excuse::NoSpace
             | Excuse::WrongTimes => 5,
         })
@@ -79,6 +85,7 @@ pub(crate) use ensure;
 pub struct Checker {
     /// For each excuse, the number of its active faults and the time at which it last ran out.
     excuses: Mutex<BTreeMap<Excuse, (usize, Duration)>>,
+    pub pauses: Pauses,
 }
 
 /// Keeps an excuse in force.
@@ -119,8 +126,20 @@ impl Checker {
     pub fn judge_durable(&self, anomaly: &Anomaly) {
         let is_allowed = match anomaly {
             Anomaly::Failed(Failed {
-                error, host, since, ..
+                call,
+                error,
+                host,
+                since,
             }) => match error {
+                // The client cannot know whether the removed set had synced its changes.
+                FsError::Io
+                    if call.starts_with("fsync")
+                        && [Excuse::Outage(*host), Excuse::SetRemoval]
+                            .iter()
+                            .all(|it| self.applied_since(*it, *since)) =>
+                {
+                    true
+                }
                 FsError::Stale if self.applied_since(Excuse::BrokenRetry(*host), *since) => true,
                 FsError::Io | FsError::Stale
                     if self.applied_since(Excuse::Outage(*host), *since)

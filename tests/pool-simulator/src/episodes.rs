@@ -3,43 +3,57 @@
 
 mod activities;
 mod excuses;
+mod geo;
+mod large_files;
+mod logger;
 mod model;
 mod name_race;
+mod outage;
+mod range_locks;
 mod snapshots;
 mod strikes;
 mod takeover;
+mod themes;
 mod tree;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use serde_json::Value;
 
 use crate::checker::Excuse;
+use crate::kernel::App;
 use crate::os::incidents::evictions;
 use crate::os::scheduler::{now, sleep};
 use crate::os::steps::{self, Sprung, Step};
 use crate::os::{Host, disk};
-use crate::plan::Part;
+use crate::pauses;
+use crate::plan::{CLIENTS, Part};
 use crate::pool::{PATIENCE, Pool};
 use crate::random::Random;
 use crate::world::{TOP, World};
 use activities::{Activity, Kind, Outcome};
 use excuses::Excuses;
+use logger::Logger;
 use snapshots::Snapshot;
 use strikes::{Redundancy, Strike, Victim};
+pub use themes::Theme;
 use tree::{ROOT, Tree};
 
-const EPISODES_PER_SEED: usize = 30;
+const EPISODES_PER_SEED: usize = 20;
+/// The share of the episodes whose activity is one of their theme.
+const THEME_PERCENT: u64 = 75;
+const FIRST_EXPANSIONS: usize = 3;
 /// The number of calls before an activity.
-const SHORT_BURST: u64 = 20;
+const SHORT_BURST: u64 = 30;
 /// The model keeps a state for each change, so everything is synced after this many.
 const UNSYNCED_CHANGES_MAX: usize = 300;
 /// How long a second strike waits for its step.
 const RECOVERY_TIME: Duration = Duration::from_millis(1_500);
 /// The kinds of step, each with a first guess of how many an activity takes.
-const STEPS: [(Step, u64); 5] = [
+const STEPS: [(Step, u64); 6] = [
+    (Step::SyncReply, 4),
     (Step::Packet, 400),
     (Step::Lock, 20_000),
     (Step::DiskAccess, 30),
@@ -49,23 +63,26 @@ const STEPS: [(Step, u64); 5] = [
 
 struct Episodes<'a> {
     world: &'a World,
+    theme: Theme,
     random: Random,
     tree: Tree<'a>,
+    /// The mount of the last [`Logger`], unless it has failed.
+    logging_mount: Option<App>,
     /// That of the running episode.
     number: usize,
     began: Duration,
     faults: usize,
+    /// The number of replica sets.
+    sets: usize,
     snapshots: Vec<Snapshot>,
     /// The job numbers of the restores that have ended.
     jobs: Vec<Value>,
-    /// How often each activity has met each fault.
-    pairs: BTreeMap<(Kind, Strike), usize>,
     /// About how many steps each activity takes.
     lengths: BTreeMap<(Kind, Step), u64>,
 }
 
 /// Runs the episodes of one seed, and returns the number of their faults.
-pub fn run(world: &World, random: &mut Random) -> usize {
+pub fn run(world: &World, theme: Theme, random: &mut Random) -> usize {
     let [app, ..] = world.apps();
     app.mkdir(ROOT).and_then(|()| app.fsync_dir(TOP)).unwrap();
     for directory in name_race::DIRECTORIES {
@@ -84,14 +101,16 @@ pub fn run(world: &World, random: &mut Random) -> usize {
     }
     let mut episodes = Episodes {
         world,
+        theme,
+        logging_mount: None,
         tree: Tree::new(world, random.fork()),
         random: random.fork(),
         number: 0,
         began: now(),
         faults: 0,
+        sets: world.plan.sets,
         snapshots: Vec::new(),
         jobs: Vec::new(),
-        pairs: BTreeMap::new(),
         lengths: BTreeMap::new(),
     };
     episodes.tree.settle();
@@ -100,34 +119,45 @@ pub fn run(world: &World, random: &mut Random) -> usize {
         episodes.run_one();
     }
     episodes.tree.settle();
-    world.check_leftovers();
+    match world.secondary.is_some() && disk::is_simulated() && random.percent(70) {
+        true => episodes.roll_primary_back(),
+        false => world.check_leftovers(),
+    }
     episodes.faults
 }
 
 impl<'a> Episodes<'a> {
     fn run_one(&mut self) {
         let (world, excuses) = (self.world, Excuses::default());
-        let (kind, strike) = self.draw_rare_pair();
+        let (kind, strike) = self.draw_pair();
         println!("episode {}: {strike:?} during {kind:?}", self.number);
-        let activity = self.prepare(kind, &excuses);
+        let mut logger = self.draw_logger(kind);
+        let activity = self.prepare(kind, logger.as_ref().map(Logger::set), &excuses);
         let evictions_before = evictions();
-        let outcome = self.strike_during(&activity, (kind, strike), &excuses);
+        let outcome = self.strike_during((&activity, logger.as_mut()), (kind, strike), &excuses);
         activity.end_refusals();
         // A replica that has only just failed still counts as in sync. After a silence, the peers
         // must also reconnect before they can tell that a server is killed.
-        sleep(match excuses.longest_pause() > strikes::PAUSE_OF_KILL {
+        sleep(match excuses.pauses.longest() > pauses::OF_KILL {
             true => Duration::from_millis(2_500),
             false => Duration::from_secs(1),
         });
         self.pools().for_each(Pool::wait_healed);
+        // A logged change that only some disks refuse cannot be undone.
+        let may_evict = strike != Strike::Nothing
+            || kind == Kind::Heal
+            || kind == Kind::Refusals && logger.is_some();
         assert!(
-            strike != Strike::Nothing || evictions() == evictions_before,
+            may_evict || evictions() == evictions_before,
             "a healthy replica was evicted"
         );
         if excuses.losses().includes_unsynced {
             drop(world.checker.excuse(Excuse::UnsyncedLoss));
         }
-        self.conclude(activity, &outcome);
+        if let Some(logger) = logger {
+            self.logging_mount = logger.conclude(&excuses);
+        }
+        self.conclude(activity, &outcome, &excuses);
         self.tree.verify(&excuses);
         if self.random.percent(30) {
             self.verify_a_snapshot();
@@ -138,20 +168,64 @@ impl<'a> Episodes<'a> {
         }
     }
 
-    /// Draws two pairs of an activity and a fault, and returns the one that has been rarer.
-    fn draw_rare_pair(&mut self) -> (Kind, Strike) {
-        let kinds = self.possible_kinds();
-        let drawn = [(); 2].map(|()| {
-            let kind = self.random.pick(&kinds);
-            match kind.is_a_fault() && self.random.percent(50) {
-                true => (kind, Strike::Nothing),
-                false => (kind, Strike::draw(self.world, &mut self.random)),
+    fn draw_logger(&mut self, kind: Kind) -> Option<Logger<'a>> {
+        let is_wanted = match kind {
+            Kind::NewQuota => true,
+            Kind::Calls
+            | Kind::Refusals
+            | Kind::Heal
+            | Kind::Migration
+            | Kind::Expansion
+            | Kind::Snapshot
+            | Kind::SnapshotDeletion => {
+                self.theme == Theme::Logs
+                    || self.world.has_write_behind() && self.random.percent(20)
             }
-        });
-        let rarer = drawn.into_iter().min_by_key(|it| self.pairs.get(it));
-        let pair = rarer.expect("two pairs were drawn");
-        *self.pairs.entry(pair).or_default() += 1;
-        pair
+            Kind::NameRace
+            | Kind::RangeLocks
+            | Kind::FullVolume
+            | Kind::LargeFiles
+            | Kind::Takeover
+            | Kind::Outage
+            | Kind::Restore
+            | Kind::Round
+            | Kind::Demotion => false,
+        };
+        is_wanted.then(|| {
+            Logger::new(
+                self.world,
+                kind,
+                self.logging_mount.take(),
+                self.random.fork(),
+            )
+        })
+    }
+
+    /// Draws an activity and a fault. Most activities are those of the theme.
+    fn draw_pair(&mut self) -> (Kind, Strike) {
+        let possible = self.possible_kinds();
+        let preferred = self.theme.kinds().iter().copied();
+        let preferred = self
+            .random
+            .any(preferred.filter(|it| possible.contains(it)));
+        let kind = match preferred {
+            // Until its first migration, a volume finds its objects by the layout alone.
+            _ if self.theme == Theme::Logs
+                && self.number < FIRST_EXPANSIONS
+                && possible.contains(&Kind::Expansion) =>
+            {
+                Kind::Expansion
+            }
+            Some(kind) if self.random.percent(THEME_PERCENT) => kind,
+            Some(_) | None => self.random.pick(&possible),
+        };
+        match kind.is_a_fault() && self.random.percent(30) {
+            true => (kind, Strike::Nothing),
+            false => (
+                kind,
+                Strike::draw(self.world, (self.theme, kind), &mut self.random),
+            ),
+        }
     }
 
     fn pools(&self) -> impl Iterator<Item = &'a Pool> + use<'a> {
@@ -161,16 +235,17 @@ impl<'a> Episodes<'a> {
 
     fn strike_during(
         &mut self,
-        activity: &Activity,
+        (activity, logger): (&Activity, Option<&mut Logger<'_>>),
         (kind, strike): (Kind, Strike),
         excuses: &Excuses,
     ) -> Outcome {
         let world = self.world;
         let pool = match (&world.secondary, kind) {
-            (Some(secondary), Kind::Round) if self.random.percent(70) => &secondary.pool,
+            (Some(secondary), Kind::Round) if self.random.percent(85) => &secondary.pool,
             _ => &world.pool,
         };
-        let (step, guess) = draw_step(&mut self.random);
+        let (theme, has_ended) = (self.theme, AtomicBool::new(false));
+        let (step, guess) = draw_step(theme, &mut self.random);
         let length = self.lengths.entry((kind, step)).or_insert(guess);
         let calls = match activity.allows_calls() {
             true => self.random.within(10..40),
@@ -178,7 +253,10 @@ impl<'a> Episodes<'a> {
         };
         let (tree, random) = (&mut self.tree, &mut self.random);
         let changes = AtomicUsize::new(tree.changes());
+        // The first peer of a secondary runs its rounds, which should mostly outlive the fault.
+        let spared = usize::from(!std::ptr::eq(pool, &world.pool) && random.percent(70));
         let mut striker = Striker {
+            hosts: &pool.joined()[spared..],
             world,
             pool,
             excuses,
@@ -192,25 +270,42 @@ impl<'a> Episodes<'a> {
                 let outcome = std::thread::scope(|scope| {
                     let report = |count| changes.store(count, Ordering::Relaxed);
                     scope.spawn(move || tree.burst(calls, excuses, report));
-                    activity.run(world, excuses, &changes)
+                    if let Some(logger) = logger {
+                        scope.spawn(|| {
+                            logger.run(excuses, || has_ended.load(Ordering::Relaxed));
+                            if kind == Kind::NewQuota {
+                                logger.limit_new_directory(excuses);
+                            }
+                            logger.flush();
+                        });
+                    }
+                    let outcome = activity.run(world, excuses, &changes);
+                    has_ended.store(true, Ordering::Relaxed);
+                    outcome
                 });
                 steps::end_wait();
                 outcome
             });
             let sprung = striker.wait_for(step, random.within(0..*length), PATIENCE);
             *length = match sprung {
-                Sprung::By(_) => *length + length.div_ceil(8),
+                Sprung::By(_) | Sprung::ByApplication => *length + length.div_ceil(8),
                 Sprung::Never { taken } => taken.max(1),
             };
+            if kind == Kind::Expansion && strike != Strike::Nothing {
+                excuses.pauses.allow(
+                    &CLIENTS,
+                    pauses::OF_SILENCE + pauses::OF_ABANDONED_EXPANSION,
+                );
+            }
             striker.strike(strike, sprung, random);
-            self.faults += 1;
+            self.faults += usize::from(strike != Strike::Nothing || kind.is_a_fault());
             if strike != Strike::Nothing && random.percent(33) {
-                let (step, guess) = draw_step(random);
+                let (step, guess) = draw_step(theme, random);
                 let sprung = striker.wait_for(step, random.within(0..guess), RECOVERY_TIME);
-                let second = Strike::draw(world, random);
+                let second = Strike::draw(world, (theme, Kind::Calls), random);
                 println!("  and {second:?} during the recovery");
                 striker.strike(second, sprung, random);
-                self.faults += 1;
+                self.faults += usize::from(second != Strike::Nothing);
             }
             work.join().unwrap()
         })
@@ -218,9 +313,16 @@ impl<'a> Episodes<'a> {
 }
 
 /// Most strikes on simulated disks come between two of their calls.
-fn draw_step(random: &mut Random) -> (Step, u64) {
+fn draw_step(theme: Theme, random: &mut Random) -> (Step, u64) {
+    if let Some(step) = theme.step().filter(|_| random.percent(60)) {
+        return *STEPS
+            .iter()
+            .find(|it| it.0 == step)
+            .expect("each step has a guess");
+    }
     let weight = |step| match step {
         Step::DiskChange => 4 * usize::from(disk::is_simulated()),
+        Step::SyncReply => 0,
         Step::Packet | Step::Lock | Step::DiskAccess | Step::Destruction => 1,
     };
     let weighted = STEPS.iter().flat_map(|it| vec![*it; weight(it.0)]);
@@ -231,6 +333,8 @@ fn draw_step(random: &mut Random) -> (Step, u64) {
 struct Striker<'a> {
     world: &'a World,
     pool: &'a Pool,
+    /// The possible victims.
+    hosts: &'static [Host],
     excuses: &'a Excuses,
     /// The host whose replicas may be out of sync.
     degraded: Option<Host>,
@@ -238,20 +342,20 @@ struct Striker<'a> {
 
 impl Striker<'_> {
     fn wait_for(&self, step: Step, count: u64, timeout: Duration) -> Sprung {
-        let servers = self.pool.hosts.iter().map(|it| self.pool.process(*it));
+        let servers = self.hosts.iter().map(|it| self.pool.process(*it));
         steps::wait_for(step, count, servers.collect(), timeout)
     }
 
     fn strike(&mut self, strike: Strike, sprung: Sprung, random: &mut Random) {
         let trapped = match sprung {
             Sprung::By(process) => Some(process),
-            Sprung::Never { .. } => None,
+            Sprung::ByApplication | Sprung::Never { .. } => None,
         };
         let mut host = match trapped.filter(|_| random.percent(70)) {
             Some(process) => process.host(),
-            None => random.pick(self.pool.hosts),
+            None => random.pick(self.hosts),
         };
-        if strikes::has_logs(self.world) {
+        if strikes::has_logs(self.world) || self.world.plan.peers == 2 {
             host = self.degraded.unwrap_or(host);
         }
         let is_last = self.world.plan.replicas == 1 || self.degraded.is_some_and(|it| it != host);

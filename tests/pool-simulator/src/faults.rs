@@ -7,7 +7,8 @@ use crate::os::disk::{Backup, Disk};
 use crate::os::network::{Cut, while_congested};
 use crate::os::scheduler::{now, set_clock_error, sleep};
 use crate::os::{Host, bad_blocks};
-use crate::plan::{CLIENTS, FAR_CLIENT, FAR_PEERS, PEERS};
+use crate::pauses;
+use crate::plan::{CLIENTS, HOSTS, PEERS};
 use crate::pool::Pool;
 use crate::random::Random;
 use crate::world::World;
@@ -59,10 +60,7 @@ pub fn both_ways(host: Host, others: &[Host]) -> Cut {
 }
 
 pub fn isolate(host: Host) -> Cut {
-    both_ways(
-        host,
-        &[&PEERS[..], &CLIENTS, &FAR_PEERS, &[FAR_CLIENT]].concat(),
-    )
+    both_ways(host, &Vec::from_iter((0..HOSTS).map(Host)))
 }
 
 impl Fault {
@@ -114,16 +112,34 @@ impl Fault {
         let turn = Vec::from_iter(hosts.iter().map(|it| world.fault_turns[it.0].lock()));
         tracing::info!("fault: {self:?} for {lasts:?}");
         let mut excuses = Vec::new();
+        if matches!(
+            self,
+            Fault::CutClient(_)
+                | Fault::CutClientFrom(..)
+                | Fault::FreezeClient(_)
+                | Fault::KillClient(..)
+                | Fault::Congestion(_)
+        ) {
+            excuses.push(checker.excuse(Excuse::SilentClient));
+        }
         match self {
             Fault::Server(host, fault) => {
                 if checker.applies(Excuse::Degraded) {
-                    excuses.extend(CLIENTS.map(|it| checker.excuse(Excuse::Eviction(it))));
+                    // The last replica of a set may forget its sessions, or be out of reach.
+                    let loses_state = fault.ends_process() || world.has_write_behind();
+                    let excuse = if loses_state {
+                        Excuse::Eviction
+                    } else {
+                        Excuse::Outage
+                    };
+                    excuses.extend(CLIENTS.map(|it| checker.excuse(excuse(it))));
                     excuses.extend(
                         (fault == ServerFault::PowerLoss)
                             .then(|| checker.excuse(Excuse::UnsyncedLoss)),
                     );
                 }
                 excuses.push(checker.excuse(Excuse::Degraded));
+                checker.pauses.allow(&CLIENTS, fault.pause());
                 excuses.extend(
                     matches!(fault, ServerFault::FullDisk(_))
                         .then(|| checker.excuse(Excuse::NoSpace)),
@@ -139,6 +155,7 @@ impl Fault {
             Fault::Restore(host) => {
                 world.pool.wait_healed();
                 let _degraded = checker.excuse(Excuse::Degraded);
+                checker.pauses.allow(&CLIENTS, pauses::OF_KILL);
                 restore_bricks(&world.pool, host, lasts);
             }
             Fault::BadBlocks(host, seed) => wear_out(&world.pool, host, lasts, Random::new(seed)),
@@ -188,11 +205,15 @@ impl Fault {
 }
 
 pub fn black_out(pool: &Pool, lasts: Duration) {
-    let cuts = Vec::from_iter(pool.hosts.iter().copied().map(isolate));
-    pool.hosts.iter().for_each(|it| pool.power_off(*it));
+    cut_power(pool, pool.joined(), lasts);
+}
+
+pub fn cut_power(pool: &Pool, hosts: &[Host], lasts: Duration) {
+    let cuts = Vec::from_iter(hosts.iter().copied().map(isolate));
+    hosts.iter().for_each(|it| pool.power_off(*it));
     sleep(lasts);
     drop(cuts);
-    pool.hosts.iter().for_each(|it| pool.start(*it));
+    hosts.iter().for_each(|it| pool.start(*it));
 }
 
 pub fn restore_bricks(pool: &Pool, host: Host, lasts: Duration) {
@@ -251,16 +272,30 @@ fn hold(_cut: Cut, lasts: Duration) {
 }
 
 impl ServerFault {
+    pub fn ends_process(self) -> bool {
+        matches!(
+            self,
+            ServerFault::Stop | ServerFault::Kill | ServerFault::PowerLoss
+        )
+    }
+
+    /// Returns the promised pause, if the other replicas are in sync.
+    pub fn pause(self) -> Duration {
+        match self {
+            ServerFault::Stop | ServerFault::Kill | ServerFault::FullDisk(_) => pauses::OF_KILL,
+            ServerFault::Freeze
+            | ServerFault::PowerLoss
+            | ServerFault::Isolate
+            | ServerFault::CutFromPeers
+            | ServerFault::CutTo(_) => pauses::OF_SILENCE,
+        }
+    }
+
     pub fn run(self, pool: &Pool, host: Host, lasts: Duration) {
         match self {
             ServerFault::Stop => pool.while_stopped(&[host], || sleep(lasts)),
             ServerFault::Kill => pool.while_killed(&[host], || sleep(lasts)),
-            ServerFault::PowerLoss => {
-                let cut = isolate(host);
-                pool.power_off(host);
-                hold(cut, lasts);
-                pool.start(host);
-            }
+            ServerFault::PowerLoss => cut_power(pool, &[host], lasts),
             ServerFault::Freeze => {
                 pool.process(host).stop();
                 sleep(lasts);

@@ -13,7 +13,7 @@ use crate::faults::{Fault, ServerFault, black_out, restore_bricks, wear_out};
 use crate::kernel::{App, Failed, Mount};
 use crate::os::network::{Cut, address_of, wait_for_packets, while_congested};
 use crate::os::scheduler::{set_clock_error, sleep};
-use crate::plan::{FAR_CLIENT, FAR_PEERS};
+use crate::plan::{FAR_CLIENT, FAR_PEERS, Part, Plan};
 use crate::pool::{Pool, eventually};
 use crate::random::Random;
 use crate::snapshots::{Image, OWN, READ_BYTES_MAX, assert_same, change};
@@ -61,7 +61,8 @@ impl Pool {
             host,
             &format!(
                 "{}:{path}",
-                Vec::from_iter(self.hosts.iter().map(|it| address_of(*it).to_string())).join(",")
+                Vec::from_iter(self.joined().iter().map(|it| address_of(*it).to_string()))
+                    .join(",")
             ),
             options,
         )
@@ -114,13 +115,18 @@ pub fn exact_image(app: &App, top: &str, dangling: Option<FsError>) -> Result<Im
 }
 
 impl Secondary {
-    pub fn create(primary: &Pool, random: &mut Random) -> Secondary {
+    pub fn create(primary: &Pool, plan: &Plan, random: &mut Random) -> Secondary {
         let pool = Pool::new(&FAR_PEERS, &FAR_PEERS);
         FAR_PEERS.iter().for_each(|_| pool.add_peer());
-        pool.run(&format!(
-            "create v replica 2 {} force",
-            Vec::from_iter((0..random.pick(&[1, 2, 2, 3])).map(|it| pool.new_set(it, 2))).join(" ")
-        ));
+        let (sets, replicas) = match plan.has(&Part::UnreplicatedSecondary) {
+            true => (3, 1),
+            false => (random.pick(&[1, 2, 2, 3]), 2),
+        };
+        let bricks = Vec::from_iter((0..sets).map(|it| pool.new_set(it, replicas))).join(" ");
+        pool.run(&format!("create v replica {replicas} {bricks} force"));
+        if replicas == 1 || random.percent(50) {
+            pool.run("set v cluster.placement file");
+        }
         pool.run("start v");
         pool.wait_healed();
         let token = pool.geo(&format!("accept {}::v force", address_of(primary.hosts[0])));

@@ -41,6 +41,8 @@ pub struct Mount {
     /// Runs the applications and the kernel.
     process: Process,
     root: Arc<Inode>,
+    /// The path of `root` in the volume. The paths of all system calls begin with it.
+    directory: &'static str,
     connection: Arc<Connection>,
 }
 
@@ -84,6 +86,16 @@ pub struct Failed {
 impl Mount {
     /// Mounts the volume `spec` on `host` with the mount options `options`.
     pub fn new(host: Host, spec: &str, options: &str) -> Result<Arc<Mount>, String> {
+        Mount::of_directory(host, (spec, ""), options)
+    }
+
+    /// Like [`Mount::new`], for one `directory` of the volume.
+    pub fn of_directory(
+        host: Host,
+        (spec, directory): (&str, &'static str),
+        options: &str,
+    ) -> Result<Arc<Mount>, String> {
+        let spec = &format!("{spec}{directory}");
         let options = &format!("key-dir={KEY_DIR},{options}");
         let line = CommandLine::parse_from(["mount.mortar", spec, "/mnt", "-o", options]);
         let options = MountOptions::from_command_line(&line).map_err(|it| it.to_string())?;
@@ -102,6 +114,7 @@ impl Mount {
             Ok(Arc::new(Mount {
                 process,
                 root,
+                directory,
                 connection,
             }))
         })

@@ -5,12 +5,14 @@
 //! workloads and faults. `scenarios` follow a script instead. Each history runs in a child process. `docs/testing.md` lists the variables that select and replay histories.
 
 mod checker;
+mod cures;
 mod episodes;
 mod faults;
 mod geo;
 mod kernel;
 mod maintenance;
 mod os;
+mod pauses;
 mod plan;
 mod planted_bugs;
 mod pool;
@@ -26,6 +28,7 @@ mod world;
 
 use libtest_mimic::{Arguments, Trial};
 
+use episodes::Theme;
 use os::disk::Disks;
 use plan::Plan;
 use random::Random;
@@ -37,8 +40,8 @@ fn main() {
     if let Some(history) = History::of_this_process() {
         run(&history);
     }
-    if planted_bugs::selected() == Some(planted_bugs::ALL) {
-        planted_bugs::print_table();
+    if let Some(wanted) = planted_bugs::wanted_table() {
+        planted_bugs::print_table(wanted);
     }
     let mut trials = vec![
         Trial::test("simulator_seeds_keep_the_promises", || {
@@ -90,7 +93,9 @@ fn run(history: &History) -> ! {
     let mut random = Random::new(history.seed);
     let plan = match history.script {
         Script::Plan => Plan::draw(&mut random, &history.skipped),
-        Script::Episodes => Plan::draw_for_episodes(&mut random, &history.skipped),
+        Script::Episodes => {
+            Plan::draw_for_episodes(Theme::of(history.seed), &mut random, &history.skipped)
+        }
         Script::Scenario(scenario) => Plan::of(scenario, &mut random),
         Script::DiskComparison => {
             os::disk::comparison::run(&mut random);
@@ -104,11 +109,12 @@ fn run(history: &History) -> ! {
     let mut faults = world.plan.fault_times().count();
     match history.script {
         Script::Plan => world.run_plan(),
-        Script::Episodes => faults += episodes::run(&world, &mut random),
+        Script::Episodes => faults += episodes::run(&world, Theme::of(history.seed), &mut random),
         Script::Scenario(scenario) => scenario.run(&world, &mut random),
         Script::DiskComparison => unreachable!("it has no plan"),
     }
     println!("{}{faults}", search::FAULTS_LABEL);
+    println!("consulted {:?}", planted_bugs::consulted());
     println!("reached {:?}", os::log::reached());
     println!(
         "passed after {:?} with schedule {:016x}",

@@ -73,6 +73,7 @@ pub fn resize(world: &World, (pool, replicas): (&Pool, usize), random: &mut Rand
             count.is_multiple_of(replicas).then_some(()).ok_or(count)
         });
     }
+    let _excuse = world.checker.excuse(Excuse::SetRemoval);
     eventually("a replica set is drained and removed", || {
         let Err(refusal) = pool.volume(&format!("remove-brick v {set} commit")) else {
             return Ok(());

@@ -69,7 +69,7 @@ impl Simulator for Os {
     }
 
     fn is_planted(&self, bug: &str) -> bool {
-        crate::planted_bugs::selected() == Some(bug)
+        crate::planted_bugs::is_on(bug)
     }
 
     fn record(&self, incident: Incident) {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::episodes::Theme;
 use crate::faults::{Fault, ServerFault};
 use crate::maintenance::Task;
 use crate::os::Host;
@@ -15,6 +16,11 @@ pub const CLIENTS: [Host; 3] = [Host(3), Host(4), Host(5)];
 /// The pool of a secondary, and its client.
 pub const FAR_PEERS: [Host; 3] = [Host(6), Host(7), Host(8)];
 pub const FAR_CLIENT: Host = Host(9);
+/// Has the mounts that an episode makes for itself.
+pub const OTHER_CLIENT: Host = Host(10);
+/// The peers of the largest pool.
+pub const ALL_PEERS: [Host; 6] = [Host(0), Host(1), Host(2), Host(11), Host(12), Host(13)];
+pub const HOSTS: usize = 14;
 /// How long faults are injected.
 pub const DURATION: Duration = Duration::from_secs(40);
 
@@ -38,10 +44,14 @@ pub enum Part {
     SnapshotRestores,
     /// The volume is replicated to a second pool.
     Geo,
+    /// That pool has three sets of one replica. So one host can lose a part of a round, and leave a quorum.
+    UnreplicatedSecondary,
     /// The volume begins with two peers, and a merge.
     SplitBrain,
     /// The last peer gets no bricks.
     Witness,
+    /// The last client mounts only the directory of the workloads.
+    SubdirectoryMount,
     /// The volume begins with files that a scrub has repaired.
     Archive,
     Workload(Workload),
@@ -56,10 +66,11 @@ pub enum Part {
 pub const WRITE_BEHIND: &str = "performance.write-behind on";
 pub const FULL: &str = "write-behind=full";
 pub const DIRSYNC: &str = "dirsync";
+pub const SPREAD: &str = "cluster.placement file";
 const SHORT_TIMEOUT: &str = "network.ping-timeout 2";
 const VOLUME_OPTIONS: [&str; 5] = [
     WRITE_BEHIND,
-    "cluster.placement file",
+    SPREAD,
     "cluster.rebal-min-file-size 0",
     "cluster.rebal-throttle aggressive",
     "cluster.failback-delay 3",
@@ -179,32 +190,67 @@ impl Plan {
         }
     }
 
-    /// Draws the pool on which episodes run, without the parts whose numbers are in `skipped`.
-    pub fn draw_for_episodes(random: &mut Random, skipped: &[usize]) -> Plan {
+    /// Draws a pool on which the episodes of `theme` can run, without the parts whose numbers are in `skipped`.
+    pub fn draw_for_episodes(theme: Theme, random: &mut Random, skipped: &[usize]) -> Plan {
+        let buffering = Part::VolumeOption(WRITE_BEHIND);
+        let needed = match theme {
+            Theme::Logs => vec![buffering.clone(), Part::Quota],
+            Theme::Geo if random.percent(70) => vec![Part::Geo, Part::UnreplicatedSecondary],
+            Theme::Geo => vec![Part::Geo],
+            Theme::Durability
+            | Theme::Refusals
+            | Theme::Takeovers
+            | Theme::Snapshots
+            | Theme::Space => Vec::new(),
+        };
         let mut parts = Vec::from_iter(VOLUME_OPTIONS.map(Part::VolumeOption));
-        parts.push(Part::Quota);
-        parts.retain(|_| random.percent(50));
-        let replicas = random.pick(&[1, 2, 2, 2, 2, 3]);
-        parts.extend((replicas == 2 && random.percent(40)).then_some(Part::Witness));
+        parts.extend([Part::Quota, Part::SubdirectoryMount]);
+        parts.retain(|it| !needed.contains(it) && random.percent(50));
+        parts.extend(needed);
+        // A buffered change of attributes cannot be refused.
+        parts.retain(|it| theme != Theme::Refusals || *it != buffering || random.percent(50));
+        // A create is logged only in the set of its directory.
+        parts.retain(|it| {
+            theme != Theme::Logs || *it != Part::VolumeOption(SPREAD) || random.percent(30)
+        });
+        let peers = match theme {
+            Theme::Geo => PEERS.len(),
+            _ => random.pick(&[1, 2, 3, 3, 3, 3, 3, 3, 4, 5, 6]),
+        };
+        let replicas = random.pick(&[1, 2, 2, 2, 2, 3]).min(peers);
+        parts.extend((replicas == 2 && peers > 2 && random.percent(40)).then_some(Part::Witness));
         parts.extend(
             random
                 .percent(80)
                 .then_some(Part::VolumeOption(SHORT_TIMEOUT)),
         );
-        parts.extend(random.percent(12).then_some(Part::Geo));
-        let is_buffering = parts.contains(&Part::VolumeOption(WRITE_BEHIND));
-        let may_log = is_buffering && replicas > 1 && random.percent(40);
-        let mount_options = CLIENTS.map(|_| match may_log && random.percent(70) {
-            true => FULL,
-            false => random.pick(&MOUNT_OPTIONS),
+        let (sets, may_log) = match theme {
+            Theme::Space => (1, false),
+            Theme::Logs => (random.pick(&[2, 3]), false),
+            Theme::Durability | Theme::Refusals | Theme::Takeovers | Theme::Geo => {
+                (random.pick(&[1, 2, 2, 3]), false)
+            }
+            Theme::Snapshots => (
+                random.pick(&[1, 2, 2, 3]),
+                replicas > 1 && random.percent(50),
+            ),
+        };
+        let mount_options = CLIENTS.map(|_| match may_log && parts.contains(&buffering) {
+            true if random.percent(70) => FULL,
+            _ if theme == Theme::Durability && random.percent(30) => DIRSYNC,
+            _ => random.pick(&MOUNT_OPTIONS),
         });
+        let mut disks = draw_disks(random);
+        if theme == Theme::Refusals && disks == Disks::Real {
+            disks = Disks::Simulated(random.pick(&FORMATS));
+        }
         Plan {
             parts: numbered(parts, skipped, random),
-            peers: PEERS.len(),
+            peers,
             replicas,
-            sets: random.pick(&[1, 2, 2, 3]),
+            sets,
             mount_options: mount_options.to_vec(),
-            disks: draw_disks(random),
+            disks,
         }
     }
 
@@ -226,7 +272,7 @@ impl Plan {
 
     /// Returns the peers that may have bricks.
     pub fn brick_hosts(&self) -> &'static [Host] {
-        &PEERS[..self.peers - usize::from(self.has(&Part::Witness))]
+        &ALL_PEERS[..self.peers - usize::from(self.has(&Part::Witness))]
     }
 
     /// Returns the times at which each fault begins and ends.

@@ -2,26 +2,52 @@
 //!
 //! The time that random seeds need to find each of them measures the simulator.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
-use std::sync::{LazyLock, Mutex};
+use std::sync::{Arc, LazyLock, Mutex, OnceLock};
 use std::time::Duration;
 
-use crate::search::{History, Script, lanes, number};
+use crate::search::{History, Outcome, Script, lanes, number};
 
 /// Turns on the planted bug of this name.
 const BUG: &str = "MORTAR_SIM_BUG";
-/// As the value of that variable, prints the table of all bugs.
-pub const ALL: &str = "all";
+/// As the value of that variable, prints the table of all bugs. A list of names with commas prints it for those.
+const ALL: &str = "all";
 /// The CPU time after which the search for one bug gives up, unless `MORTAR_SIM_SECONDS` is set.
 const SEARCH_TIME_MAX: Duration = Duration::from_secs(300);
 /// One seed in this many is a long plan, and the others run episodes.
-const PLAN_EVERY: u64 = 4;
+const PLAN_EVERY: u64 = 8;
+const VERDICT_CHARS_MAX: usize = 90;
 const PRODUCT_DIRECTORIES: [&str; 4] = ["brickd", "common", "fuse-client", "proto"];
 
-/// Returns the name of the bug that is turned on in this process.
-pub fn selected() -> Option<&'static str> {
+/// The switches that the product has asked for in this process.
+static CONSULTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+
+/// Returns whether `bug` is turned on in this process.
+pub fn is_on(bug: &str) -> bool {
+    let mut consulted = CONSULTED.lock().unwrap();
+    if !consulted.contains(bug) {
+        consulted.insert(bug.to_owned());
+    }
+    selected() == Some(bug)
+}
+
+pub fn consulted() -> BTreeSet<String> {
+    CONSULTED.lock().unwrap().clone()
+}
+
+/// Returns the bugs whose table is asked for, if it is.
+pub fn wanted_table() -> Option<BTreeSet<String>> {
+    match selected()? {
+        ALL => Some(names()),
+        list => list
+            .contains(',')
+            .then(|| list.split_terminator(',').map(str::to_owned).collect()),
+    }
+}
+
+fn selected() -> Option<&'static str> {
     static SELECTED: LazyLock<Option<String>> = LazyLock::new(|| std::env::var(BUG).ok());
     SELECTED.as_deref()
 }
@@ -46,43 +72,61 @@ fn names() -> BTreeSet<String> {
 
 /// Exits with an error if the selected bug does not exist. All tests would pass with it.
 pub fn check_selected() {
-    if let Some(name) = selected().filter(|it| !["", ALL].contains(it) && !names().contains(*it)) {
+    let mut listed = selected().unwrap_or_default().split_terminator(',');
+    if let Some(name) = listed.find(|it| *it != ALL && !names().contains(*it)) {
         let known = Vec::from_iter(names()).join(", ");
         eprintln!("{BUG}={name} names no planted bug: use '{ALL}', or one of {known}");
         std::process::exit(2);
     }
 }
 
+/// The histories without any bug, by seed.
+type Baselines = Mutex<BTreeMap<u64, Arc<OnceLock<Outcome>>>>;
+
 /// Runs random seeds with the bug `name` until one fails. Returns its row of the table.
-fn search_for(name: &str) -> Result<String, String> {
+fn search_for(name: &str, baselines: &Baselines) -> Result<String, String> {
     let limit = number("MORTAR_SIM_SECONDS").map_or(SEARCH_TIME_MAX, Duration::from_secs);
-    let (mut seed, mut spent) = (number("MORTAR_SIM_SEED").unwrap_or(1), Duration::ZERO);
-    while spent < limit {
+    let (mut seeds, mut spent) = (number("MORTAR_SIM_SEED").unwrap_or(1).., Duration::ZERO);
+    while let Some(seed) = seeds.next().filter(|_| spent < limit) {
         let history = match seed.is_multiple_of(PLAN_EVERY) {
             true => History::whole(Script::Plan, seed),
             false => History::whole(Script::Episodes, seed),
         };
+        let baseline = baselines.lock().unwrap().entry(seed).or_default().clone();
+        let baseline = baseline.get_or_init(|| history.run_with(&[(BUG, "")]));
+        assert!(
+            baseline.has_passed,
+            "{history} fails without a planted bug:\n{}",
+            baseline.output
+        );
+        // A history that never asks for the switch is the same with it, and takes the same time.
+        if !baseline.output.contains(&format!("{name:?}")) {
+            spent += baseline.cpu_time;
+            continue;
+        }
         let outcome = history.run_with(&[(BUG, name)]);
         spent += outcome.cpu_time;
-        // A history that also fails without the bug has found something else.
-        if !outcome.has_passed && history.run_with(&[(BUG, "")]).has_passed {
-            return Ok(format!("| {name} | {spent:.0?} | {history} |"));
+        if !outcome.has_passed && spent <= limit {
+            let verdict = outcome.output.lines().last().unwrap_or_default();
+            return Ok(format!(
+                "| {name} | {spent:.0?} | {history} | {verdict:.VERDICT_CHARS_MAX$} |"
+            ));
         }
-        seed += 1;
     }
-    Err(format!("| {name} | not found in {spent:.0?} | |"))
+    Err(format!("| {name} | not found in {limit:.0?} | | |"))
 }
 
-/// Prints how long random seeds need to find each planted bug. Exits with 1 if they miss one.
-pub fn print_table() -> ! {
-    println!("| planted bug | CPU time to find it | history |\n|---|---|---|");
-    let (names, missed) = (Mutex::new(names()), Mutex::new(0));
+/// Prints how long random seeds need to find each `wanted` bug. Exits with 1 if they miss one.
+pub fn print_table(wanted: BTreeSet<String>) -> ! {
+    println!("| planted bug | CPU time to find it | history | verdict |\n|---|---|---|---|");
+    let baselines = Baselines::default();
+    let (names, missed) = (Mutex::new(wanted), Mutex::new(0));
     let next_name = || names.lock().unwrap().pop_first();
     std::thread::scope(|scope| {
         for _ in 0..lanes() {
             scope.spawn(|| {
                 while let Some(name) = next_name() {
-                    let row = search_for(&name);
+                    let row = search_for(&name, &baselines);
                     *missed.lock().unwrap() += usize::from(row.is_err());
                     println!("{}", row.unwrap_or_else(|it| it));
                 }

@@ -1,6 +1,7 @@
 //! The simulated peers: starts and kills their servers, and runs CLI commands against them.
 
-use std::path::PathBuf;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -13,18 +14,19 @@ use crate::os::Host;
 use crate::os::disk::{self, Disk};
 use crate::os::network::{self, address_of};
 use crate::os::scheduler::{Process, now, sleep};
-use crate::plan::PEERS;
+use crate::plan::HOSTS;
 
 /// Does not exist: the pool is not secured.
 pub const KEY_DIR: &str = "/run/keys";
+const HISTORY: &str = ".mortar-history";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a pool may take to get anywhere. Faults last far shorter.
 pub const PATIENCE: Duration = Duration::from_secs(200);
 
 #[derive(Default)]
 pub struct Pool {
-    /// By peer.
-    servers: [Mutex<Option<(Process, Server)>>; PEERS.len()],
+    /// By host.
+    servers: [Mutex<Option<(Process, Server)>>; HOSTS],
     peers: AtomicUsize,
     pub hosts: &'static [Host],
     pub brick_hosts: &'static [Host],
@@ -88,6 +90,11 @@ impl Pool {
         self.peers.fetch_add(1, Ordering::Relaxed);
     }
 
+    /// Returns the peers that have been added.
+    pub fn joined(&self) -> &'static [Host] {
+        &self.hosts[..self.peers.load(Ordering::Relaxed)]
+    }
+
     pub fn start(&self, host: Host) {
         let (data_dir, listen) = (disk::home(host).join("data"), address_of(host).to_string());
         let config = Config::parse_from([
@@ -99,25 +106,16 @@ impl Pool {
         ]);
         let process = Process::new(host);
         let server = process.run(|| Server::start(&config)).unwrap();
-        *self.servers[host.0 % PEERS.len()].lock().unwrap() = Some((process, server));
+        *self.servers[host.0].lock().unwrap() = Some((process, server));
     }
 
     pub fn process(&self, host: Host) -> Process {
-        self.servers[host.0 % PEERS.len()]
-            .lock()
-            .unwrap()
-            .as_ref()
-            .unwrap()
-            .0
+        self.servers[host.0].lock().unwrap().as_ref().unwrap().0
     }
 
     /// Lets `shut_down` act on the server of `host`, and then ends its process.
     fn end(&self, host: Host, shut_down: fn(Server), end_sockets: fn(Process)) {
-        let (process, server) = self.servers[host.0 % PEERS.len()]
-            .lock()
-            .unwrap()
-            .take()
-            .unwrap();
+        let (process, server) = self.servers[host.0].lock().unwrap().take().unwrap();
         match process.is_stopped() {
             true => process.enter(|| shut_down(server)),
             false => process.run(|| shut_down(server)),
@@ -187,11 +185,10 @@ impl Pool {
     /// Runs `mortar WORDS` on the next running peer in turn.
     pub fn mortar(&self, words: &str) -> Result<String, String> {
         let turn = self.commands.fetch_add(1, Ordering::Relaxed);
-        let mut peers = (turn..turn + PEERS.len()).map(|it| self.hosts[it % PEERS.len()]);
-        let joined = &self.hosts[..self.peers.load(Ordering::Relaxed)];
-        let is_running = |it: &Host| {
-            joined.contains(it) && self.servers[it.0 % PEERS.len()].lock().unwrap().is_some()
-        };
+        let (count, joined) = (self.hosts.len(), self.joined());
+        let mut peers = (turn..turn + count).map(|it| self.hosts[it % count]);
+        let is_running =
+            |it: &Host| joined.contains(it) && self.servers[it.0].lock().unwrap().is_some();
         let host = peers.find(is_running).ok_or("no peer is running")?;
         self.mortar_on(host, words)
     }
@@ -312,6 +309,33 @@ impl Pool {
         files
     }
 
+    /// Returns the space of the largest history among the bricks.
+    pub fn history_bytes(&self) -> u64 {
+        let sizes = self
+            .brick_paths()
+            .into_iter()
+            .map(|it| bytes_below(&it.join(HISTORY)));
+        sizes.max().unwrap()
+    }
+
+    /// Returns the largest number of folders in the history of a brick.
+    pub fn history_folders(&self) -> usize {
+        self.count_entries(HISTORY)
+    }
+
+    /// Returns the largest number of files on a brick that have no name, and are neither freed nor kept.
+    pub fn orphans(&self) -> usize {
+        self.count_entries(".mortar/orphan")
+    }
+
+    fn count_entries(&self, directory: &str) -> usize {
+        let listings = self
+            .brick_paths()
+            .into_iter()
+            .flat_map(|it| std::fs::read_dir(it.join(directory)));
+        listings.map(Iterator::count).max().unwrap_or(0)
+    }
+
     /// Starts a scrub, and gives it the time that a small volume needs.
     pub fn scrub(&self) {
         self.run("heal v full");
@@ -331,6 +355,17 @@ impl Pool {
             is_healed.then_some(()).ok_or(info)
         })
     }
+}
+
+/// Returns the space of the files below `path`.
+fn bytes_below(path: &Path) -> u64 {
+    let entries = std::fs::read_dir(path).into_iter().flatten().flatten();
+    let sizes = entries.map(|entry| match entry.metadata() {
+        Ok(it) if it.is_dir() => bytes_below(&entry.path()),
+        Ok(it) => it.blocks() * 512,
+        Err(_) => 0,
+    });
+    sizes.sum()
 }
 
 /// Splits a command line at whitespace, except in single quotes.

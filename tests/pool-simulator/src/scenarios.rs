@@ -64,7 +64,7 @@ pub use former_holders::take_service_lock;
 const UNREACHABLE: [Site; 1] = [Site::ForwardedCopy];
 
 /// Spreads the files of a directory over all replica sets.
-const SPREAD: Part = Part::VolumeOption("cluster.placement file");
+const SPREAD: Part = Part::VolumeOption(crate::plan::SPREAD);
 /// Keeps the files of a full replica set where they are.
 const NO_SPILL: Part = Part::VolumeOption("cluster.spill-files off");
 const QUICK_EVICTION: Part = Part::VolumeOption("network.ping-timeout 2");
@@ -261,8 +261,12 @@ impl World {
     }
 
     /// Returns the number of the replica set that stores the object `path`.
-    fn set_of(&self, path: &str) -> u32 {
-        let [app, ..] = self.apps();
+    pub fn set_of(&self, path: &str) -> u32 {
+        self.set_seen_by(&self.apps()[0], path)
+    }
+
+    /// Like [`World::set_of`], by the mount of `app`.
+    pub fn set_seen_by(&self, app: &App, path: &str) -> u32 {
         let places = app.xattr(path, "trusted.glusterfs.pathinfo").unwrap();
         let has_it = |set: &u32| {
             let brick = &self.pool.replicas_of(*set)[0].path;

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use libtest_mimic::Failed;
 
+use crate::episodes::Theme;
 use crate::plan::{ANY_SIMULATED, DISKS};
 use crate::scenarios::Scenario;
 
@@ -15,7 +16,7 @@ use crate::scenarios::Scenario;
 const HISTORY: &str = "MORTAR_SIM_HISTORY";
 const EPISODES: &str = "episodes";
 const DISK_COMPARISON: &str = "disks";
-const DEFAULT_SEEDS: u64 = 4;
+const DEFAULT_PLANS: u64 = 4;
 /// Begins the line in which a history counts its faults.
 pub const FAULTS_LABEL: &str = "faults: ";
 /// A history that needs this much real time is blocked outside the simulation.
@@ -198,7 +199,11 @@ fn wanted_seeds(count: u64) -> impl Iterator<Item = u64> {
 
 /// Runs random histories of `script` on all CPUs.
 pub fn search(script: Script) -> Result<(), Failed> {
-    let (seeds, began) = (Mutex::new(wanted_seeds(DEFAULT_SEEDS)), Instant::now());
+    let count = match script {
+        Script::Episodes => Theme::ALL.len() as u64,
+        Script::Plan | Script::DiskComparison | Script::Scenario(_) => DEFAULT_PLANS,
+    };
+    let (seeds, began) = (Mutex::new(wanted_seeds(count)), Instant::now());
     let next_seed = || seeds.lock().unwrap().next();
     let (passed, failure) = (Mutex::new(Vec::new()), OnceLock::new());
     let work = || {

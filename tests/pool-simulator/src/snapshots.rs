@@ -9,7 +9,8 @@ use mortar_common::FsError;
 use crate::checker::Excuse;
 use crate::kernel::{App, Failed};
 use crate::os::scheduler::now;
-use crate::plan::Part;
+use crate::pauses;
+use crate::plan::{CLIENTS, Part};
 use crate::pool::eventually;
 use crate::random::Random;
 use crate::workload::content;
@@ -128,8 +129,7 @@ pub fn read_tree(world: &World, path: &str, random: &mut Random) -> Image {
     eventually(&format!("{path} can be read"), || {
         let (app, mut image, since) = (world.any_app(random), Image::new(), now());
         app.stat(path).map_err(Some)?;
-        // The volume itself had a dangling entry, after a power loss or an interrupted rmdir.
-        let may_dangle = world.plan.fault_times().next().is_some();
+        let may_dangle = world.may_have_had_dangling_entry();
         add(&app, (path, ""), &mut image, &|it| {
             may_dangle
                 && it.error
@@ -166,6 +166,7 @@ pub fn run(world: &World, mut random: Random) {
                 ""
             },
         );
+        world.checker.pauses.allow(&CLIENTS, pauses::OF_SNAPSHOT);
         if world
             .pool
             .mortar(&format!("snapshot create {name} v no-timestamp {scope}"))
@@ -203,16 +204,9 @@ pub fn run(world: &World, mut random: Random) {
 /// Deletes all snapshots, and waits until the bricks have no history.
 pub fn delete_all(world: &World) {
     eventually("the history is freed", || {
-        let Some(left) = world
-            .pool
-            .brick_paths()
-            .iter()
-            .flat_map(|it| std::fs::read_dir(it.join(".mortar-history")))
-            .flatten()
-            .next()
-        else {
-            return Ok(());
-        };
-        Err((left, world.pool.mortar("snapshot delete all")))
+        match world.pool.history_folders() {
+            0 => Ok(()),
+            left => Err((left, world.pool.mortar("snapshot delete all"))),
+        }
     });
 }

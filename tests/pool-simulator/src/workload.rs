@@ -9,6 +9,7 @@ mod shared_log;
 mod tree;
 mod watchers;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mortar_common::FsError;
@@ -149,4 +150,24 @@ pub fn difference(seen: &[u8], expected: &[u8]) -> String {
         seen.get(at),
         expected.get(at)
     )
+}
+
+/// Checks that each byte of `seen`, and its size, could be left by the loss of some writes between these `versions` of a file.
+pub fn check_mix(seen: &[u8], versions: &[&[u8]]) -> Result<(), String> {
+    if versions.contains(&seen) {
+        return Ok(());
+    }
+    let sizes = BTreeSet::from_iter(versions.iter().map(|it| it.len()));
+    if sizes.first() > Some(&seen.len()) || sizes.last() < Some(&seen.len()) {
+        return Err(format!(" has {} bytes, not one of {sizes:?}", seen.len()));
+    }
+    // A write that is lost beyond the old end leaves a hole.
+    let had = |at: usize| {
+        let mut bytes = versions.iter().map(|it| it.get(at).unwrap_or(&0));
+        bytes.any(|it| *it == seen[at])
+    };
+    match (0..seen.len()).find(|at| !had(*at)) {
+        None => Ok(()),
+        Some(at) => Err(format!(" has the byte {} at {at}", seen[at])),
+    }
 }

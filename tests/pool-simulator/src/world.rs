@@ -9,12 +9,14 @@ use mortar_common::{CpuLatency, FsError, cpu_latency};
 use crate::checker::{Checker, Excuse};
 use crate::geo::{self, Secondary};
 use crate::kernel::{App, Failed, Mount};
+use crate::maintenance::Task;
 use crate::os::Host;
 use crate::os::disk::Disk;
-use crate::os::incidents::evictions;
+use crate::os::incidents::{evictions, has_handed_over_since};
 use crate::os::network::address_of;
 use crate::os::scheduler::{now, sleep};
-use crate::plan::{CLIENTS, DURATION, PEERS, Part, Plan};
+use crate::pauses;
+use crate::plan::{ALL_PEERS, CLIENTS, DURATION, OTHER_CLIENT, PEERS, Part, Plan};
 use crate::pool::{PATIENCE, Pool, eventually};
 use crate::random::Random;
 use crate::workload::Workload;
@@ -50,14 +52,23 @@ impl World {
             sleep(DURATION + 4 * PATIENCE);
             panic!("a system call hangs");
         });
-        let pool = Pool::new(&PEERS, plan.brick_hosts());
+        let pool = Pool::new(
+            &ALL_PEERS[..plan.peers.max(PEERS.len())],
+            plan.brick_hosts(),
+        );
         let (first_peers, first_sets) = match plan.has(&Part::SplitBrain) {
             true => (2, 1),
             false => (plan.peers, plan.sets),
         };
         (0..first_peers).for_each(|_| pool.add_peer());
+        let spacing = if plan.peers > PEERS.len() {
+            plan.replicas
+        } else {
+            1
+        };
         let bricks =
-            Vec::from_iter((0..first_sets).map(|it| pool.new_set(it, plan.replicas))).join(" ");
+            Vec::from_iter((0..first_sets).map(|it| pool.new_set(it * spacing, plan.replicas)))
+                .join(" ");
         let run = |words: &str| pool.run(words);
         run(&format!(
             "create v replica {} {bricks} force",
@@ -83,13 +94,23 @@ impl World {
             merged.verify_grown(random);
         }
         pool.wait_healed();
-        let mount = |(at, options): (usize, &&str)| {
+        let mount = |at: usize, directory: &'static str| {
             let peers =
-                (at..at + plan.peers).map(|it| address_of(PEERS[it % plan.peers]).to_string());
-            let peers = Vec::from_iter(peers);
-            Mount::new(CLIENTS[at], &format!("{}:/v", peers.join(",")), options).unwrap()
+                (at..at + plan.peers).map(|it| address_of(ALL_PEERS[it % plan.peers]).to_string());
+            let spec = format!("{}:/v", Vec::from_iter(peers).join(","));
+            Mount::of_directory(CLIENTS[at], (&spec, directory), plan.mount_options[at]).unwrap()
         };
-        let mounts = Vec::from_iter(plan.mount_options.iter().enumerate().map(mount));
+        let mut mounts = vec![mount(0, ""), mount(1, "")];
+        App::new(&mounts[0]).mkdir(TOP).unwrap();
+        App::new(&mounts[0]).fsync_dir("").unwrap();
+        mounts.push(mount(
+            2,
+            if plan.has(&Part::SubdirectoryMount) {
+                TOP
+            } else {
+                ""
+            },
+        ));
         for (_, part, _) in &plan.parts {
             if let Part::Fault {
                 fault: crate::faults::Fault::KillClient(client, _),
@@ -99,15 +120,13 @@ impl World {
                 mounts[client.0 - CLIENTS[0].0].allow_kills();
             }
         }
-        App::new(&mounts[0]).mkdir(TOP).unwrap();
-        App::new(&mounts[0]).fsync_dir("").unwrap();
         if plan.has(&Part::Quota) {
             run("quota v enable");
             run(&format!("quota v limit-usage {TOP} 10GB"));
         }
         let secondary = plan
             .has(&Part::Geo)
-            .then(|| Secondary::create(&pool, random));
+            .then(|| Secondary::create(&pool, &plan, random));
         let mut world = World {
             secondary,
             plan,
@@ -133,7 +152,11 @@ impl World {
             let mut disturbers = vec![scope.spawn(|| self.watch_evictions())];
             for (number, part, random) in self.plan.parts.iter().cloned() {
                 match part {
-                    Part::VolumeOption(_) | Part::SplitBrain | Part::Witness => {}
+                    Part::VolumeOption(_)
+                    | Part::SplitBrain
+                    | Part::Witness
+                    | Part::SubdirectoryMount
+                    | Part::UnreplicatedSecondary => {}
                     Part::Quota => disturbers.push(scope.spawn(|| quotas::churn(self, random))),
                     Part::Snapshots => _ = scope.spawn(|| crate::snapshots::run(self, random)),
                     Part::SnapshotRestores => {
@@ -260,12 +283,8 @@ impl World {
         let app = App::new(&self.mounts[0]);
         eventually("all files can be removed", || app.empty(TOP));
         eventually("all unlinked files are freed", || {
-            let orphans = self
-                .pool
-                .brick_paths()
-                .into_iter()
-                .flat_map(|it| std::fs::read_dir(it.join(".mortar/orphan")));
-            orphans.flatten().next().map_or(Ok(()), Err)
+            let orphans = self.pool.orphans();
+            (orphans == 0).then_some(()).ok_or(orphans)
         });
         check();
     }
@@ -284,13 +303,25 @@ impl World {
 
     /// Makes everything durable, without the product's help.
     pub fn sync_disks(&self) {
-        PEERS[..self.plan.peers]
-            .iter()
-            .for_each(|it| Disk(*it).sync());
+        self.pool.joined().iter().for_each(|it| Disk(*it).sync());
     }
 
     pub fn mount_on(&self, client: Host) -> &Arc<Mount> {
         &self.mounts[client.0 - CLIENTS[0].0]
+    }
+
+    /// Makes one more mount, on a host that no fault of a client strikes.
+    pub fn mount_other(&self, options: &str) -> Arc<Mount> {
+        eventually("the volume can be mounted", || {
+            self.pool.mount_with(OTHER_CLIENT, "/v", options)
+        })
+    }
+
+    /// Returns whether an entry may have lacked its object in another replica set: after a power loss, or
+    /// while a host failed in the middle of a removal.
+    pub fn may_have_had_dangling_entry(&self) -> bool {
+        let has_sets = self.plan.sets > 1 || self.plan.has(&Part::Maintenance(Task::Resize));
+        has_sets && self.checker.applied_since(Excuse::Degraded, self.began)
     }
 
     /// Returns the mount options of `client`.
@@ -320,6 +351,13 @@ impl World {
         while self.checker.applies(Excuse::Stall(app.host())) {
             sleep(Duration::from_millis(100));
         }
+    }
+
+    /// Returns how long a call that began at `began` may have waited for a planned change of the primary.
+    pub fn pause_of_handovers(&self, began: Duration) -> Duration {
+        let has_waited =
+            self.has_write_behind() && has_handed_over_since(began - pauses::OF_HANDOVER);
+        u32::from(has_waited) * pauses::OF_HANDOVER
     }
 
     pub fn has_write_behind(&self) -> bool {

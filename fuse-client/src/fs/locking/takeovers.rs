@@ -74,7 +74,7 @@ impl<'a> UntilTakeover<'a> {
 
     /// For a change that a predecessor of this process has begun.
     pub fn inherited(fence: Fence<'a>) -> Self {
-        let takeovers = (!mortar_sys::is_planted("replay-after-takeover")).then_some(0);
+        let takeovers = Some(0);
         UntilTakeover { fence, takeovers }
     }
 }

@@ -2,25 +2,25 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard};
-use std::time::Duration;
 
 use crate::os::Host;
-use crate::os::scheduler::now;
+use crate::pauses::Pauses;
 use crate::plan::CLIENTS;
 
-/// A pause that has no bound.
-pub const UNBOUNDED: Duration = Duration::from_secs(3_600);
-
 #[derive(Default)]
-pub struct Excuses(Mutex<Granted>);
+pub struct Excuses {
+    pub pauses: Pauses,
+    granted: Mutex<Granted>,
+}
 
 #[derive(Default)]
 struct Granted {
     losses: Losses,
     lacks_space: bool,
     has_lost_power: bool,
-    /// Each pause with its client, and the time at which its cause began.
-    pauses: Vec<(Host, Duration, Duration)>,
+    has_restarted_all: bool,
+    is_refused_by_all: bool,
+    has_forced_abort: bool,
 }
 
 /// The acknowledged changes that may be gone.
@@ -40,13 +40,7 @@ impl Losses {
 
 impl Excuses {
     fn lock(&self) -> MutexGuard<'_, Granted> {
-        self.0.lock().unwrap()
-    }
-
-    /// Lets the calls of `clients` wait until `length` from now.
-    pub fn allow_pause(&self, clients: &[Host], length: Duration) {
-        let pauses = clients.iter().map(|it| (*it, now(), length));
-        self.lock().pauses.extend(pauses);
+        self.granted.lock().unwrap()
     }
 
     pub fn allow_interruption(&self, clients: &[Host]) {
@@ -62,12 +56,13 @@ impl Excuses {
     pub fn allow_restart_of_all(&self) {
         self.allow_interruption(&CLIENTS);
         let mut granted = self.lock();
+        granted.has_restarted_all = true;
         granted.losses.includes_unsynced |= granted.has_lost_power;
     }
 
     pub fn allow_loss_of_unsynced(&self) {
-        self.allow_interruption(&CLIENTS);
-        self.lock().losses.includes_unsynced = true;
+        self.record_power_loss();
+        self.allow_restart_of_all();
     }
 
     /// Lets changes fail with ENOSPC or EDQUOT, except for removals. Such a change must have no effect.
@@ -83,21 +78,34 @@ impl Excuses {
         self.lock().losses.clone()
     }
 
-    pub fn longest_pause(&self) -> Duration {
-        let granted = self.lock();
-        granted
-            .pauses
-            .iter()
-            .map(|it| it.2)
-            .max()
-            .unwrap_or_default()
+    /// Returns whether any fault may have delayed a call.
+    pub fn has_pauses(&self) -> bool {
+        !self.pauses.longest().is_zero()
     }
 
-    /// Returns how long a call of `client` that began at `began` may have waited for faults.
-    pub fn pause_since(&self, client: Host, began: Duration) -> Duration {
-        let granted = self.lock();
-        let own = granted.pauses.iter().filter(|it| it.0 == client);
-        own.map(|(_, from, length)| (*from + *length).saturating_sub(began).min(*length))
-            .sum()
+    /// Returns whether the replicas of a set may have forgotten their sessions.
+    pub fn has_restarted_all(&self) -> bool {
+        self.lock().has_restarted_all
+    }
+
+    /// Records that the undo of a restore was given up.
+    pub fn record_forced_abort(&self) {
+        self.lock().has_forced_abort = true;
+    }
+
+    /// Returns whether a restore may have left a mix of two states.
+    pub fn may_leave_mix(&self) -> bool {
+        self.lock().has_forced_abort
+    }
+
+    /// Lets every disk of a replica set refuse a change.
+    pub fn allow_refusal_by_all(&self) {
+        self.lock().is_refused_by_all = true;
+    }
+
+    /// Returns whether that may have happened, also because the only disk that accepts has failed.
+    pub fn may_refuse_all(&self) -> bool {
+        let is_refused_by_all = self.lock().is_refused_by_all;
+        is_refused_by_all || self.lacks_space() && self.has_pauses()
     }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use brickd_store::steps::BLOCK_BYTES;
 
 use super::Episodes;
+use super::excuses::Excuses;
 use super::model::{Id, Seen, State};
 use super::tree::ROOT;
 use crate::checker::Excuse;
@@ -30,7 +31,7 @@ impl Episodes<'_> {
     fn read_snapshot(&mut self, name: &str) -> Seen {
         eventually(&format!("the snapshot {name} can be read"), || {
             let app = self.world.any_app(&mut self.random);
-            Seen::read_tree(&app, &format!("/.snaps/{name}{ROOT}"))
+            Seen::read_tree(&app, &ROOT.replace(TOP, &format!("{TOP}/.snaps/{name}")))
         })
     }
 
@@ -129,13 +130,20 @@ impl Episodes<'_> {
         });
     }
 
-    pub(super) fn conclude_restore(&mut self, Snapshot { name, state, .. }: Snapshot) {
+    pub(super) fn conclude_restore(
+        &mut self,
+        Snapshot { name, state, .. }: Snapshot,
+        excuses: &Excuses,
+    ) {
         // Without a new job, the command has failed before it changed anything.
         let job = outcome_of(self.world, &name).filter(|it| !self.jobs.contains(&it["job"]));
         if let Some(job) = job {
-            assert_eq!(job["state"], "completed", "{job}");
             self.jobs.push(job["job"].clone());
-            self.tree.continue_from(state);
+            match job["state"] == "completed" {
+                true => self.tree.continue_from(state),
+                false if excuses.may_leave_mix() => self.tree.clear(),
+                false => assert!(excuses.lacks_space(), "{job}"),
+            }
             let checker = &self.world.checker;
             self.tree.may_report_old_loss =
                 checker.applied_since(Excuse::UnsyncedLoss, Duration::ZERO);

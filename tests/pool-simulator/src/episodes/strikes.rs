@@ -2,23 +2,23 @@
 
 use std::time::Duration;
 
-use super::excuses::{Excuses, UNBOUNDED};
+use super::activities::Kind;
+use super::excuses::Excuses;
+use super::themes::Theme;
 use crate::checker::Excuse;
-use crate::faults::{ServerFault, black_out, isolate};
+use crate::cures;
+use crate::faults::{ServerFault, black_out, both_ways, cut_power, isolate};
 use crate::os::disk::{Disk, Effect};
 use crate::os::scheduler::{Process, sleep};
 use crate::os::{Host, disk, log, network};
-use crate::plan::{CLIENTS, FULL};
+use crate::pauses::{self, UNBOUNDED};
+use crate::plan::{CLIENTS, FULL, Part};
 use crate::pool::Pool;
 use crate::random::Random;
 use crate::world::World;
 
-/// The promised pause if a brickd is killed, even the registry's leader.
-pub const PAUSE_OF_KILL: Duration = Duration::from_secs(2);
-/// The promised pause if a host freezes or is partitioned.
-const PAUSE_OF_SILENCE: Duration = Duration::from_secs(10);
-/// The promised delay that a silent client causes to the others.
-const PAUSE_OF_LEASE: Duration = Duration::from_millis(550);
+/// With this much free space, a disk has used the part of its reserve that removals and snapshots may take.
+const EXHAUSTED_BYTES: u64 = 112 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Strike {
@@ -30,6 +30,8 @@ pub enum Strike {
     Freeze,
     Isolate,
     CutFromPeers,
+    /// The server is cut off from its peers, and is killed before or after they have given it up.
+    CutThenKill,
     /// The connections on which the server has packets in flight are reset.
     Reset,
     /// The server's next write of file data stalls.
@@ -40,6 +42,10 @@ pub enum Strike {
     KillAll,
     /// All hosts of the pool lose power.
     Blackout,
+    /// All hosts but one lose power.
+    BlackoutOfOthers,
+    /// Another program fills all disks, until the running job has ended by the cure that it names.
+    Exhaustion,
     KillClient,
     FreezeClient,
     CutClient,
@@ -63,7 +69,7 @@ pub enum Redundancy {
 
 impl Strike {
     /// The strikes on one server. The frequent ones recover fastest.
-    const ON_ONE_SERVER: [Strike; 12] = [
+    const ON_ONE_SERVER: [Strike; 13] = [
         Strike::Kill,
         Strike::Kill,
         Strike::Kill,
@@ -74,10 +80,13 @@ impl Strike {
         Strike::Freeze,
         Strike::Isolate,
         Strike::CutFromPeers,
+        Strike::CutThenKill,
         Strike::Reset,
         Strike::SlowDisk,
     ];
-    const OTHERS: [Strike; 7] = [
+    const OTHERS: [Strike; 9] = [
+        Strike::BlackoutOfOthers,
+        Strike::Exhaustion,
         Strike::Blackout,
         Strike::Blackout,
         Strike::KillAll,
@@ -87,16 +96,44 @@ impl Strike {
         Strike::CutClient,
     ];
 
-    pub fn draw(world: &World, random: &mut Random) -> Strike {
-        let mut possible = Strike::ON_ONE_SERVER.to_vec();
-        if !has_logs(world) {
-            possible.extend(Strike::OTHERS);
+    /// Draws a strike for an activity of this `kind`. Half of them are those that `theme` prefers.
+    pub fn draw(world: &World, (theme, kind): (Theme, Kind), random: &mut Random) -> Strike {
+        let mut all = [&Strike::ON_ONE_SERVER[..], &Strike::OTHERS].concat();
+        all.extend([Effect::Change, Effect::Sync].map(Strike::DiskError));
+        let is_possible = |it: &Strike| it.is_possible(world, kind);
+        let preferred = random.any(theme.strikes().iter().copied().filter(is_possible));
+        all.retain(is_possible);
+        preferred
+            .filter(|_| random.percent(50))
+            .unwrap_or(random.pick(&all))
+    }
+
+    fn is_possible(self, world: &World, kind: Kind) -> bool {
+        // Two peers would both continue, and the model knows no merge.
+        let may_split = world.plan.peers == 2;
+        match self {
+            Strike::Nothing
+            | Strike::Stop
+            | Strike::Kill
+            | Strike::PowerLoss
+            | Strike::Reset
+            | Strike::SlowDisk => true,
+            Strike::Freeze | Strike::Isolate | Strike::CutFromPeers | Strike::CutThenKill => {
+                !may_split
+            }
+            Strike::DiskError(_) => {
+                disk::is_simulated()
+                    && world.plan.replicas > 1
+                    && !has_logs(world)
+                    && !world.plan.has(&Part::UnreplicatedSecondary)
+            }
+            Strike::KillAll | Strike::Blackout | Strike::FreezeClient | Strike::CutClient => {
+                !has_logs(world)
+            }
+            Strike::BlackoutOfOthers => !has_logs(world) && world.plan.peers > 2,
+            Strike::KillClient => !has_logs(world) && world.mounts[0].is_killable(),
+            Strike::Exhaustion => matches!(kind, Kind::Restore | Kind::Demotion),
         }
-        if disk::is_simulated() && world.plan.replicas > 1 && !has_logs(world) {
-            possible.extend([Effect::Change, Effect::Sync].map(Strike::DiskError));
-        }
-        possible.retain(|it| *it != Strike::KillClient || world.mounts[0].is_killable());
-        random.pick(&possible)
     }
 
     /// Injects the fault, and clears it again.
@@ -120,50 +157,65 @@ impl Strike {
         if let Some(process) = victim.trapped.filter(|it| !is_victim(it)) {
             process.resume();
         }
-        let on_server = |fault: ServerFault, pause: Duration| {
-            victim.excuse(of_pool, fault, pause);
+        let on_server = |fault: ServerFault| {
+            victim.excuse(of_pool, fault, fault.pause());
             fault.run(pool, host, lasts);
         };
         match self {
             Strike::Nothing => {}
             Strike::Stop if victim.redundancy == Redundancy::Doubtful => {
-                log::allowing_unclean_stops(|| on_server(ServerFault::Stop, PAUSE_OF_KILL));
+                log::allowing_unclean_stops(|| on_server(ServerFault::Stop));
             }
-            Strike::Stop => on_server(ServerFault::Stop, PAUSE_OF_KILL),
-            Strike::Kill => on_server(ServerFault::Kill, PAUSE_OF_KILL),
-            Strike::PowerLoss => on_server(ServerFault::PowerLoss, PAUSE_OF_SILENCE),
-            Strike::Freeze => on_server(ServerFault::Freeze, PAUSE_OF_SILENCE),
-            Strike::Isolate => on_server(ServerFault::Isolate, PAUSE_OF_SILENCE),
-            Strike::CutFromPeers => on_server(ServerFault::CutFromPeers, PAUSE_OF_SILENCE),
+            Strike::Stop => on_server(ServerFault::Stop),
+            Strike::Kill => on_server(ServerFault::Kill),
+            Strike::PowerLoss => on_server(ServerFault::PowerLoss),
+            Strike::Freeze => on_server(ServerFault::Freeze),
+            Strike::Isolate => on_server(ServerFault::Isolate),
+            Strike::CutFromPeers => on_server(ServerFault::CutFromPeers),
+            Strike::CutThenKill => {
+                victim.excuse(of_pool, ServerFault::Kill, pauses::OF_SILENCE);
+                let _cut = both_ways(host, pool.joined());
+                sleep(lasts);
+                ServerFault::Kill.run(pool, host, random.millis(0..longest));
+            }
             Strike::Reset => {
-                of_pool.allow_pause(&CLIENTS, PAUSE_OF_KILL);
-                for other in pool.hosts.iter().chain(&CLIENTS) {
+                of_pool.pauses.allow(&CLIENTS, pauses::OF_KILL);
+                for other in pool.joined().iter().chain(&CLIENTS) {
                     network::reset_busy_connections(host, *other);
                 }
             }
             Strike::SlowDisk => {
-                of_pool.allow_pause(&CLIENTS, lasts + lasts);
+                of_pool.pauses.allow(&CLIENTS, lasts + lasts);
                 disk::stall_next_write(host, lasts);
                 sleep(lasts);
                 disk::stall_next_write(host, Duration::ZERO);
             }
             Strike::DiskError(effect) => {
-                victim.excuse(of_pool, ServerFault::PowerLoss, PAUSE_OF_KILL + lasts);
+                victim.excuse(of_pool, ServerFault::PowerLoss, pauses::OF_KILL + lasts);
                 Disk(host).fail_next(Some(effect));
                 sleep(lasts);
                 Disk(host).fail_next(None);
-                on_server(ServerFault::PowerLoss, PAUSE_OF_SILENCE);
+                on_server(ServerFault::PowerLoss);
             }
             Strike::KillAll => {
-                of_pool.allow_pause(&CLIENTS, UNBOUNDED);
+                of_pool.pauses.allow(&CLIENTS, UNBOUNDED);
                 of_pool.allow_restart_of_all();
-                pool.while_killed(pool.hosts, || sleep(lasts));
+                pool.while_killed(pool.joined(), || sleep(lasts));
             }
             Strike::Blackout => {
-                of_pool.allow_pause(&CLIENTS, UNBOUNDED);
+                of_pool.pauses.allow(&CLIENTS, UNBOUNDED);
                 of_pool.allow_loss_of_unsynced();
                 black_out(pool, lasts);
             }
+            Strike::BlackoutOfOthers => {
+                of_pool.pauses.allow(&CLIENTS, UNBOUNDED);
+                of_pool.allow_loss_of_unsynced();
+                let spared = random.pick(pool.joined());
+                let others =
+                    Vec::from_iter(pool.joined().iter().copied().filter(|it| *it != spared));
+                cut_power(pool, &others, lasts);
+            }
+            Strike::Exhaustion => exhaust(world, excuses),
             Strike::KillClient => {
                 excuse_silence(world, client, excuses);
                 if world.mount_on(client).kill_client() {
@@ -193,9 +245,33 @@ pub fn has_logs(world: &World) -> bool {
     world.plan.mount_options.contains(&FULL)
 }
 
+fn exhaust(world: &World, excuses: &Excuses) {
+    let (pool, disks) = (
+        &world.pool,
+        world.pool.brick_hosts.iter().map(|it| Disk(*it)),
+    );
+    excuses.pauses.allow(&CLIENTS, UNBOUNDED);
+    excuses.allow_lack_of_space();
+    disks.clone().for_each(|it| it.fill(EXHAUSTED_BYTES));
+    // The command may not have begun its job yet.
+    sleep(Duration::from_secs(1));
+    if world.secondary.is_some() {
+        cures::follow(pool, || {
+            pool.progress_of_session(|it| it["role"] != "demoting")
+        });
+    }
+    if cures::follow(pool, || pool.progress_of_jobs())
+        .iter()
+        .any(|it| it.ends_with("force"))
+    {
+        excuses.record_forced_abort();
+    }
+    disks.for_each(Disk::free);
+}
+
 fn excuse_silence(world: &World, client: Host, excuses: &Excuses) {
-    excuses.allow_pause(&[client], UNBOUNDED);
-    excuses.allow_pause(&CLIENTS, PAUSE_OF_LEASE);
+    excuses.pauses.allow(&[client], UNBOUNDED);
+    excuses.pauses.allow(&CLIENTS, pauses::OF_LEASE);
     if world.has_write_behind() {
         excuses.allow_interruption(&[client]);
     }
@@ -207,17 +283,11 @@ impl Victim<'_> {
             excuses.record_power_loss();
         }
         if self.redundancy == Redundancy::Intact {
-            return excuses.allow_pause(&CLIENTS, pause);
+            return excuses.pauses.allow(&CLIENTS, pause);
         }
-        excuses.allow_pause(&CLIENTS, UNBOUNDED);
-        match fault {
-            ServerFault::PowerLoss => excuses.allow_loss_of_unsynced(),
-            ServerFault::Stop | ServerFault::Kill => excuses.allow_restart_of_all(),
-            ServerFault::Freeze
-            | ServerFault::Isolate
-            | ServerFault::CutFromPeers
-            | ServerFault::CutTo(_)
-            | ServerFault::FullDisk(_) => {}
+        excuses.pauses.allow(&CLIENTS, UNBOUNDED);
+        if fault.ends_process() {
+            excuses.allow_restart_of_all();
         }
     }
 }

@@ -11,7 +11,6 @@ use super::name_race::DIRECTORIES;
 use crate::faults::{both_ways, isolate};
 use crate::kernel::{App, Failed, File};
 use crate::os::scheduler::sleep;
-use crate::plan::PEERS;
 use crate::random::Random;
 use crate::scenarios::take_service_lock;
 use crate::world::World;
@@ -68,7 +67,10 @@ impl Takeover<'_> {
         match self.guard {
             Guard::FileLock(kind) => Ok((app.clone(), Some(lock(app, &self.paths[0], kind)?))),
             Guard::Service => {
-                let claim = take_service_lock(random.pick(&PEERS), self.world.next_service());
+                let claim = take_service_lock(
+                    random.pick(self.world.pool.joined()),
+                    self.world.next_service(),
+                );
                 Ok((app.fork_service(claim), None))
             }
         }
@@ -92,12 +94,15 @@ impl Takeover<'_> {
         let before = std::thread::scope(|scope| {
             scope.spawn(|| {
                 let _ = work(&written, &mapped, &has_returned, &mut pace);
-                let _ = mapped.write_back(0, Duration::ZERO);
+                if pace.percent(50) {
+                    let _ = mapped.write_back(0, Duration::ZERO);
+                }
                 drop((held, written));
                 let _ = mapped.write_back(0, Duration::ZERO);
             });
             sleep(random.millis(0..100));
-            let first_cut = both_ways(holder.host(), &PEERS[..random.below(PEERS.len())]);
+            let peers = self.world.pool.joined();
+            let first_cut = both_ways(holder.host(), &peers[..random.below(peers.len())]);
             sleep(random.pick(&[0, 0, 1_200]) * Duration::from_millis(1));
             let cut = isolate(holder.host());
             let own_write = scope.spawn(|| own_data.write(0, NEIGHBOURS_DATA));

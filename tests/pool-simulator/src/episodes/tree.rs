@@ -11,16 +11,14 @@ use mortar_common::FsError;
 use super::excuses::Excuses;
 use super::model::{Id, Seen, State};
 use crate::kernel::{App, Failed, File};
-use crate::os::Host;
 use crate::os::scheduler::{now, sleep};
+use crate::os::{Host, steps};
 use crate::pool::eventually;
 use crate::random::Random;
 use crate::snapshots::assert_same;
 use crate::world::World;
 
 pub const ROOT: &str = "/top/tree";
-/// A call may wait this long without a fault: for a lease, a snapshot's barrier or a migration.
-const ORDINARY_PAUSE_MAX: Duration = Duration::from_millis(1_500);
 
 pub struct Tree<'a> {
     world: &'a World,
@@ -40,6 +38,16 @@ pub struct Tree<'a> {
     last_target: Target,
     /// Whether a restore has brought back files whose loss a mount has yet to report.
     pub may_report_old_loss: bool,
+    pub focus: Focus,
+}
+
+/// The kind of half of the calls.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Focus {
+    Any,
+    NewNames,
+    Attributes,
+    Data,
 }
 
 struct Descriptor {
@@ -79,11 +87,16 @@ impl<'a> Tree<'a> {
             largest_files: Vec::new(),
             last_target: Target::Nothing,
             may_report_old_loss: false,
+            focus: Focus::Any,
         }
     }
 
     pub fn state(&self) -> &State {
         self.states.last().expect("the first state stays")
+    }
+
+    pub fn root_mode(&self) -> u32 {
+        self.state().inode(Id::ROOT).mode
     }
 
     /// Returns the number of changes so far.
@@ -102,10 +115,20 @@ impl<'a> Tree<'a> {
         let gap_max_us = self.random.pick(&[1, 1_000, 20_000]);
         for _ in 0..count {
             sleep(Duration::from_micros(self.random.within(0..gap_max_us)));
+            if !excuses.losses().is_empty() {
+                return;
+            }
             match self.make_call(excuses) {
                 Ok(()) => {}
-                Err(Setback::NoSpace) => self.states.truncate(self.acknowledged + 1),
+                // Some disks may have had the change for an instant, and a power loss may bring it back.
+                Err(Setback::NoSpace) => {
+                    self.states.push(self.states[self.acknowledged].clone());
+                    self.acknowledge();
+                }
                 Err(Setback::Interrupted) => return,
+            }
+            if excuses.losses().is_empty() {
+                self.last_target = Target::Nothing;
             }
             progress(self.acknowledged);
         }
@@ -124,7 +147,7 @@ impl<'a> Tree<'a> {
         let began = now();
         let outcome = call();
         let (took, losses) = (now() - began, excuses.losses());
-        let limit = ORDINARY_PAUSE_MAX + excuses.pause_since(host, began);
+        let limit = excuses.pauses.limit(host, began) + self.world.pause_of_handovers(began);
         assert!(
             took <= limit,
             "a call on {host:?} took {took:?}, but may take only {limit:?}"
@@ -194,6 +217,12 @@ impl<'a> Tree<'a> {
         ended
             .map(|it| it.1)
             .fold(self.state().largest_file(), u64::max)
+    }
+
+    /// Records that the object `id` is durable as it is.
+    fn record_sync(&mut self, id: Id) {
+        self.synced.insert(id, self.changes());
+        steps::record_sync_reply();
     }
 
     fn acknowledge(&mut self) {

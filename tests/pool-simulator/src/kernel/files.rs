@@ -2,6 +2,7 @@
 
 mod owners;
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -136,7 +137,7 @@ impl File {
     pub fn read(&self) -> Result<Vec<u8>, Failed> {
         self.syscall("read", |inode| {
             if self.is_direct {
-                return self.request_data(inode, 0, DIRECT_READ_BYTES, ReadTarget::Application);
+                return self.read_directly(inode);
             }
             self.app.attributes(inode, true)?;
             if !self.app.read_delay.is_zero() {
@@ -144,6 +145,22 @@ impl File {
             }
             self.read_pages(inode)
         })
+    }
+
+    fn read_directly(&self, inode: &Inode) -> Result<Vec<u8>, FsError> {
+        let mut data = Vec::new();
+        loop {
+            let piece = self.request_data(
+                inode,
+                data.len() as u64,
+                DIRECT_READ_BYTES,
+                ReadTarget::Application,
+            )?;
+            data.extend(&piece);
+            if (piece.len() as u64) < u64::from(DIRECT_READ_BYTES) {
+                return Ok(data);
+            }
+        }
     }
 
     fn read_pages(&self, inode: &Inode) -> Result<Vec<u8>, FsError> {
@@ -321,6 +338,21 @@ impl File {
 
     /// Like [`File::lock`], for a lock of any kind.
     pub fn lock_as(&self, kind: LockKind, lock_type: LockType) -> Result<(), Failed> {
+        let may_wait = lock_type != LockType::LockUnlock;
+        self.set_lock((kind, lock_type), 0..=i64::MAX as u64, may_wait)
+    }
+
+    /// Sets or releases a POSIX lock on some `bytes`, or fails with EAGAIN.
+    pub fn try_lock(&self, bytes: RangeInclusive<u64>, lock_type: LockType) -> Result<(), Failed> {
+        self.set_lock((LockKind::LockPosix, lock_type), bytes, false)
+    }
+
+    fn set_lock(
+        &self,
+        (kind, lock_type): (LockKind, LockType),
+        bytes: RangeInclusive<u64>,
+        may_wait: bool,
+    ) -> Result<(), Failed> {
         let owner = match kind {
             LockKind::LockPosix => self.app.pid.into(),
             LockKind::LockFlock => !self.handle,
@@ -334,12 +366,11 @@ impl File {
                 kind,
                 may_be_flock: false,
                 range: LockRange {
-                    start: 0,
-                    end: i64::MAX as u64,
+                    start: *bytes.start(),
+                    end: *bytes.end(),
                 },
                 lock_type,
             };
-            let may_wait = lock_type != LockType::LockUnlock;
             self.app
                 .request(
                     inode.node,

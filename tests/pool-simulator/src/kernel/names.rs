@@ -88,7 +88,7 @@ impl App {
     }
 
     fn resolve(&self, path: &str, walk: Walk) -> Result<Arc<Inode>, FsError> {
-        if path.is_empty() {
+        if path == self.mount.directory {
             return Ok(self.mount.root.clone());
         }
         let (dir, name) = self.resolve_parent(path, walk)?;

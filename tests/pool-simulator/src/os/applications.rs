@@ -8,6 +8,9 @@ use mortar_proto::claims::SUPERVISOR_NAME;
 
 use super::scheduler::{FIRST_PID, now};
 
+/// The precision of a start time.
+const TICK_MS: u64 = 10;
+
 #[derive(Clone, Default)]
 pub struct Application {
     pub started: Duration,
@@ -23,7 +26,8 @@ static ALL: Mutex<BTreeMap<u32, Application>> = Mutex::new(BTreeMap::new());
 
 /// Returns the PID of the new `application`.
 pub fn start(application: Application) -> u32 {
-    let (started, mut all) = (now(), ALL.lock().unwrap());
+    let (ticks, mut all) = (now().as_millis() as u64 / TICK_MS, ALL.lock().unwrap());
+    let started = Duration::from_millis(ticks * TICK_MS);
     let pid = 2 * FIRST_PID + all.len() as u32;
     all.insert(
         pid,

@@ -166,6 +166,13 @@ impl Disk {
         }
     }
 
+    /// Takes a snapshot of the host, as a hypervisor does. Returns the function that rolls it back, which leaves no trace.
+    /// The disk must be simulated.
+    pub fn snapshot_host(self) -> impl FnOnce() {
+        let copies = [home(self.0), self.path()].map(|it| simulated::copy(&it));
+        move || observe(|| copies.into_iter().for_each(|restore| restore()))
+    }
+
     pub fn sync(self) {
         sync(&self.path());
     }

@@ -25,6 +25,10 @@ pub fn has_session_ended_since(since: Duration) -> bool {
     count_since(Incident::SessionEnded, since) > 0
 }
 
+pub fn has_handed_over_since(since: Duration) -> bool {
+    count_since(Incident::Handover, since) > 0
+}
+
 /// Returns how often a replica has been evicted from its set.
 pub fn evictions() -> usize {
     count_since(Incident::ReplicaEvicted, Duration::ZERO)

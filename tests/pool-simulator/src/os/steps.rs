@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::scheduler::{self, Event, Process};
 
-/// Something that a server does, and that a trap can count.
+/// Something that a server or an application does, and that a trap can count.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Step {
     Packet,
@@ -17,6 +17,8 @@ pub enum Step {
     DiskChange,
     /// It frees or overwrites data on its own.
     Destruction,
+    /// An application is told that a change is durable.
+    SyncReply,
 }
 
 /// How a wait for a step has ended.
@@ -24,8 +26,11 @@ pub enum Step {
 pub enum Sprung {
     /// This server has taken the step, and is stopped.
     By(Process),
+    ByApplication,
     /// The servers have taken only this many steps.
-    Never { taken: u64 },
+    Never {
+        taken: u64,
+    },
 }
 
 struct Trap {
@@ -62,6 +67,21 @@ pub(super) fn record(step: Step) {
     }
 }
 
+/// Counts a [`Step::SyncReply`]. The application continues.
+pub fn record_sync_reply() {
+    if let Some(trap) = TRAP
+        .lock()
+        .unwrap()
+        .as_mut()
+        .filter(|it| it.step == Step::SyncReply)
+    {
+        trap.taken += 1;
+        if trap.taken == trap.wanted {
+            end_wait();
+        }
+    }
+}
+
 /// Blocks until `servers` have taken `count` steps together, until [`end_wait`], or for `timeout`.
 pub fn wait_for(step: Step, count: u64, servers: Vec<Process>, timeout: Duration) -> Sprung {
     *TRAP.lock().unwrap() = Some(Trap {
@@ -74,8 +94,17 @@ pub fn wait_for(step: Step, count: u64, servers: Vec<Process>, timeout: Duration
     IS_SET.store(true, Ordering::Relaxed);
     scheduler::wait(sprung_event(), Some(scheduler::now() + timeout));
     IS_SET.store(false, Ordering::Relaxed);
-    let Trap { caught, taken, .. } = TRAP.lock().unwrap().take().expect("the trap is set");
-    caught.map_or(Sprung::Never { taken }, Sprung::By)
+    let Trap {
+        caught,
+        taken,
+        wanted,
+        ..
+    } = TRAP.lock().unwrap().take().expect("the trap is set");
+    match caught {
+        Some(server) => Sprung::By(server),
+        None if taken >= wanted => Sprung::ByApplication,
+        None => Sprung::Never { taken },
+    }
 }
 
 /// Makes [`wait_for`] return.

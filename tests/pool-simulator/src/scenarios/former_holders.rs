@@ -45,7 +45,7 @@ scenarios! {
     a_call_that_blocks_in_its_lookup_is_fenced { mount_options: "x-mortar.takeover-after=30" }
     an_outage_counts_across_a_restart_of_all_replicas { mount_options: "x-mortar.takeover-after=30" }
     a_replayed_change_is_fenced { mount_options: "x-mortar.takeover-after=30,entry-timeout=90,attribute-timeout=90" }
-    a_buffer_does_not_outlive_a_failed_release { parts: BUFFERING, mount_options: "io-timeout=3" }
+    a_buffer_does_not_outlive_a_failed_release { sets: 2, replicas: 1, parts: &[SPREAD, Part::VolumeOption(WRITE_BEHIND)], mount_options: "io-timeout=3" }
     a_mapped_page_of_another_file_ends_with_the_lock {}
     a_blocked_truncation_spares_the_file_that_has_been_renamed {}
     a_former_service_changes_nothing_and_its_neighbours_continue {}
@@ -427,18 +427,19 @@ fn a_replayed_change_is_fenced(world: &World, _: &mut Random) {
     assert_eq!(other.stat("/top/state").unwrap().mode & 0o777, 0o644);
 }
 
+/// The buffer is in the socket of a frozen primary when the release gives up waiting for it.
 fn a_buffer_does_not_outlive_a_failed_release(world: &World, _: &mut Random) {
-    let [app, rival, _] = world.apps();
-    let locked = lock(&app, "/top/lock", LockKind::LockFlock);
-    let data = open_for_buffering(&app, "/top/data");
-    let cut = isolate(CLIENTS[0]);
+    let ([app, rival, _], (lock_path, path)) = (world.apps(), files_in_two_sets(world));
+    let locked = lock(&app, &lock_path, LockKind::LockFlock);
+    let data = open_for_buffering(&app, &path);
+    let primary = world.pool.process(world.pool.primary_of(1));
+    primary.stop();
     at_once(|| data.write(0, b"new").unwrap());
     drop(locked.close());
+    let _successor = lock(&rival, &lock_path, LockKind::LockFlock);
+    primary.resume();
     sleep(OUTAGE);
-    let _successor = lock(&rival, "/top/lock", LockKind::LockFlock);
-    drop(cut);
-    sleep(OUTAGE);
-    assert_eq!(rival.load("/top/data").unwrap(), b"old");
+    assert_eq!(rival.load(&path).unwrap(), b"old");
     assert!(data.fsync().is_err());
 }
 
@@ -455,6 +456,8 @@ fn an_outage_counts_across_a_restart_of_all_replicas(world: &World, _: &mut Rand
     drop(cut);
     assert_fails(file.write(0, b"bad"), FsError::Io);
     assert_eq!(other.load("/top/data").unwrap(), b"new");
+    // Until the mount has reached its primary, every new program counts as replaced too.
+    sleep(5 * SECOND);
 }
 
 fn a_mapped_page_of_another_file_ends_with_the_lock(world: &World, _: &mut Random) {

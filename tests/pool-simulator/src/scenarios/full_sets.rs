@@ -7,6 +7,7 @@ use mortar_common::FsError;
 use super::{SPREAD, assert_fails, scenarios};
 use crate::kernel::{Failed, File};
 use crate::os::disk::Disk;
+use crate::os::incidents::has_handed_over_since;
 use crate::os::scheduler::{now, sleep};
 use crate::plan::{PEERS, Part};
 use crate::random::Random;
@@ -14,6 +15,7 @@ use crate::workload::content;
 use crate::world::{TOP, World};
 
 scenarios! {
+    a_handover_ends_the_wait_for_space { parts: &[Part::VolumeOption("cluster.failback-delay 3")] }
     a_full_set_spills_a_growing_file { sets: 2, replicas: 1, parts: &[SPREAD] }
     a_full_set_spills_a_growing_file as replicated { sets: 2, parts: &[SPREAD, Part::Quota] }
     a_full_set_spills_an_unlinked_file { sets: 2, replicas: 1, parts: &[SPREAD] }
@@ -128,4 +130,21 @@ fn a_full_set_spills_only_where_it_is_safe_and_useful(world: &World, _: &mut Ran
     crate::pool::eventually("the file grows", || grow(&file));
     assert_eq!(world.set_of(&path), 1);
     DISK.free();
+}
+
+/// A change that does not fit waits for fresh reports of the free space, which only a primary gets.
+fn a_handover_ends_the_wait_for_space(world: &World, _: &mut Random) {
+    let ([app, ..], preferred) = (world.apps(), world.pool.primary_of(0));
+    world
+        .pool
+        .while_stopped(&[preferred], || sleep(Duration::from_secs(1)));
+    world.pool.wait_healed();
+    world.fill_volume();
+    let began = now();
+    assert!(!has_handed_over_since(Duration::ZERO));
+    while !has_handed_over_since(began) {
+        let called = now();
+        assert_fails(app.mkdir("/top/new"), FsError::NoSpace);
+        assert!(now() - called < Duration::from_millis(700));
+    }
 }

@@ -71,38 +71,16 @@ fn history_of(brick: &Path) -> PathBuf {
     brick.join(".mortar-history")
 }
 
-/// Returns the space of the files below `path`.
-fn bytes_below(path: &Path) -> u64 {
-    let entries = fs::read_dir(path).into_iter().flatten().flatten();
-    let sizes = entries.map(|entry| match entry.metadata() {
-        Ok(it) if it.is_dir() => bytes_below(&entry.path()),
-        Ok(it) => it.blocks() * 512,
-        Err(_) => 0,
-    });
-    sizes.sum()
-}
-
-/// Returns the space of the largest history among the bricks.
-fn history_bytes(world: &World) -> u64 {
-    let bricks = world.pool.brick_paths();
-    let sizes = bricks.iter().map(|it| bytes_below(&history_of(it)));
-    sizes.max().unwrap()
-}
-
 /// Waits until all removed files are freed or kept, and no brick has more history than `bytes_max`.
 #[track_caller]
 fn wait_for_history_below(world: &World, bytes_max: u64) {
-    eventually(&format!("the history fits in {bytes_max} bytes"), || {
-        let bricks = world.pool.brick_paths();
-        let markers = bricks.iter().map(|it| it.join(".mortar/orphan"));
-        match (
-            markers.flat_map(fs::read_dir).flatten().count(),
-            history_bytes(world),
-        ) {
+    eventually(
+        &format!("the history fits in {bytes_max} bytes"),
+        || match (world.pool.orphans(), world.pool.history_bytes()) {
             (0, bytes) if bytes <= bytes_max => Ok(()),
             left => Err(left),
-        }
-    });
+        },
+    );
 }
 
 fn append(world: &World, path: &str, len: u64) {
@@ -474,13 +452,13 @@ fn a_refused_change_leaves_no_saved_blocks(world: &World, _: &mut Random) {
         file.fallocate(FALLOC_FL_ZERO_RANGE, 0, 12 * MIB),
         FsError::NoSpace,
     );
-    assert!(history_bytes(world) < 50 * KIB);
+    assert!(world.pool.history_bytes() < 50 * KIB);
     // The copy fits, and so does the change, but not both.
     assert_fails(
         file.fallocate(FALLOC_FL_ZERO_RANGE, 6 * MIB, 7 * MIB),
         FsError::NoSpace,
     );
-    assert!(history_bytes(world) < 50 * KIB);
+    assert!(world.pool.history_bytes() < 50 * KIB);
     PEERS[..2].iter().for_each(|it| Disk(*it).free());
     for words in ["enable", "limit-usage /top 13MB"] {
         world.pool.run(&format!("quota v {words}"));
@@ -491,7 +469,7 @@ fn a_refused_change_leaves_no_saved_blocks(world: &World, _: &mut Random) {
         limited.fallocate(FALLOC_FL_ZERO_RANGE, 0, 9 * MIB),
         FsError::Quota,
     );
-    assert!(history_bytes(world) < 50 * KIB);
+    assert!(world.pool.history_bytes() < 50 * KIB);
     world.pool.run("quota v disable");
     file.write(7 * MIB, b"new").unwrap();
     verify();

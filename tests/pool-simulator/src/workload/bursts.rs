@@ -2,7 +2,6 @@
 //! If it loses its log or a buffer, it must fail, and the volume must have a state from after the last fsync.
 
 use std::collections::BTreeMap;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,11 +29,11 @@ const IDLE_TIME: Duration = Duration::from_millis(1_500);
 const STALL_MAX: Duration = Duration::from_secs(40);
 
 /// By path, the content of a file, or `None` for a directory.
-type Tree = BTreeMap<String, Option<Rc<Vec<u8>>>>;
+type Tree = BTreeMap<String, Option<Arc<Vec<u8>>>>;
 
 pub struct Bursts<'a> {
     world: &'a World,
-    root: &'a str,
+    pub root: String,
     writer: App,
     tree: Tree,
     /// The states since the last fsync.
@@ -162,12 +161,12 @@ fn essence(attrs: Attrs) -> impl PartialEq + std::fmt::Debug {
 }
 
 impl<'a> Bursts<'a> {
-    pub fn new(world: &'a World, app: &App, root: &'a str) -> Result<Self, Failed> {
+    pub fn new(world: &'a World, app: &App, root: &str) -> Result<Self, Failed> {
         app.mkdir(root).and_then(|()| app.fsync_dir(root))?;
         let tree = Tree::from([(root.to_owned(), None)]);
         Ok(Bursts {
             world,
-            root,
+            root: root.to_owned(),
             writer: app.clone(),
             unsynced: vec![tree.clone()],
             tree,
@@ -208,7 +207,7 @@ impl<'a> Bursts<'a> {
     }
 
     /// Precedes the reads of other mounts, which may pass over the buffers of a stalled client.
-    fn close_journals(&mut self) -> Result<(), Failed> {
+    pub fn close_journals(&mut self) -> Result<(), Failed> {
         let journals = std::mem::take(&mut self.journals);
         journals.into_values().try_for_each(File::close)
     }
@@ -227,7 +226,7 @@ impl<'a> Bursts<'a> {
         writer.list(path.rsplit_once('/').unwrap().0)?;
         self.create(writer, &temporary, random)?;
         self.rename(writer, &temporary, path)?;
-        let seen = Some(Rc::new(observer.load(path)?));
+        let seen = Some(Arc::new(observer.load(path)?));
         ensure!(seen == self.tree[path], "the replaced {path} was opened");
         Ok(())
     }
@@ -256,7 +255,7 @@ impl<'a> Bursts<'a> {
         let path = format!("{}/journal{}", self.root, random.within(0..JOURNALS));
         if !self.journals.contains_key(&path) {
             if !self.tree.contains_key(&path) {
-                self.expect(None, Some((&path, Some(Rc::default()))));
+                self.expect(None, Some((&path, Some(Arc::default()))));
             }
             let file = self.writer.open(&path, libc::O_CREAT | libc::O_WRONLY)?;
             self.journals.insert(path.clone(), file);
@@ -265,21 +264,42 @@ impl<'a> Bursts<'a> {
         let record = content(random.next(), random.within(1..20) as usize);
         self.expect(
             None,
-            Some((&path, Some(Rc::new([&old[..], &record].concat())))),
+            Some((&path, Some(Arc::new([&old[..], &record].concat())))),
         );
         self.journals[&path].write(old.len() as u64, &record)
     }
 
     pub fn sync(&mut self, app: &App) -> Result<(), Failed> {
-        app.fsync_dir(self.root)
+        app.fsync_dir(&self.root)
             .map(|()| self.unsynced = vec![self.tree.clone()])
     }
 
     /// Must precede the call, which may take effect although it fails.
-    fn expect(&mut self, removed: Option<&str>, added: Option<(&str, Option<Rc<Vec<u8>>>)>) {
+    fn expect(&mut self, removed: Option<&str>, added: Option<(&str, Option<Arc<Vec<u8>>>)>) {
         removed.map(|it| self.tree.remove(it));
         self.tree.extend(added.map(|it| (it.0.to_owned(), it.1)));
         self.unsynced.push(self.tree.clone());
+    }
+
+    /// Lets the writer create the directory `name` in the root.
+    pub fn mkdir(&mut self, name: &str) -> Result<(), Failed> {
+        let path = format!("{}/{name}", self.root);
+        self.expect(None, Some((&path, None)));
+        self.writer.mkdir(&path)
+    }
+
+    /// Lets the writer create a file in the root.
+    pub fn create_any(&mut self, random: &mut Random) -> Result<(), Failed> {
+        let path = format!("{}/{:x}", self.root, random.next());
+        self.create(&self.writer.clone(), &path, random)
+    }
+
+    /// Lets the writer give a file a new name in the root. The tree must have a file, and none may be open.
+    pub fn rename_any(&mut self, random: &mut Random) -> Result<(), Failed> {
+        let files = self.tree.iter().filter(|it| it.1.is_some());
+        let old = random.any(files).expect("the tree has a file").0.clone();
+        let new = format!("{}/{:x}", self.root, random.next());
+        self.rename(&self.writer.clone(), &old, &new)
     }
 
     pub fn change(&mut self, app: &App, random: &mut Random) -> Result<(), Anomaly> {
@@ -343,7 +363,7 @@ impl<'a> Bursts<'a> {
 
     fn create(&mut self, app: &App, path: &str, random: &mut Random) -> Result<(), Failed> {
         let mut data = Vec::new();
-        self.expect(None, Some((path, Some(Rc::default()))));
+        self.expect(None, Some((path, Some(Arc::default()))));
         let file = app.open(path, libc::O_CREAT | libc::O_EXCL | libc::O_WRONLY)?;
         for _ in 0..random.below(5) {
             match random.below(12) {
@@ -359,7 +379,7 @@ impl<'a> Bursts<'a> {
                         content(random.next(), random.within(1..1_000) as usize),
                     );
                     data.splice(at..data.len().min(at + bytes.len()), bytes.iter().copied());
-                    self.expect(None, Some((path, Some(Rc::new(data.clone())))));
+                    self.expect(None, Some((path, Some(Arc::new(data.clone())))));
                     file.write(at as u64, &bytes)?;
                 }
             }
@@ -382,14 +402,14 @@ impl<'a> Bursts<'a> {
     }
 
     fn read(&self, app: &App) -> Result<Tree, Failed> {
-        let (mut tree, mut left) = (Tree::new(), vec![self.root.to_owned()]);
+        let (mut tree, mut left) = (Tree::new(), vec![self.root.clone()]);
         while let Some(path) = left.pop() {
             let value = match app.stat(&path)?.file_type() {
                 libc::S_IFDIR => {
                     left.extend(app.list(&path)?.iter().map(|it| format!("{path}/{it}")));
                     None
                 }
-                _ => Some(Rc::new(app.load(&path)?)),
+                _ => Some(Arc::new(app.load(&path)?)),
             };
             tree.insert(path, value);
         }

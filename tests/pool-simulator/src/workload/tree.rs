@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use mortar_common::FsError;
 
-use super::{content, difference};
+use super::{check_mix, content, difference};
 use crate::checker::{Anomaly, Excuse, ensure};
 use crate::kernel::{App, Failed, File};
 use crate::os::Host;
 use crate::os::scheduler::{now, true_time};
-use crate::plan::{CLIENTS, FULL, Part, WRITE_BEHIND};
+use crate::pauses;
+use crate::plan::{FULL, Part, WRITE_BEHIND};
 use crate::random::Random;
 use crate::world::World;
 
@@ -19,10 +20,9 @@ const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
 const DEPTH_MAX: usize = 5;
 const OPEN_FILES_MAX: usize = 4;
 const FILE_BYTES_MAX: u64 = 24_000;
-/// A failover takes at most 10 s. The rest is for a migration that the step may also meet.
-const PAUSE_MAX: Duration = Duration::from_secs(15);
 /// How long after a fault the unlinks that it has delayed may still be pending.
 const LATE_UNLINK_MAX: Duration = Duration::from_secs(10);
+const CALLS_PER_STEP: u32 = 4;
 const CLOCK_TOLERANCE_SECS: u64 = 2;
 
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -44,8 +44,8 @@ struct Tree<'a> {
 struct OpenFile {
     file: File,
     content: usize,
-    /// When a write began that the mount may still have in its buffer.
-    buffered_since: Option<Duration>,
+    /// When a write began that the mount may still have in its buffer, and the file's former contents since then.
+    buffered: Option<(Duration, Vec<Vec<u8>>)>,
 }
 
 pub fn run(world: &World, root: &str, random: &mut Random) -> Result<(), Anomaly> {
@@ -59,10 +59,7 @@ pub fn run(world: &World, root: &str, random: &mut Random) -> Result<(), Anomaly
         contents: Vec::new(),
         open_files: Vec::new(),
     };
-    match tree.run() {
-        Err(Anomaly::Wrong(what)) => Err(tree.explain(what)),
-        outcome => outcome,
-    }
+    tree.run()
 }
 
 impl Tree<'_> {
@@ -88,17 +85,7 @@ impl Tree<'_> {
                     }
                 }
             }
-            let excuses = CLIENTS.map(Excuse::Eviction).into_iter().chain([
-                Excuse::Outage(host),
-                Excuse::NoSpace,
-                Excuse::CrashLoop,
-            ]);
-            let may_block = { excuses }.any(|it| self.world.checker.applied_since(it, began));
-            let took = now() - began;
-            ensure!(
-                took < PAUSE_MAX || may_block,
-                "a step on {existing} took {took:?}"
-            );
+            self.check_pause(host, began)?;
         }
         for path in self.objects.clone().keys() {
             let app = self.world.any_app(self.random);
@@ -107,25 +94,59 @@ impl Tree<'_> {
         Ok(())
     }
 
-    /// Turns a wrong result into an error of the descriptor whose buffered writes may have been dropped.
-    fn explain(&self, what: String) -> Anomaly {
-        let may_be_dropped = |it: &OpenFile| -> Option<(Host, Duration)> {
-            let (host, since) = (it.file.app.host(), it.buffered_since?);
-            self.world
-                .checker
-                .applied_since(Excuse::Eviction(host), since)
-                .then_some((host, since))
-        };
-        match self.open_files.iter().find_map(may_be_dropped) {
-            Some((host, since)) => Failed {
-                call: what,
-                error: FsError::Io,
-                host,
-                since,
-            }
-            .into(),
-            None => Anomaly::Wrong(what),
+    /// Returns the error of a descriptor whose dropped or late buffered writes explain that the file `index` has the
+    /// content `seen`. Each byte must then be one that the file had since those writes began.
+    fn explain(&self, index: usize, seen: &[u8]) -> Option<Failed> {
+        self.open_files
+            .iter()
+            .filter(|it| it.content == index)
+            .find_map(|open| {
+                let (host, (since, older)) = (open.file.app.host(), open.buffered.as_ref()?);
+                let versions = Vec::from_iter(
+                    older
+                        .iter()
+                        .chain([&self.contents[index]])
+                        .map(Vec::as_slice),
+                );
+                let is_excused = self
+                    .world
+                    .checker
+                    .applied_since(Excuse::Eviction(host), *since);
+                (is_excused && check_mix(seen, &versions).is_ok()).then(|| Failed {
+                    call: format!("a buffered write to {}", open.file.name),
+                    error: FsError::Io,
+                    host,
+                    since: *since,
+                })
+            })
+    }
+
+    /// Must precede each change of the file `index`.
+    fn keep_version(&mut self, index: usize) {
+        let of_file = self.open_files.iter_mut().filter(|it| it.content == index);
+        for (_, older) in of_file.filter_map(|it| it.buffered.as_mut()) {
+            older.push(self.contents[index].clone());
         }
+    }
+
+    /// Checks the duration of the step that `host` has begun at `began`.
+    fn check_pause(&self, host: Host, began: Duration) -> Result<(), Anomaly> {
+        let (checker, took) = (&self.world.checker, now() - began);
+        let has_applied = |it: Excuse| checker.applied_since(it, began);
+        let unbounded = [
+            Excuse::Eviction(host),
+            Excuse::Outage(host),
+            Excuse::NoSpace,
+            Excuse::CrashLoop,
+        ];
+        let mut limit = checker.pauses.limit(host, began) + self.world.pause_of_handovers(began);
+        // A step has several calls, and each may wait for a lease.
+        limit += u32::from(has_applied(Excuse::SilentClient)) * CALLS_PER_STEP * pauses::OF_LEASE;
+        ensure!(
+            took <= limit || unbounded.into_iter().any(has_applied),
+            "a step on {host:?} took {took:?}, but may take only {limit:?}"
+        );
+        Ok(())
     }
 
     fn existing_path(&mut self) -> String {
@@ -178,6 +199,7 @@ impl Tree<'_> {
             }
             None => self.contents.len(),
         };
+        self.keep_version(index);
         app.store(&path, &data)?;
         self.objects.insert(path.clone(), Object::File(index));
         if index < self.contents.len() {
@@ -258,6 +280,9 @@ impl Tree<'_> {
 
     fn verify_file(&self, file: &File, index: usize) -> Result<(), Anomaly> {
         let (seen, expected, host) = (file.read()?, &self.contents[index], file.app.host());
+        if let Some(failed) = self.explain(index, &seen).filter(|_| seen != *expected) {
+            return Err(failed.into());
+        }
         ensure!(
             seen == *expected,
             "{host:?} read {} in {}",
@@ -302,7 +327,7 @@ impl Tree<'_> {
             self.open_files.push(OpenFile {
                 file,
                 content,
-                buffered_since: None,
+                buffered: None,
             });
         }
         if self.open_files.len() > OPEN_FILES_MAX {
@@ -317,10 +342,11 @@ impl Tree<'_> {
         if !self.open_files[at].file.is_writable() || self.random.percent(30) {
             return self.verify_file(&self.open_files[at].file, self.open_files[at].content);
         }
+        self.keep_version(self.open_files[at].content);
         let OpenFile {
             file,
             content: index,
-            buffered_since,
+            buffered,
         } = &mut self.open_files[at];
         let data = &mut self.contents[*index];
         let (offset, len) = (
@@ -343,7 +369,7 @@ impl Tree<'_> {
             }
             2 => {
                 file.fsync()?;
-                *buffered_since = None;
+                *buffered = None;
             }
             choice => {
                 // As `rsync --inplace` and `cp -p` do.
@@ -352,7 +378,7 @@ impl Tree<'_> {
                     .transpose()?
                     .map(|it| it.mtime);
                 if self.world.plan.has(&Part::VolumeOption(WRITE_BEHIND)) {
-                    buffered_since.get_or_insert(now());
+                    buffered.get_or_insert_with(|| (now(), vec![data.clone()]));
                 }
                 let bytes = content(self.random.next(), end - start);
                 file.write(offset, &bytes)?;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use mortar_common::FsError;
 
-use super::{Descriptor, ROOT, Setback, Target, Tree};
+use super::{Descriptor, Focus, ROOT, Setback, Target, Tree};
 use crate::episodes::excuses::Excuses;
 use crate::episodes::model::{Id, Inode, Seen, State};
 use crate::kernel::{App, Failed};
@@ -72,7 +72,14 @@ impl Tree<'_> {
         let Some(existing) = existing else {
             return self.create(excuses, &app, &any);
         };
-        match self.random.below(24) {
+        let choice = match self.focus {
+            _ if self.random.percent(50) => self.random.below(24),
+            Focus::Any => self.random.below(24),
+            Focus::NewNames => self.random.below(7),
+            Focus::Attributes => 8,
+            Focus::Data => return self.rewrite(excuses, &app, &existing, &any),
+        };
+        match choice {
             0..5 if paths.len() > PATHS_MAX => self.remove(excuses, &app, &existing),
             0..4 => self.create(excuses, &app, &any),
             4 => self.link(excuses, &app, &existing, &any),
@@ -88,6 +95,25 @@ impl Tree<'_> {
                 Some(at) => self.use_descriptor(excuses, at, &any),
                 None => self.open(excuses, &app, &existing),
             },
+        }
+    }
+
+    /// Opens a file and writes to it, or else creates something.
+    fn rewrite(
+        &mut self,
+        excuses: &Excuses,
+        app: &App,
+        existing: &Entry,
+        any: &Entry,
+    ) -> Result<(), Setback> {
+        let count = self.descriptors.len();
+        self.open(excuses, app, existing)?;
+        match self.descriptors.len() > count {
+            true => self
+                .write(excuses, count)
+                .and_then(|()| self.close(excuses, count)),
+            false if self.state().paths().len() > PATHS_MAX => self.remove(excuses, app, existing),
+            false => self.create(excuses, app, any),
         }
     }
 
@@ -138,9 +164,7 @@ impl Tree<'_> {
         self.acknowledge();
         // After a power loss, the paths may have led to other directories.
         if self.world.options_of(app.host()) == DIRSYNC && excuses.losses().is_empty() {
-            let changes = self.changes();
-            self.synced
-                .extend(entries.iter().map(|it| (it.dir, changes)));
+            entries.iter().for_each(|it| self.record_sync(it.dir));
         }
         Ok(result)
     }
@@ -233,12 +257,24 @@ impl Tree<'_> {
         if self.is_dir(id) || self.id_at(to).is_some() {
             return Ok(());
         }
-        self.change_entries(
+        let count_links =
+            |tree: &Self| tree.read(excuses, app.host(), || app.stat(&from.absolute()));
+        let before = count_links(self)?.nlink;
+        let outcome = self.change_entries(
             excuses,
             (app, &[to]),
             |state| _ = state.entries.insert(to.key(), id),
             || app.link(&from.absolute(), &to.absolute()),
-        )
+        );
+        if outcome == Err(Setback::NoSpace) {
+            let after = count_links(self).map_or(before, |it| it.nlink);
+            assert!(
+                after <= before || excuses.has_pauses(),
+                "a refused link of {} is counted",
+                from.path
+            );
+        }
+        outcome
     }
 
     fn rename(
@@ -377,7 +413,7 @@ impl Tree<'_> {
         let (dir, _) = path.rsplit_once('/').expect("the path is absolute");
         // After a power loss, the path may lead to another directory.
         self.read(excuses, app.host(), || app.fsync_dir(dir))?;
-        self.synced.insert(entry.dir, self.changes());
+        self.record_sync(entry.dir);
         Ok(())
     }
 
@@ -418,12 +454,7 @@ impl Tree<'_> {
                 self.descriptors[at].is_unnamed = false;
             }
             0 => self.close(excuses, at)?,
-            1 | 2 => {
-                // A successful fsync counts even if a power loss has come in between.
-                self.call(excuses, host, || file.fsync())?;
-                self.synced.insert(id, self.changes());
-                self.buffered.remove(&(id, host));
-            }
+            1 | 2 => self.sync_file(excuses, at)?,
             3 | 4 => {
                 let seen = self.read(excuses, host, || file.read())?;
                 let expected = &self.state().inode(id).data;
@@ -439,7 +470,17 @@ impl Tree<'_> {
         Ok(())
     }
 
-    /// Changes the data of the open file number `at`.
+    fn sync_file(&mut self, excuses: &Excuses, at: usize) -> Result<(), Setback> {
+        let Descriptor { file, id, .. } = &self.descriptors[at];
+        let (id, host) = (*id, file.app.host());
+        // A successful fsync counts even if a power loss has come in between.
+        self.call(excuses, host, || file.fsync())?;
+        self.record_sync(id);
+        self.buffered.remove(&(id, host));
+        Ok(())
+    }
+
+    /// Changes the data of the open file number `at`, and perhaps syncs it.
     fn write(&mut self, excuses: &Excuses, at: usize) -> Result<(), Setback> {
         let (id, app) = (
             self.descriptors[at].id,
@@ -472,6 +513,9 @@ impl Tree<'_> {
             _ => file.write(offset, &bytes),
         })?;
         self.acknowledge();
-        Ok(())
+        match self.random.percent(20) {
+            true => self.sync_file(excuses, at),
+            false => Ok(()),
+        }
     }
 }

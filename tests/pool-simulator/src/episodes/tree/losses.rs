@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use super::{Target, Tree};
 use crate::episodes::excuses::Losses;
 use crate::episodes::model::{Id, Inode, Seen, State};
+use crate::workload::check_mix;
 
 impl Tree<'_> {
     /// Returns a path below the root and what is wrong there, if `seen` has lost too much.
@@ -42,7 +43,10 @@ impl Tree<'_> {
             _ => None,
         };
         check_attributes(&seen.inode, &versions, misdirected)?;
-        check_data(&seen.inode.data, &versions)?;
+        check_mix(
+            &seen.inode.data,
+            &Vec::from_iter(versions.iter().map(|it| &it.data[..])),
+        )?;
         let known = states.iter().flat_map(|it| it.children(id)).map(|it| it.0);
         for name in BTreeSet::from_iter(known.chain(seen.entries.keys())) {
             let is_target = matches!(&self.last_target, Target::Names(it) if it.contains(name));
@@ -108,23 +112,4 @@ fn check_attributes(
     is_known
         .then_some(())
         .ok_or_else(|| format!(" has {}, not one of {:?}", seen.describe(), expected()))
-}
-
-fn check_data(seen: &[u8], versions: &[&Inode]) -> Result<(), String> {
-    if versions.iter().any(|it| it.data == seen) {
-        return Ok(());
-    }
-    let sizes = BTreeSet::from_iter(versions.iter().map(|it| it.data.len()));
-    if sizes.first() > Some(&seen.len()) || sizes.last() < Some(&seen.len()) {
-        return Err(format!(" has {} bytes, not one of {sizes:?}", seen.len()));
-    }
-    // A write that is lost beyond the old end leaves a hole.
-    let had = |at: usize| {
-        let mut bytes = versions.iter().map(|it| it.data.get(at).unwrap_or(&0));
-        bytes.any(|it| *it == seen[at])
-    };
-    match (0..seen.len()).find(|at| !had(*at)) {
-        None => Ok(()),
-        Some(at) => Err(format!(" has the byte {} at {at}", seen[at])),
-    }
 }

@@ -125,6 +125,16 @@ pub fn lose_power(path: &Path) {
     announce(mount);
 }
 
+/// Copies the file system at `path`, block by block. Returns the function that copies it back. No file may be open at either time.
+pub fn copy(path: &Path) -> impl FnOnce() + use<> {
+    let mount = node_at(path).mount;
+    let image = lock().vfs.mounts[mount].live.clone();
+    move || {
+        lock().vfs.mounts[mount].roll_back(image);
+        announce(mount);
+    }
+}
+
 /// Keeps the directories of the file system at `path` from growing beyond `bytes`.
 pub fn limit_directories(path: &Path, bytes: u64) {
     let mount = node_at(path).mount;

@@ -199,6 +199,12 @@ impl FileSystem {
     }
 
     /// No file may be open.
+    pub fn roll_back(&mut self, image: Image) {
+        assert!(self.opens.is_empty(), "a file is open");
+        (self.journal, self.live) = (Journal::of(image.clone()), image);
+        self.free_numbers.clear();
+    }
+
     pub fn lose_power(&mut self, random: &mut Random) {
         assert!(self.opens.is_empty(), "a file is open");
         self.live = self.journal.lose_power(random);

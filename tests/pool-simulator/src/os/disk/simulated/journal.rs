@@ -57,6 +57,14 @@ pub struct Journal {
 }
 
 impl Journal {
+    /// Returns the journal of a file system that is `durable` as it is.
+    pub fn of(durable: Image) -> Journal {
+        Journal {
+            durable,
+            ..Journal::default()
+        }
+    }
+
     fn end(&self) -> u64 {
         self.committed + self.records.len() as u64
     }

@@ -1,0 +1,52 @@
+//! How long calls may wait, by the table "Availability" of `docs/promises.md`.
+
+use std::sync::Mutex;
+use std::time::Duration;
+
+use crate::os::Host;
+use crate::os::scheduler::now;
+
+/// A call may wait this long without a fault: for a lease, a handover or a migration.
+const ORDINARY: Duration = Duration::from_millis(1_500);
+/// The promised pause if a brickd is killed, even the registry's leader.
+pub const OF_KILL: Duration = Duration::from_secs(2);
+/// The promised pause if a host freezes or is partitioned.
+pub const OF_SILENCE: Duration = Duration::from_secs(10);
+/// The promised delay that a silent client causes to the others.
+pub const OF_LEASE: Duration = Duration::from_millis(550);
+/// Changes of names wait for those in flight, and then all changes wait for the snapshot.
+pub const OF_SNAPSHOT: Duration = Duration::from_millis(2_500);
+/// How long TCP may take to notice the end of a short partition.
+pub const OF_RETRANSMISSION: Duration = Duration::from_secs(2);
+/// With write-behind, a new primary waits this long for the writers of open files.
+pub const OF_HANDOVER: Duration = Duration::from_millis(2_500);
+/// Creates wait this long if the peer that runs `add-brick` fails.
+pub const OF_ABANDONED_EXPANSION: Duration = Duration::from_secs(10);
+/// A pause that has no bound.
+pub const UNBOUNDED: Duration = Duration::from_secs(3_600);
+
+/// The allowed pauses, each with its client, the time at which its cause began, and its length.
+#[derive(Default)]
+pub struct Pauses(Mutex<Vec<(Host, Duration, Duration)>>);
+
+impl Pauses {
+    /// Lets the calls of `clients` wait until `length` from now.
+    pub fn allow(&self, clients: &[Host], length: Duration) {
+        let pauses = Vec::from_iter(clients.iter().map(|it| (*it, now(), length)));
+        self.0.lock().unwrap().extend(pauses);
+    }
+
+    pub fn longest(&self) -> Duration {
+        let all = self.0.lock().unwrap();
+        all.iter().map(|it| it.2).max().unwrap_or_default()
+    }
+
+    /// Returns how long a call of `client` that began at `began` may have taken.
+    pub fn limit(&self, client: Host, began: Duration) -> Duration {
+        let all = self.0.lock().unwrap();
+        let own = all.iter().filter(|it| it.0 == client);
+        let overlaps =
+            own.map(|(_, from, length)| (*from + *length).saturating_sub(began).min(*length));
+        ORDINARY + overlaps.sum::<Duration>()
+    }
+}

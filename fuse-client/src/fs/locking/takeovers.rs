@@ -74,8 +74,10 @@ impl<'a> UntilTakeover<'a> {
 
     /// For a change that a predecessor of this process has begun.
     pub fn inherited(fence: Fence<'a>) -> Self {
-        let takeovers = Some(0);
-        UntilTakeover { fence, takeovers }
+        UntilTakeover {
+            fence,
+            takeovers: Some(0),
+        }
     }
 }
 

@@ -110,3 +110,47 @@ fn a_command_that_has_inherited_a_lost_lock_is_fenced() {
         assert!(!mount.join(format!("late-{name}")).exists());
     }
 }
+
+#[test(guarantee)]
+fn a_container_that_has_run_through_a_long_outage_stays_fenced() {
+    /// No shorter outage counts.
+    const OUTAGE: Duration = Duration::from_secs(9);
+    let cluster = Cluster::one_host();
+    let mount = cluster.mount("client", "gfs01:/v01", "x-mortar.takeover-after=5");
+    let (host, go) = (
+        cluster.host("gfs01"),
+        cluster.scratch_dir("signals").join("go"),
+    );
+    let start_container = |name: &str| {
+        let script = format!(
+            "unshare --pid --fork sh -c 'touch started-{name}; until [ -e {} ]; do sleep 0.05; done; \
+             mkdir {name} 2>&1; true'",
+            go.display()
+        );
+        let container = RunningCommand::start(host.script(mount.path(), &script));
+        wait_until(WITHIN, "it runs", || {
+            mount.join(format!("started-{name}")).exists()
+        });
+        container
+    };
+    let old = start_container("old");
+    host.kill_brickd();
+    std::thread::sleep(OUTAGE);
+    host.start_brickd();
+    let is_refused = |it: std::io::Error| Errno::from_io_error(&it) == Some(Errno::IO);
+    assert!(fs::create_dir(mount.join("of-test")).is_err_and(is_refused));
+    wait_until(WITHIN, "a new process can write", || {
+        host.script(mount.path(), "touch probe")
+            .status()
+            .unwrap()
+            .success()
+    });
+    let new = start_container("new");
+    fs::write(&go, "").unwrap();
+    let [old, new] = [old, new].map(|it| it.finish(WITHIN).combined_output());
+    assert!(old.contains("Input/output error"), "{old}");
+    assert!(
+        !mount.join("old").exists() && mount.join("new").exists(),
+        "{new}"
+    );
+}

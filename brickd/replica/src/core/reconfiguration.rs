@@ -72,8 +72,15 @@ impl Core {
     /// messages queued during the pause are read before any replica times out.
     fn compensate_for_pause(&mut self, now_ms: u64) {
         if now_ms >= self.ticked_ms + PAUSE_MS {
-            self.restart_liveness_timeouts(now_ms);
-            self.extend_deadlines(now_ms - self.ticked_ms);
+            let paused_ms = now_ms - self.ticked_ms;
+            // An overloaded host pauses again and again, and would never finish a restarted timeout.
+            let is_short = paused_ms < self.timing.ping_timeout_ms
+                && !mortar_sys::is_planted("restart-timeouts-after-any-pause");
+            match is_short && !self.is_two_voter_pair() {
+                true => self.postpone_liveness_timeouts(paused_ms, now_ms),
+                false => self.restart_liveness_timeouts(now_ms),
+            }
+            self.extend_deadlines(paused_ms);
         }
         self.ticked_ms = now_ms;
     }
@@ -106,10 +113,16 @@ impl Core {
     /// Restarts the liveness timeouts of all other replicas, and marks their reported states as
     /// stale.
     pub(super) fn restart_liveness_timeouts(&mut self, now_ms: u64) {
-        self.last_heartbeat_ms = now_ms;
+        self.postpone_liveness_timeouts(now_ms, now_ms);
+    }
+
+    /// Like [`Core::restart_liveness_timeouts`], but by at most `delay_ms`.
+    fn postpone_liveness_timeouts(&mut self, delay_ms: u64, now_ms: u64) {
+        let postpone = |since_ms: &mut u64| *since_ms = (*since_ms + delay_ms).min(now_ms);
+        postpone(&mut self.last_heartbeat_ms);
         for link in self.links.values_mut() {
-            link.heard_ms = now_ms;
-            link.down_ms = now_ms;
+            postpone(&mut link.heard_ms);
+            postpone(&mut link.down_ms);
         }
         for reported in self.states.values_mut() {
             reported.at_ms = 0;

@@ -15,6 +15,7 @@ use crate::random::Random;
 use crate::world::World;
 
 scenarios! {
+    an_overloaded_backup_takes_over_in_time { parts: &[Part::Witness] }
     a_distant_witness_completes_the_quorum { peers: 2 }
     the_failure_of_any_host_is_a_bounded_pause { parts: &[QUICK_FAILBACK] }
     the_failure_of_any_host_is_a_bounded_pause as without_a_witness { peers: 2, parts: &[QUICK_FAILBACK] }
@@ -299,4 +300,17 @@ fn a_primary_that_is_isolated_and_killed_is_a_bounded_pause(world: &World, rando
         sleep(OUTAGE - downtime);
     });
     pool.wait_healed();
+}
+
+/// The backup gets no CPU for more than a second, in every four.
+fn an_overloaded_backup_takes_over_in_time(world: &World, _: &mut Random) {
+    let [primary, backup] = [0, 1].map(|it| world.pool.replicas_of(0)[it].host);
+    let pause = longest_pause(world, || {
+        let _cut = crate::faults::isolate(primary);
+        for _ in 0..4 {
+            sleep(Duration::from_millis(2_800));
+            ServerFault::Freeze.run(&world.pool, backup, Duration::from_millis(1_200));
+        }
+    });
+    assert!(pause.as_secs() < 10, "a write paused for {pause:?}");
 }

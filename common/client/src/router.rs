@@ -267,6 +267,10 @@ impl Router {
         if let Some(session) = self.existing_session(set) {
             return Ok(session);
         }
+        // The new set may have replaced all others during an outage.
+        self.sessions()
+            .iter()
+            .for_each(|it| it.report_last_outage());
         let mut sessions = self.sessions.write();
         if let Some(session) = sessions.get(&set) {
             return Ok(session.clone());

@@ -50,6 +50,8 @@ pub use request::{Call, CallReply, Idempotency, Precondition, RECHECK_AFTER_MS};
 pub use restart::Lineage;
 pub use wait_policy::{WaitPolicy, caller_is_dying, has_pending_signal, is_unmounting};
 
+/// No shorter outage is reported. This is the default timeout of a session, and exceeds the interval of its heartbeats.
+const OUTAGE_MIN: Duration = Duration::from_secs(8);
 /// How long a new mount waits for a serving brick.
 pub const INITIAL_OPEN_TIMEOUT: Duration = Duration::from_secs(20);
 /// A replica set is considered down when its primary has not replied for this long.
@@ -128,6 +130,7 @@ pub struct Session {
     owes_cancellation: AtomicBool,
     /// Set when the client learns that the replica set has been removed.
     was_down_at_removal: OnceLock<bool>,
+    has_reported_last_outage: OnceLock<()>,
 }
 
 /// Counts how many times a replica set may have lost unsynced writes.
@@ -278,6 +281,7 @@ impl Session {
             is_turned_away: AtomicBool::new(false),
             owes_cancellation: AtomicBool::new(false),
             was_down_at_removal: OnceLock::new(),
+            has_reported_last_outage: OnceLock::new(),
         }
     }
 
@@ -365,8 +369,6 @@ impl Session {
     /// Notes the `clock` of `brick`, and reports the present outage if a session can time out in it. Returns whether it has.
     /// This must precede every change, and every confirmation of a primary.
     fn report_outage(&self, brick: BrickId, clock: BrickClock) -> bool {
-        /// The shortest timeout of a session.
-        const OUTAGE_MIN: Duration = Duration::from_secs(8);
         if self.on_timeout.get().is_none() || mortar_sys::is_planted("time-outages-at-the-primary")
         {
             return false;
@@ -376,6 +378,19 @@ impl Session {
             self.report_timeout(Some(outage));
         }
         outage >= OUTAGE_MIN
+    }
+
+    /// If the replica set has been removed, reports once for how long it had not served this mount. No brick will end that outage.
+    pub(crate) fn report_last_outage(&self) {
+        if self.view.is_retired(self.set) && !mortar_sys::is_planted("forget-outage-of-removed-set")
+        {
+            self.has_reported_last_outage.get_or_init(|| {
+                let outage = self.route.end_outage();
+                if outage >= OUTAGE_MIN {
+                    self.report_timeout(Some(outage));
+                }
+            });
+        }
     }
 
     fn report_timeout(&self, outage: Option<Duration>) {
@@ -419,6 +434,7 @@ impl Session {
     /// Records that the replica set has been removed. It cannot report that it had evicted this mount.
     fn record_removal(&self) {
         self.was_down_at_removal.get_or_init(|| self.is_down());
+        self.report_last_outage();
         self.mount
             .open_table
             .suspect_lock_holders(|it| it == self.set);

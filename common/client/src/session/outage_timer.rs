@@ -49,9 +49,11 @@ impl OutageTimer {
         }
     }
 
-    /// Returns the longest time that any clock shows.
-    pub fn elapsed(&self, now_ms: u64) -> Duration {
-        let gained_ms = self.clocks.iter().map(|it| it.2).max().unwrap_or(0);
+    /// Returns the time by this host's clock or by that of `brick`, whichever is longer. Another brick's clock may
+    /// jump while the primary serves, as when it moves to another host.
+    pub fn elapsed(&self, brick: Option<BrickId>, now_ms: u64) -> Duration {
+        let clock = self.clocks.iter().find(|it| Some(it.0) == brick);
+        let gained_ms = clock.map_or(0, |it| it.2);
         Duration::from_millis(
             now_ms
                 .saturating_sub(self.served_ms)
@@ -68,6 +70,8 @@ impl OutageTimer {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const BRICK: Option<BrickId> = Some(BrickId(1));
 
     /// Returns a timer that was reset at 1 s, when the brick's clock showed 500 s, and that has had these readings since.
     fn after(readings: &[(u64, u64)]) -> OutageTimer {
@@ -89,15 +93,21 @@ mod tests {
     #[test]
     fn the_clock_of_a_brick_shows_a_pause_of_this_host() {
         let mut timer = after(&[(2, 545), (1, 500), (3, 546)]);
-        assert_eq!(timer.elapsed(3_000).as_secs(), 46);
+        assert_eq!(timer.elapsed(BRICK, 3_000).as_secs(), 46);
+        assert_eq!(timer.elapsed(Some(BrickId(2)), 3_000).as_secs(), 2);
         assert!(!timer.has_lost_clock());
         timer.reset(3_000);
-        assert_eq!(timer.elapsed(4_000).as_secs(), 1);
+        assert_eq!(timer.elapsed(BRICK, 4_000).as_secs(), 1);
     }
 
     #[test]
     fn a_late_reply_counts_once() {
-        assert_eq!(after(&[(20, 501), (21, 520)]).elapsed(21_000).as_secs(), 20);
+        assert_eq!(
+            after(&[(20, 501), (21, 520)])
+                .elapsed(BRICK, 21_000)
+                .as_secs(),
+            20
+        );
     }
 
     #[test]

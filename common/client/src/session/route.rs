@@ -270,7 +270,14 @@ impl Route {
     pub(super) fn time_outage(&self, brick: BrickId, clock: BrickClock) -> Duration {
         let mut state = self.lock();
         state.outage.record(brick, clock);
-        state.outage.elapsed(mortar_sys::now_ms())
+        state.outage.elapsed(Some(brick), mortar_sys::now_ms())
+    }
+
+    /// Returns for how long no primary has been confirmed. A successor of this process does not count on.
+    pub(super) fn end_outage(&self) -> Duration {
+        let mut state = self.lock();
+        state.served.update(|it| it.time_ms = None);
+        state.outage.elapsed(None, mortar_sys::now_ms())
     }
 
     /// Returns whether [`Route::time_outage`] may have missed a pause of this host.

@@ -307,6 +307,7 @@ impl Fs {
             prefetched,
         );
         let handle = self.handles.add_file(file, attrs.size);
+        self.fence_late_open(caller, handle);
         OpenOutcome {
             handle,
             pages,

@@ -254,6 +254,7 @@ impl Fs {
         if !is_plain
             || !is_dirty()
             || self.is_under_service_lock(caller)
+            || self.check_not_replaced(caller).is_err()
             || !self.buffer(caller, gfid, Change::Attributes(set))?
         {
             return Ok(None);

@@ -89,7 +89,6 @@ impl Precondition for Fence<'_> {
             }
             NeededLocks::OfProcess(_) => {
                 self.fs.change_logs.check()?;
-                self.fs.check_not_replaced(self.caller)?;
                 self.fs.check_process_locks(self.caller, self.caller.pid)
             }
         }

@@ -53,6 +53,24 @@ fn is_nested(status: &str) -> bool {
     numbers.is_some_and(|it| it.split_whitespace().count() > 1)
 }
 
+/// Returns the process that has the number 1 in the PID namespace of `process`.
+pub(super) fn init_of_namespace(process: u32) -> Option<u32> {
+    let namespace_of = |it: u32| std::fs::read_link(format!("/proc/{it}/ns/pid")).ok();
+    let is_init = |it: &u32| {
+        let text = mortar_sys::status_of_thread(*it).unwrap_or_default();
+        let numbers = text.lines().find_map(|it| it.strip_prefix("NSpid:"));
+        numbers.and_then(|it| it.split_whitespace().last()) == Some("1")
+    };
+    if is_init(&process) {
+        return Some(process);
+    }
+    let namespace = namespace_of(process)?;
+    let entries = std::fs::read_dir("/proc").ok()?.flatten();
+    let all = entries.filter_map(|it| it.file_name().to_str()?.parse().ok());
+    all.filter(is_init)
+        .find(|it| namespace_of(*it).as_ref() == Some(&namespace))
+}
+
 /// Returns how many descriptors of the inode `ino` the `thread` has. Linux shows them from 5.14 on.
 pub(super) fn count_descriptors(thread: u32, ino: u64) -> usize {
     let line = format!("ino:\t{ino}");

@@ -14,12 +14,12 @@ use mortar_proto::data::{Caller, ClaimRef};
 use mortar_proto::mount::Takeover;
 use mortar_sys::Mutex;
 
-use super::lock_fence::Fence;
-use super::processes::started_after;
+use super::lock_fence::{Fence, NeededLocks};
+use super::processes::{init_of_namespace, started_after};
 use crate::fs::{Fs, FsResult};
 
-/// The sessions of a mount report one outage several times, within this time.
-const REPORTS_MS: u64 = 5_000;
+/// Each session of a mount reports an outage on its own. A report that comes this much later counts as a new outage.
+const SAME_OUTAGE_MAX: Duration = Duration::from_secs(10);
 
 /// The takeovers that a mount has assumed.
 #[derive(Debug)]
@@ -30,6 +30,8 @@ pub(in crate::fs) struct Takeovers {
     last_ms: AtomicU64,
     /// Keeps that time for the successors of this process.
     record: Mutex<Record>,
+    /// The last argument of [`Takeovers::init_of`], and its result.
+    last_init: Mutex<(u32, u32)>,
 }
 
 impl Takeovers {
@@ -38,6 +40,7 @@ impl Takeovers {
         let mut last = store.inherit::<Takeover>().next();
         Takeovers {
             count: AtomicU64::new(0),
+            last_init: Mutex::default(),
             last_ms: AtomicU64::new(last.as_ref().map_or(0, |it| it.assumed_ms)),
             record: Mutex::new(last.as_mut().map_or(store.empty(), Kept::take_record)),
         }
@@ -47,14 +50,27 @@ impl Takeovers {
         self.count.load(Ordering::SeqCst)
     }
 
-    /// Returns whether this is the first report of an outage.
-    fn add(&self) -> bool {
-        let mut record = self.record.lock();
-        let assumed_ms = mortar_sys::now_ms();
+    /// Records a takeover. Returns `false` if the last one was assumed less than `same_outage` ago, and stays the last.
+    fn add(&self, record: &mut Record, same_outage: Duration) -> bool {
+        let (assumed_ms, last_ms) = (mortar_sys::now_ms(), self.last_ms.load(Ordering::SeqCst));
+        if last_ms != 0 && Duration::from_millis(assumed_ms.saturating_sub(last_ms)) < same_outage {
+            return false;
+        }
         record.set(&Takeover { assumed_ms });
-        let previous_ms = self.last_ms.swap(assumed_ms, Ordering::SeqCst);
+        self.last_ms.store(assumed_ms, Ordering::SeqCst);
         self.count.fetch_add(1, Ordering::SeqCst);
-        previous_ms == 0 || previous_ms + REPORTS_MS < assumed_ms
+        true
+    }
+
+    /// Returns the first process of the container of `process`. That need not be its ancestor, as after `kubectl exec`.
+    fn init_of(&self, process: u32) -> u32 {
+        let cached = *self.last_init.lock();
+        let init = match cached {
+            (of, init) if of == process => init,
+            _ => init_of_namespace(process).unwrap_or(process),
+        };
+        *self.last_init.lock() = (process, init);
+        init
     }
 }
 
@@ -84,6 +100,12 @@ impl<'a> UntilTakeover<'a> {
 impl Precondition for UntilTakeover<'_> {
     fn check(&self) -> FsResult<()> {
         self.fence.check()?;
+        // A descriptor is fenced as such. Its user may be a kernel thread, as for a loop device.
+        if let NeededLocks::OfProcess(files) = self.fence.needs
+            && !files.iter().any(|it| it.is_writable)
+        {
+            self.fence.fs.check_not_replaced(self.fence.caller)?;
+        }
         match self.takeovers {
             Some(before) if before != self.fence.fs.takeovers.count() => Err(FsError::Io),
             Some(_) | None => Ok(()),
@@ -105,26 +127,45 @@ impl Fs {
     ///
     /// Its system call may have been blocked in a lookup, or in the kernel behind another call. FUSE does not show
     /// that. And a replaced program runs until its orchestrator stops it, which may take any time.
-    pub(super) fn check_not_replaced(&self, caller: Caller) -> FsResult<()> {
+    pub(in crate::fs) fn check_not_replaced(&self, caller: Caller) -> FsResult<()> {
         let takeover_ms = self.takeovers.last_ms.load(Ordering::SeqCst);
         if takeover_ms == 0 || mortar_sys::is_planted("fence-only-blocked-requests") {
             return Ok(());
         }
         let origin = self.origin_of(caller);
-        let oldest = origin.container.unwrap_or(origin.process);
+        let oldest = origin
+            .container
+            .map_or(origin.process, |it| self.takeovers.init_of(it));
         let is_new =
             self.callers.are_visible() && started_after(oldest, Duration::from_millis(takeover_ms));
         is_new.then_some(()).ok_or(FsError::Io)
     }
 
+    /// Fences the new `handle` if its open was blocked during a takeover. Its mapping could overwrite the successor's data.
+    pub(in crate::fs) fn fence_late_open(&self, caller: Caller, handle: u64) {
+        if self.settings.takeover_after.is_some()
+            && let Ok(file) = self.handles.file(handle)
+            && file.is_writable
+            && self.check_not_replaced(caller).is_err()
+            && !mortar_sys::is_planted("trust-late-opens")
+        {
+            let suspects = self.router.open_table().suspects();
+            suspects.fence_handle(handle, &file.locks_lost);
+        }
+    }
+
     /// Fences the present writers after an `outage` that is long enough for a takeover,
     /// or whose length is unknown.
     pub(in crate::fs) fn fence_after_outage(&self, outage: Option<Duration>) {
-        let is_short = |limit| outage.is_some_and(|it| it < limit);
-        if self.settings.takeover_after.is_none_or(is_short) {
+        let limit = self.settings.takeover_after;
+        let Some(limit) = limit.filter(|limit| outage.is_none_or(|it| it >= *limit)) else {
+            return;
+        };
+        // A second report of the outage must not return before the first has fenced.
+        let mut record = self.takeovers.record.lock();
+        if !self.takeovers.add(&mut record, limit.min(SAME_OUTAGE_MAX)) {
             return;
         }
-        let is_news = self.takeovers.add();
         let suspects = self.router.open_table().suspects();
         suspects.record_loss();
         let mut files = self.handles.all_files();
@@ -132,9 +173,6 @@ impl Fs {
         for file in &files {
             suspects.fence_handle(file.record.number(), &file.locks_lost);
             self.invalidate_after_lock_loss(&[file.gfid]);
-        }
-        if !is_news {
-            return;
         }
         tracing::warn!(
             "this mount was cut off for {}, so another host may have taken over (x-mortar.takeover-after). \

@@ -40,6 +40,9 @@ scenarios! {
     a_late_write_is_confirmed_while_its_lock_is_held { sets: 2, replicas: 1, parts: &[SPREAD] }
     an_outage_counts_across_a_restart_of_the_client { mount_options: "x-mortar.takeover-after=30" }
     a_long_outage_fences_the_writers_of_a_replaceable_mount { mount_options: "x-mortar.takeover-after=30" }
+    an_outage_counts_across_a_replacement_of_all_sets { mount_options: "x-mortar.takeover-after=30" }
+    an_open_that_blocks_during_a_takeover_is_fenced { mount_options: "x-mortar.takeover-after=10,entry-timeout=90,attribute-timeout=90" }
+    a_new_program_survives_the_return_of_a_second_set { sets: 2, replicas: 1, parts: &[SPREAD], mount_options: "x-mortar.takeover-after=30" }
     a_replaced_program_stays_fenced { mount_options: "x-mortar.takeover-after=30" }
     an_outage_that_only_the_replicas_can_time_counts { mount_options: "x-mortar.takeover-after=30" }
     a_call_that_blocks_in_its_lookup_is_fenced { mount_options: "x-mortar.takeover-after=30" }
@@ -365,6 +368,55 @@ fn a_long_outage_fences_the_writers_of_a_replaceable_mount(world: &World, _: &mu
     drop((mapped, log));
     sleep(SECOND);
     app.fork().store(paths[1], b"restarted").unwrap();
+}
+
+fn an_outage_counts_across_a_replacement_of_all_sets(world: &World, _: &mut Random) {
+    let [app, other, _] = world.apps();
+    let cut = isolate(CLIENTS[0]);
+    world
+        .pool
+        .run(&format!("add-brick v {} force", world.pool.new_set(1, 2)));
+    world.remove_set(0);
+    sleep(3 * OUTAGE);
+    other.store("/top/state", b"new").unwrap();
+    drop(cut);
+    assert_fails(app.store("/top/state", b"old"), FsError::Io);
+    assert_eq!(other.load("/top/state").unwrap(), b"new");
+    sleep(SECOND);
+}
+
+/// A failover restarts the primary's count, so the session never times out.
+fn an_open_that_blocks_during_a_takeover_is_fenced(world: &World, _: &mut Random) {
+    let [app, other, _] = world.apps();
+    app.store("/top/state", b"old").unwrap();
+    app.load("/top/state").unwrap();
+    let cut = isolate(CLIENTS[0]);
+    let outage = || {
+        sleep(6 * SECOND);
+        world.pool.kill_and_restart(world.pool.primary_of(0));
+        sleep(5 * SECOND);
+        open(&other, "/top/state").write(0, b"new").unwrap();
+        drop(cut);
+    };
+    let late = during(|| app.open("/top/state", O_RDWR), outage);
+    let stored = late.and_then(|it| {
+        it.store(0, b'O')
+            .and_then(|()| it.write_back(0, Duration::ZERO))
+    });
+    assert_eq!(other.load("/top/state").unwrap(), b"new");
+    assert!(stored.is_err());
+    sleep(SECOND);
+}
+
+fn a_new_program_survives_the_return_of_a_second_set(world: &World, _: &mut Random) {
+    let ([app, ..], (first, second)) = (world.apps(), files_in_two_sets(world));
+    let [early, late] = [0, 1].map(|it| both_ways(CLIENTS[0], &[world.pool.primary_of(it)]));
+    sleep(3 * OUTAGE);
+    drop(early);
+    let file = eventually("a new program writes", || app.fork().open(&first, O_RDWR));
+    drop(late);
+    file.app.load(&second).unwrap();
+    file.write(0, b"new").unwrap();
 }
 
 fn a_replaced_program_stays_fenced(world: &World, _: &mut Random) {

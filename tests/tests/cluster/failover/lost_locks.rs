@@ -123,7 +123,7 @@ fn a_container_that_has_run_through_a_long_outage_stays_fenced() {
     );
     let start_container = |name: &str| {
         let script = format!(
-            "unshare --pid --fork sh -c 'touch started-{name}; until [ -e {} ]; do sleep 0.05; done; \
+            "unshare --pid --fork sh -c 'read pid _ </proc/self/stat; echo $pid >started-{name}; until [ -e {} ]; do sleep 0.05; done; \
              mkdir {name} 2>&1; true'",
             go.display()
         );
@@ -146,6 +146,12 @@ fn a_container_that_has_run_through_a_long_outage_stays_fenced() {
             .success()
     });
     let new = start_container("new");
+    // As `kubectl exec` does.
+    let script = "nsenter --pid --target $(cat started-old) mkdir entered 2>&1";
+    let entered = RunningCommand::start(host.script(mount.path(), script))
+        .finish(WITHIN)
+        .combined_output();
+    assert!(entered.contains("Input/output error"), "{entered}");
     fs::write(&go, "").unwrap();
     let [old, new] = [old, new].map(|it| it.finish(WITHIN).combined_output());
     assert!(old.contains("Input/output error"), "{old}");

@@ -174,6 +174,7 @@ impl Fs {
             suspects.fence_handle(file.record.number(), &file.locks_lost);
             self.invalidate_after_lock_loss(&[file.gfid]);
         }
+        drop(record);
         tracing::warn!(
             "this mount was cut off for {}, so another host may have taken over (x-mortar.takeover-after). \
              All changes of the programs that are running fail with EIO, and so do {} descriptors that are \

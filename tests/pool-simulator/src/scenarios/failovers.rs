@@ -9,6 +9,7 @@ use crate::faults::{ServerFault, both_ways};
 use crate::os::Host;
 use crate::os::network::{Cut, address_of};
 use crate::os::scheduler::{now, sleep};
+use crate::pauses;
 use crate::plan::{CLIENTS, PEERS, Part, WRITE_BEHIND};
 use crate::pool::eventually;
 use crate::random::Random;
@@ -35,6 +36,7 @@ const OUTAGE: Duration = Duration::from_secs(11);
 
 /// Injects `fault` for the time `lasts`, and waits for the heal and the failback.
 fn fail_and_recover(world: &World, host: Host, fault: ServerFault, lasts: Duration) {
+    world.checker.pauses.allow(&CLIENTS, fault.pause());
     fault.run(&world.pool, host, lasts);
     sleep(Duration::from_secs(1));
     world.pool.wait_healed();
@@ -143,6 +145,7 @@ fn no_partition_of_three_peers_causes_a_split_brain(world: &World, random: &mut 
                     (PEERS[a], CLIENTS[b]),
                 ]
             }));
+            world.checker.pauses.allow(&CLIENTS, pauses::OF_SILENCE);
             // Long enough for a failover, but not for the eviction of a client.
             sleep(Duration::from_millis(4_500));
             drop(cut);

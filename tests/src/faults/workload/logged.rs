@@ -126,18 +126,26 @@ impl Series {
     }
 }
 
+impl Logged {
+    fn begin(&mut self, context: &WorkerContext, root: &MountRoot) -> Option<Series> {
+        self.begun += 1;
+        let name = format!("logged{}-{}", context.client.id.0, self.begun);
+        let mut series = None;
+        context.run(Op::Other("begin a series of files"), || {
+            series = Some(Series::begin(
+                root,
+                Path::new(&context.directory).join(name),
+            )?);
+            Ok(OpResult::Done)
+        });
+        series
+    }
+}
+
 impl Workload for Logged {
     fn step(&mut self, context: &mut WorkerContext, root: &MountRoot) {
         let Some(series) = &mut self.series else {
-            self.begun += 1;
-            let name = format!("logged{}-{}", context.client.id.0, self.begun);
-            context.run(Op::Other("begin a series of files"), || {
-                self.series = Some(Series::begin(
-                    root,
-                    Path::new(&context.directory).join(name),
-                )?);
-                Ok(OpResult::Done)
-            });
+            self.series = self.begin(context, root);
             return;
         };
         let is_replaced = series.generation != root.generation;
@@ -151,10 +159,14 @@ impl Workload for Logged {
                 series.sync(context);
             }
         } else if (is_replaced || series.sync(context)) && series.verify(context, root) {
-            context.run(Op::Other("remove the numbered files"), || {
-                fs::remove_dir_all(root.path.join(&series.path)).map(|()| OpResult::Done)
-            });
-            self.series = None;
+            // The next series begins first, so that a kill of the client always meets one.
+            let ended = root.path.join(&series.path);
+            if let Some(next) = self.begin(context, root) {
+                self.series = Some(next);
+                context.run(Op::Other("remove the numbered files"), || {
+                    fs::remove_dir_all(&ended).map(|()| OpResult::Done)
+                });
+            }
         }
     }
 }

@@ -13,12 +13,16 @@ use super::reader_progress::{Progress, Sample};
 
 /// Maximum number of threads that are remembered for one file. The least recent one is forgotten.
 const READERS_MAX: usize = 256;
-/// Maximum wait for threads that get no CPU time, and the time for which a thread is remembered.
-const READER_WAIT_MAX: Duration = Duration::from_secs(1);
-const READER_POLL_INTERVAL: Duration = Duration::from_micros(20);
+/// A thread that has run is forgotten this long after its last request.
+const READER_MEMORY: Duration = Duration::from_secs(1);
+/// Maximum wait for threads that get no CPU time. A pause of the whole machine does not count.
+const READER_WAIT_MAX: Duration = Duration::from_secs(30);
+/// Each poll may preempt the thread that it waits for, so the interval doubles within these limits.
+const READER_POLL_INTERVAL_MIN: Duration = Duration::from_micros(20);
+const READER_POLL_INTERVAL_MAX: Duration = Duration::from_millis(4);
 
-/// Maximum time for which a [`ReadGate`] delays a request.
-const GATE_WAIT_MAX: Duration = READER_WAIT_MAX.saturating_mul(2);
+/// Maximum wait for a notification that raises the size. The waiter may hold a page that it needs.
+const RAISE_WAIT_MAX: Duration = Duration::from_secs(1);
 const GATE_POLL_INTERVAL: Duration = Duration::from_micros(100);
 
 /// The state of one open file, shared by its handles.
@@ -31,6 +35,8 @@ pub struct LastPage {
 #[derive(Debug, Default)]
 struct State {
     may_be_cached: bool,
+    /// Whether a thread may hold the page. That outlasts an invalidation which raises no size.
+    may_be_held: bool,
     /// Number of READs so far.
     reads: u64,
     has_appends: bool,
@@ -86,11 +92,13 @@ impl LastPage {
     }
 
     fn lock_after_gate(&self, is_raise_blocked: impl Fn() -> bool) -> MutexGuard<'_, State> {
-        let (mut state, mut began) = (self.lock(), None);
-        while state.is_gate_closed
-            && began.get_or_insert_with(mortar_sys::now).elapsed() < GATE_WAIT_MAX
-        {
+        let (mut state, mut waited) = (self.lock(), Duration::ZERO);
+        while state.is_gate_closed && waited < RAISE_WAIT_MAX {
             let raising_to = state.raising_to;
+            // Until then, the wait for the readers has its own bound.
+            if raising_to.is_some() {
+                waited += GATE_POLL_INTERVAL;
+            }
             drop(state);
             let is_raised = raising_to.is_some() && is_raise_blocked();
             state = self.lock();
@@ -159,33 +167,45 @@ impl LastPage {
         let is_raising = |it: &mut State| it.raising_to.is_some();
         drop(
             self.size_raised
-                .wait_timeout_while(self.lock(), READER_WAIT_MAX, is_raising),
+                .wait_timeout_while(self.lock(), RAISE_WAIT_MAX, is_raising),
         );
     }
 
-    /// Returns whether the page may have been cached since the last call. If so, the caller must
-    /// invalidate it.
+    /// Returns whether the page may have been cached since the last call, or may still be held. If so, the
+    /// caller must invalidate it, and wait for its readers before the size grows.
     pub fn take_cached(&self) -> bool {
-        std::mem::take(&mut self.lock().may_be_cached)
+        let mut state = self.lock();
+        std::mem::take(&mut state.may_be_cached) || state.may_be_held
     }
 
     /// Blocks until no thread can return the padding of a page that has just been invalidated.
     pub fn wait_for_readers(&self) {
-        let began = mortar_sys::now();
-        let readers = self.lock().readers.clone();
+        self.wait_for_readers_by(Sample::if_runnable);
+    }
+
+    fn wait_for_readers_by(&self, sample_of: impl Fn(u32) -> Option<Sample>) {
+        let (began, mut waited) = (mortar_sys::now(), Duration::ZERO);
+        let readers = {
+            let mut state = self.lock();
+            state.may_be_held = false;
+            state.readers.clone()
+        };
         for (thread, asked_at) in readers {
             let has_asked_again = || !self.lock().readers.contains(&(thread, asked_at));
             let mut progress = Progress::default();
-            while Sample::if_runnable(thread).is_some_and(|it| !progress.is_proved_by(it))
+            let mut interval = READER_POLL_INTERVAL_MIN;
+            while sample_of(thread).is_some_and(|it| !progress.is_proved_by(it))
                 && !has_asked_again()
-                && began.elapsed() < READER_WAIT_MAX
+                && waited < READER_WAIT_MAX
             {
-                mortar_sys::sleep(READER_POLL_INTERVAL);
+                mortar_sys::sleep(interval);
+                waited += interval;
+                interval = READER_POLL_INTERVAL_MAX.min(2 * interval);
             }
         }
         self.lock()
             .readers
-            .retain(|it| began < it.1 + READER_WAIT_MAX);
+            .retain(|it| began < it.1 + READER_MEMORY);
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -196,10 +216,43 @@ impl LastPage {
 impl State {
     fn record_reader(&mut self, thread: u32) {
         self.may_be_cached |= self.reads > 0;
+        self.may_be_held |= self.reads > 0;
         self.readers.retain(|it| it.0 != thread);
         if self.readers.len() == READERS_MAX {
             self.readers.pop_front();
         }
         self.readers.push_back((thread, mortar_sys::now()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    /// An append raises no size if a reply has already reported another mount's later append.
+    #[test]
+    fn appends_wait_for_a_reader_until_one_has_raised_the_size() {
+        let page = LastPage::default();
+        page.record_read(7, || false);
+        assert!(page.take_cached());
+        assert!(page.take_cached(), "nobody has waited for the reader");
+        page.wait_for_readers_by(|_| None);
+        assert!(!page.take_cached());
+    }
+
+    #[test]
+    fn a_pause_of_the_machine_does_not_end_the_wait_for_a_reader() {
+        let (page, samples) = (LastPage::default(), Cell::new(0));
+        page.record_size_query(7);
+        let preempted = Sample::if_runnable(rustix::thread::gettid().as_raw_pid() as u32);
+        page.wait_for_readers_by(|_| {
+            if samples.replace(samples.get() + 1) == 0 {
+                std::thread::sleep(READER_MEMORY);
+            }
+            preempted.filter(|_| samples.get() < 3)
+        });
+        assert_eq!(samples.get(), 3);
     }
 }

@@ -5,8 +5,9 @@
 //! from before. It also includes interrupts, and the time for which a hypervisor has stopped the CPU.
 
 /// A thread that has been charged for this many separate slices has run.
-const SLICES_MIN: u32 = 4;
-const SLICE_NS_MIN: u64 = 100_000;
+const SLICES_MIN: u32 = 8;
+/// This is far more than a context switch takes, even on an emulated CPU.
+const SLICE_NS_MIN: u64 = 2_000_000;
 
 /// The counters of a thread that is running or waits for a CPU.
 #[derive(Clone, Copy)]
@@ -84,10 +85,14 @@ mod tests {
             proved_at(&[(0, Some(7)), (900, Some(7)), (900, Some(7)), (900, Some(8))]),
             Some(3)
         );
-        assert_eq!(
-            proved_at(&[(0, None), (4, Some(1)), (8, None), (12, None), (16, None)]),
-            Some(4)
-        );
+        let ticks = Vec::from_iter((0..20).map(|it| (4 * it, (it == 1).then_some(1))));
+        assert_eq!(proved_at(&ticks), Some(8));
+    }
+
+    #[test]
+    fn a_few_slow_context_switches_are_no_progress() {
+        let switches = Vec::from_iter((0..12).map(|it| (it, Some(7))));
+        assert_eq!(proved_at(&switches), None);
     }
 
     #[test]

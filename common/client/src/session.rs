@@ -128,6 +128,8 @@ pub struct Session {
     is_turned_away: AtomicBool,
     /// Whether the primary may still work on a change whose caller has given up.
     owes_cancellation: AtomicBool,
+    /// The latest deadline of such a change. No primary orders it after that.
+    abandoned_until_ms: AtomicU64,
     /// Set when the client learns that the replica set has been removed.
     was_down_at_removal: OnceLock<bool>,
     has_reported_last_outage: OnceLock<()>,
@@ -280,6 +282,7 @@ impl Session {
             is_denied: AtomicBool::new(false),
             is_turned_away: AtomicBool::new(false),
             owes_cancellation: AtomicBool::new(false),
+            abandoned_until_ms: AtomicU64::new(0),
             was_down_at_removal: OnceLock::new(),
             has_reported_last_outage: OnceLock::new(),
         }
@@ -323,9 +326,14 @@ impl Session {
             && self.liveness().is_overdue(mortar_sys::now_ms())
     }
 
-    /// Keeps the changes whose callers have given up from taking effect later, unless the replica set is
-    /// down. Their connections have been reset, but a primary may have read them before.
+    /// Keeps the changes whose callers have given up from taking effect later. Their connections have been
+    /// reset, but a primary may have read them before. If the replica set is down, waits for their deadlines.
     pub fn cancel_abandoned(&self) {
+        let until_ms = self.abandoned_until_ms.load(Ordering::SeqCst);
+        let left = Duration::from_millis(until_ms.saturating_sub(mortar_sys::now_ms()));
+        if !left.is_zero() {
+            self.send_cancellations(&WaitPolicy::until(mortar_sys::now() + left));
+        }
         self.cancel_abandoned_within(DOWN_AFTER);
     }
 
@@ -338,14 +346,17 @@ impl Session {
     }
 
     fn cancel_abandoned_within(&self, timeout: Duration) {
+        self.send_cancellations(&WaitPolicy::until(mortar_sys::now() + timeout).unless_set_down());
+    }
+
+    fn send_cancellations(&self, waiting: &WaitPolicy) {
         if self.incarnation().to_cancel().is_empty() {
             return;
         }
         // Any request with a slot carries the cancellations.
         let ops = vec![op::Op::Statfs(StatFsOp {}).into()];
         let call = Call::new(Caller::default(), ops, Idempotency::Repeatable);
-        let waiting = WaitPolicy::until(mortar_sys::now() + timeout).unless_set_down();
-        if let Err(error) = self.call_with_policy(call, &waiting) {
+        if let Err(error) = self.call_with_policy(call, waiting) {
             tracing::debug!(%error, "cannot cancel the abandoned requests yet");
         }
     }

@@ -149,6 +149,8 @@ impl Session {
             } else if outcome.is_err() && slot.is_some() {
                 // The change may have been applied.
                 self.lease_cache().reset(now_ms());
+                self.abandoned_until_ms
+                    .fetch_max(attempts.deadline_ms.unwrap_or(0), Ordering::SeqCst);
             }
             match outcome {
                 Ok(SendOutcome::Silent(silences, _)) => {

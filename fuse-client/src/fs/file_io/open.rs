@@ -27,8 +27,6 @@ const PREFETCH_BYTES_MAX: u32 = 64 << 10;
 const EXEC_RELEASE_TIMEOUT: Duration = Duration::from_millis(100);
 /// Interval between checks whether a file is still executing.
 const EXEC_RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// After this time, a change that was sent is past its deadline, or TCP has given it up.
-const ATTEMPT_LIFETIME: Duration = Duration::from_secs(5);
 
 /// The arguments of an open.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -413,18 +411,24 @@ impl Fs {
     }
 
     /// Completes the changes that the locks of `handle` protect, while the fence can still find the handle.
+    ///
+    /// The release ends the locks in any case, and no application waits for it. So `io-timeout` does not apply.
     fn prepare_release(&self, caller: Caller, handle: u64) -> FsResult<()> {
         let file = self.handles.file(handle)?;
         let session = self.session_of(file.gfid)?;
         let mut outcome = Ok(());
         if session.open_state().holds_lock_through(file.gfid, handle) {
-            outcome = self.prepare_unlock(uninterruptible(caller), &session);
+            let prepare = || self.prepare_unlock(uninterruptible(caller), &session);
+            outcome = prepare();
+            while outcome == Err(FsError::TimedOut)
+                && !mortar_sys::is_planted("trust-failed-release")
+            {
+                outcome = prepare();
+            }
         }
-        // Nothing will confirm these locks for the buffers that remain.
-        if outcome.is_err() && !mortar_sys::is_planted("trust-failed-release") {
+        // The mount is ending. Nothing will confirm these locks for the buffers that remain.
+        if outcome.is_err() {
             self.router.open_table().suspects().record_loss();
-            // The close ends the locks, so an attempt that is on its way must expire first.
-            mortar_sys::sleep(ATTEMPT_LIFETIME);
         }
         if file.check_locks().is_err() {
             self.discard_pages_of_holders(caller, handle);

@@ -48,6 +48,7 @@ scenarios! {
     a_call_that_blocks_in_its_lookup_is_fenced { mount_options: "x-mortar.takeover-after=30" }
     an_outage_counts_across_a_restart_of_all_replicas { mount_options: "x-mortar.takeover-after=30" }
     a_replayed_change_is_fenced { mount_options: "x-mortar.takeover-after=30,entry-timeout=90,attribute-timeout=90" }
+    a_write_that_timed_out_does_not_follow_the_unlock { sets: 2, replicas: 1, parts: &[SPREAD], mount_options: "io-timeout=1" }
     a_buffer_does_not_outlive_a_failed_release { sets: 2, replicas: 1, parts: &[SPREAD, Part::VolumeOption(WRITE_BEHIND)], mount_options: "io-timeout=3" }
     a_mapped_page_of_another_file_ends_with_the_lock {}
     a_blocked_truncation_spares_the_file_that_has_been_renamed {}
@@ -493,6 +494,26 @@ fn a_buffer_does_not_outlive_a_failed_release(world: &World, _: &mut Random) {
     sleep(OUTAGE);
     assert_eq!(rival.load(&path).unwrap(), b"old");
     assert!(data.fsync().is_err());
+}
+
+/// The replica set counts as down before the write's deadline has passed.
+fn a_write_that_timed_out_does_not_follow_the_unlock(world: &World, _: &mut Random) {
+    let ([app, rival, _], (lock_path, path)) = (world.apps(), files_in_two_sets(world));
+    let locked = lock(&app, &lock_path, LockKind::LockFlock);
+    let data = open(&app, &path);
+    data.write(0, b"old").unwrap();
+    let primary = world.pool.process(world.pool.primary_of(1));
+    primary.stop();
+    sleep(3 * SECOND);
+    assert_fails(data.write(0, b"new"), FsError::TimedOut);
+    drop(locked.close());
+    let successor = open(&rival, &lock_path);
+    eventually("the lock is free", || {
+        successor.lock_as(LockKind::LockFlock, LockType::LockWrite)
+    });
+    primary.resume();
+    sleep(OUTAGE);
+    assert_eq!(rival.load(&path).unwrap(), b"old");
 }
 
 fn an_outage_counts_across_a_restart_of_all_replicas(world: &World, _: &mut Random) {

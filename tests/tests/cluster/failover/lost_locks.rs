@@ -146,6 +146,14 @@ fn a_container_that_has_run_through_a_long_outage_stays_fenced() {
             .success()
     });
     let new = start_container("new");
+    // Its writes come from kernel threads, which are older than the outage.
+    let script = "truncate -s 1M image && device=$(losetup --find --show image) && \
+                  { echo data | dd of=$device conv=fsync 2>&1; losetup --detach $device; }";
+    let looped = RunningCommand::start(host.script(mount.path(), script))
+        .finish(WITHIN)
+        .combined_output();
+    let image = fs::read(mount.join("image")).unwrap();
+    assert!(image.starts_with(b"data"), "{looped}");
     // As `kubectl exec` does.
     let script = "nsenter --pid --target $(cat started-old) mkdir entered 2>&1";
     let entered = RunningCommand::start(host.script(mount.path(), script))

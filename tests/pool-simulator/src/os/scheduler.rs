@@ -1,17 +1,18 @@
 //! Runs real threads one at a time, in an order that a seed chooses.
 //!
-//! A thread runs until it blocks or is preempted at a lock. It then opens the gate of the next thread
-//! and waits at its own. When all threads are blocked, the clock jumps to the next timeout.
+//! A thread runs until it blocks or is preempted at a lock. It then passes the baton to the next thread.
+//! When all threads are blocked, the clock jumps to the next timeout.
+
+mod baton;
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use super::Host;
-use super::libc_overrides::real_futex;
 use crate::random::Random;
+use baton::Baton;
 
 /// The monotonic clock at the start.
 const UPTIME: Duration = Duration::from_secs(1_000);
@@ -46,7 +47,7 @@ pub enum Wakeup {
 }
 
 struct ThreadState {
-    gate: &'static AtomicU32,
+    baton: &'static Baton,
     process: Process,
     awaits: Option<(Event, Option<Duration>)>,
     wakeup: Wakeup,
@@ -129,13 +130,15 @@ pub fn start(mut random: Random) {
     scheduler.switches_per_mille = random.pick(&[0, 10, 100]);
     scheduler.delays_per_million = random.pick(&[0, 100, 1_000]);
     (scheduler.entropy, scheduler.random) = (random.fork(), random);
-    CURRENT.set(Some(scheduler.add_thread(process)));
+    CURRENT.set(Some(
+        scheduler.add_thread(process, Baton::of_first_thread()),
+    ));
 }
 
 impl Scheduler {
-    fn add_thread(&mut self, process: Process) -> Thread {
+    fn add_thread(&mut self, process: Process, baton: Baton) -> Thread {
         self.threads.push(ThreadState {
-            gate: Box::leak(Box::default()),
+            baton: Box::leak(Box::new(baton)),
             process,
             awaits: None,
             wakeup: Wakeup::Signalled,
@@ -199,25 +202,13 @@ impl Scheduler {
     }
 }
 
-fn open(gate: &AtomicU32) {
-    gate.store(1, Ordering::Release);
-    real_futex(gate, libc::FUTEX_WAKE, 1);
-}
-
-fn pass(gate: &AtomicU32) {
-    while gate.swap(0, Ordering::Acquire) == 0 {
-        real_futex(gate, libc::FUTEX_WAIT, 0);
-    }
-}
-
 /// Runs other threads until the calling one is chosen again.
 fn switch(mut scheduler: MutexGuard<'_, Scheduler>) {
     let next = scheduler.choose();
-    let [own, other] = [me(), next].map(|it| scheduler.threads[it.0].gate);
+    let [own, other] = [me(), next].map(|it| scheduler.threads[it.0].baton);
     drop(scheduler);
     if next != me() {
-        open(other);
-        pass(own);
+        own.pass_to(other);
     }
 }
 
@@ -302,21 +293,21 @@ pub fn observe<T>(look: impl FnOnce() -> T) -> T {
 }
 
 /// A thread that exists in the simulation, but has not run yet.
-pub struct NewThread(pub Thread, &'static AtomicU32);
+pub struct NewThread(pub Thread, &'static Baton);
 
 impl NewThread {
     /// Adds a runnable thread to the calling thread's process.
     pub fn add() -> Self {
         let mut scheduler = lock();
         let process = scheduler.threads[me().0].process;
-        let thread = scheduler.add_thread(process);
+        let thread = scheduler.add_thread(process, Baton::default());
         scheduler.runnable.push(thread);
-        NewThread(thread, scheduler.threads[thread.0].gate)
+        NewThread(thread, scheduler.threads[thread.0].baton)
     }
 
     /// Makes the calling real thread this thread, and blocks until it is chosen.
     pub fn enter(self) {
-        pass(self.1);
+        self.1.wait();
         CURRENT.set(Some(self.0));
     }
 }
@@ -327,10 +318,10 @@ pub fn exit() {
     scheduler.threads[me().0].has_exited = true;
     scheduler.wake(Event::Exit(me()), usize::MAX);
     let next = scheduler.choose();
-    let gate = scheduler.threads[next.0].gate;
+    let [own, other] = [me(), next].map(|it| scheduler.threads[it.0].baton);
     drop(scheduler);
     CURRENT.set(None);
-    open(gate);
+    own.leave_to(other);
 }
 
 pub fn join(thread: Thread) {

@@ -226,7 +226,8 @@ impl SessionTable {
         seq: u64,
         index: u32,
     ) -> CacheLookup {
-        match self.sessions.get(session) {
+        let session = self.sessions.get(session);
+        match session.filter(|_| !mortar_sys::is_planted("forget-replies")) {
             Some(session) => session.reply_cache.find(slot, seq, index),
             None => CacheLookup::New,
         }

@@ -184,6 +184,7 @@ impl HealTracker {
         }
         for (log, action) in logs {
             match action {
+                LogAction::MarkDirty if mortar_sys::is_planted("forget-missed-changes") => {}
                 LogAction::MarkDirty => log.mark(change)?,
                 LogAction::MarkSent => log.mark_sent(change)?,
                 LogAction::Skip => {}

@@ -203,7 +203,7 @@ impl Brick {
             .map_err(|error| {
                 inner.error(error, || format!("recovering brick {}", path.display()))
             })?;
-        if swept_from_ms.is_some() {
+        if swept_from_ms.is_some() && !mortar_sys::is_planted("trust-usage-after-crash") {
             inner.invalidate_usage();
         }
         inner.start_tasks();

@@ -5,9 +5,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, OnceLock};
 use std::time::Duration;
 
+use crate::scenarios;
 use crate::search::{History, Outcome, Script, lanes, number};
 
 /// Turns on the planted bug of this name.
@@ -80,58 +82,109 @@ pub fn check_selected() {
     }
 }
 
-/// The histories without any bug, by seed.
-type Baselines = Mutex<BTreeMap<u64, Arc<OnceLock<Outcome>>>>;
+/// The outcomes of histories without any bug.
+#[derive(Default)]
+struct Baselines(Mutex<BTreeMap<String, Arc<OnceLock<Outcome>>>>);
 
-/// Runs random seeds with the bug `name` until one fails. Returns its row of the table.
-fn search_for(name: &str, baselines: &Baselines) -> Result<String, String> {
-    let limit = number("MORTAR_SIM_SECONDS").map_or(SEARCH_TIME_MAX, Duration::from_secs);
-    let (mut seeds, mut spent) = (number("MORTAR_SIM_SEED").unwrap_or(1).., Duration::ZERO);
-    while let Some(seed) = seeds.next().filter(|_| spent < limit) {
-        let history = match seed.is_multiple_of(PLAN_EVERY) {
-            true => History::whole(Script::Plan, seed),
-            false => History::whole(Script::Episodes, seed),
-        };
-        let baseline = baselines.lock().unwrap().entry(seed).or_default().clone();
-        let baseline = baseline.get_or_init(|| history.run_with(&[(BUG, "")]));
-        assert!(
-            baseline.has_passed,
-            "{history} fails without a planted bug:\n{}",
-            baseline.output
-        );
-        // A history that never asks for the switch is the same with it, and takes the same time.
-        if !baseline.output.contains(&format!("{name:?}")) {
-            spent += baseline.cpu_time;
-            continue;
-        }
-        let outcome = history.run_with(&[(BUG, name)]);
-        spent += outcome.cpu_time;
-        if !outcome.has_passed && spent <= limit {
-            let verdict = outcome.output.lines().last().unwrap_or_default();
-            return Ok(format!(
-                "| {name} | {spent:.0?} | {history} | {verdict:.VERDICT_CHARS_MAX$} |"
-            ));
-        }
-    }
-    Err(format!("| {name} | not found in {limit:.0?} | | |"))
+/// The first history that fails with a bug.
+struct Finding {
+    history: History,
+    /// The CPU time of it, and of those before it.
+    spent: Duration,
+    verdict: String,
 }
 
-/// Prints how long random seeds need to find each `wanted` bug. Exits with 1 if they miss one.
+impl Baselines {
+    /// Runs `histories` with the bug `name` until one fails, or until they have taken the CPU time `limit`.
+    fn search(
+        &self,
+        name: &str,
+        histories: impl Iterator<Item = History>,
+        limit: Duration,
+    ) -> Option<Finding> {
+        let mut spent = Duration::ZERO;
+        for history in histories {
+            let baseline = Arc::clone(
+                self.0
+                    .lock()
+                    .unwrap()
+                    .entry(history.to_string())
+                    .or_default(),
+            );
+            let baseline = baseline.get_or_init(|| history.run_with(&[(BUG, "")]));
+            assert!(
+                baseline.has_passed,
+                "{history} fails without a planted bug:\n{}",
+                baseline.output
+            );
+            // A history that never asks for the switch is the same with it, and takes the same time.
+            let is_consulted = baseline.output.contains(&format!("{name:?}"));
+            let with_bug = is_consulted.then(|| history.run_with(&[(BUG, name)]));
+            let outcome = with_bug.as_ref().unwrap_or(baseline);
+            spent += outcome.cpu_time;
+            if spent > limit {
+                break;
+            }
+            if !outcome.has_passed {
+                let verdict = outcome.output.lines().last().unwrap_or_default().to_owned();
+                return Some(Finding {
+                    history,
+                    spent,
+                    verdict,
+                });
+            }
+        }
+        None
+    }
+}
+
+fn random_histories() -> impl Iterator<Item = History> {
+    let seeds = number("MORTAR_SIM_SEED").unwrap_or(1)..;
+    seeds.map(|seed| match seed.is_multiple_of(PLAN_EVERY) {
+        true => History::whole(Script::Plan, seed),
+        false => History::whole(Script::Episodes, seed),
+    })
+}
+
+/// Returns the histories of the scenarios that the test command runs.
+fn scripted_histories() -> impl Iterator<Item = History> {
+    scenarios::all()
+        .flat_map(|it| (1..=it.seeds).map(move |seed| History::whole(Script::Scenario(it), seed)))
+}
+
+/// Prints how long random seeds need to find each `wanted` bug. For one that they miss, it names a scenario that finds it.
+/// Exits with 1 if they miss one.
 pub fn print_table(wanted: BTreeSet<String>) -> ! {
-    println!("| planted bug | CPU time to find it | history | verdict |\n|---|---|---|---|");
-    let baselines = Baselines::default();
-    let (names, missed) = (Mutex::new(wanted), Mutex::new(0));
+    println!("| planted bug | CPU time of random seeds | history | verdict |\n|---|---|---|---|");
+    let limit = number("MORTAR_SIM_SECONDS").map_or(SEARCH_TIME_MAX, Duration::from_secs);
+    let (baselines, count, found) = (Baselines::default(), wanted.len(), AtomicUsize::new(0));
+    let print_row = |name: &str| {
+        let random = baselines.search(name, random_histories(), limit);
+        found.fetch_add(usize::from(random.is_some()), Ordering::Relaxed);
+        let time = random
+            .as_ref()
+            .map_or(format!("not found in {limit:.0?}"), |it| {
+                format!("{:.0?}", it.spent)
+            });
+        match random.or_else(|| baselines.search(name, scripted_histories(), Duration::MAX)) {
+            Some(Finding {
+                history, verdict, ..
+            }) => println!("| {name} | {time} | {history} | {verdict:.VERDICT_CHARS_MAX$} |"),
+            None => println!("| {name} | {time} | nor by a scenario | |"),
+        }
+    };
+    let names = Mutex::new(wanted);
     let next_name = || names.lock().unwrap().pop_first();
     std::thread::scope(|scope| {
         for _ in 0..lanes() {
             scope.spawn(|| {
                 while let Some(name) = next_name() {
-                    let row = search_for(&name, &baselines);
-                    *missed.lock().unwrap() += usize::from(row.is_err());
-                    println!("{}", row.unwrap_or_else(|it| it));
+                    print_row(&name);
                 }
             });
         }
     });
-    std::process::exit(i32::from(missed.into_inner().unwrap() > 0))
+    let found = found.into_inner();
+    println!("\nRandom seeds have found {found} of {count} planted bugs.");
+    std::process::exit(i32::from(found < count))
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use libtest_mimic::Failed;
 
 use crate::episodes::Theme;
-use crate::plan::{ANY_SIMULATED, DISKS};
+use crate::plan::{ANY_SIMULATED, DISKS, Part};
 use crate::scenarios::Scenario;
 
 /// Makes this program run one history: `SEED`, `episodes@SEED` or `SCENARIO@SEED`. The suffix
@@ -259,6 +259,7 @@ pub fn run_seeds(script: Script, seeds: u64) -> Result<(), Failed> {
 
 /// Checks that two runs of a long seed on simulated disks have the same schedule.
 pub fn replay() -> Result<(), Failed> {
+    let (mut seeds, mut with_secondary) = (0, 0);
     for seed in wanted_seeds(1) {
         let history = History::whole(Script::Plan, seed);
         let [first, second] = std::thread::scope(|scope| {
@@ -269,6 +270,11 @@ pub fn replay() -> Result<(), Failed> {
         if first != second || !first.contains("with schedule") {
             return Err(format!("two runs of seed {history}:\n{first}\n{second}").into());
         }
+        seeds += 1;
+        with_secondary += usize::from(first.contains(&format!(": {:?}\n", Part::Geo)));
     }
+    println!(
+        "measured: {seeds} seeds gave the same history twice, {with_secondary} of them with two pools"
+    );
     Ok(())
 }

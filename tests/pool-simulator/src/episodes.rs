@@ -11,6 +11,7 @@ mod name_race;
 mod outage;
 mod range_locks;
 mod snapshots;
+mod stalled_write;
 mod strikes;
 mod takeover;
 mod themes;
@@ -145,7 +146,7 @@ impl<'a> Episodes<'a> {
         self.pools().for_each(Pool::wait_healed);
         // A logged change that only some disks refuse cannot be undone.
         let may_evict = strike != Strike::Nothing
-            || kind == Kind::Heal
+            || matches!(kind, Kind::Heal | Kind::StalledWrite)
             || kind == Kind::Refusals && logger.is_some();
         assert!(
             may_evict || evictions() == evictions_before,
@@ -187,6 +188,7 @@ impl<'a> Episodes<'a> {
             | Kind::LargeFiles
             | Kind::Takeover
             | Kind::Outage
+            | Kind::StalledWrite
             | Kind::Restore
             | Kind::Round
             | Kind::Demotion => false,
@@ -219,7 +221,7 @@ impl<'a> Episodes<'a> {
             Some(kind) if self.random.percent(THEME_PERCENT) => kind,
             Some(_) | None => self.random.pick(&possible),
         };
-        match kind.is_a_fault() && self.random.percent(30) {
+        match kind == Kind::StalledWrite || kind.is_a_fault() && self.random.percent(30) {
             true => (kind, Strike::Nothing),
             false => (
                 kind,
@@ -264,6 +266,8 @@ impl<'a> Episodes<'a> {
                 Activity::Heal(host) => Some(*host),
                 _ => None,
             },
+            // A replica that refuses a logged change leaves its set.
+            may_lack_replicas: kind == Kind::Refusals && logger.is_some(),
         };
         std::thread::scope(|scope| {
             let work = scope.spawn(|| {
@@ -338,6 +342,8 @@ struct Striker<'a> {
     excuses: &'a Excuses,
     /// The host whose replicas may be out of sync.
     degraded: Option<Host>,
+    /// Whether those of other hosts may be too.
+    may_lack_replicas: bool,
 }
 
 impl Striker<'_> {
@@ -358,7 +364,9 @@ impl Striker<'_> {
         if strikes::has_logs(self.world) || self.world.plan.peers == 2 {
             host = self.degraded.unwrap_or(host);
         }
-        let is_last = self.world.plan.replicas == 1 || self.degraded.is_some_and(|it| it != host);
+        let is_last = self.world.plan.replicas == 1
+            || self.may_lack_replicas
+            || self.degraded.is_some_and(|it| it != host);
         let victim = Victim {
             pool: self.pool,
             host,
@@ -370,5 +378,6 @@ impl Striker<'_> {
         };
         strike.run(self.world, &victim, self.excuses, random);
         self.degraded = Some(host);
+        self.may_lack_replicas |= strike.hits_several_servers();
     }
 }

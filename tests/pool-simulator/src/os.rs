@@ -96,7 +96,7 @@ impl Simulator for Os {
         }
         let later = (
             FILE_CLOCK_SECS,
-            (1 + Process::current().host().0 as u32) * 100_000_000,
+            (1 + Process::current().host().0 as u32) * 10_000_000,
         );
         match REAL_TIMES.contains(&real.modified.0) {
             true => FileTimes {

@@ -8,7 +8,7 @@ use super::large_files::LargeFiles;
 use super::snapshots::Snapshot;
 use super::strikes::has_logs;
 use super::tree::{Focus, ROOT};
-use super::{Episodes, SHORT_BURST, name_race, outage, range_locks, takeover};
+use super::{Episodes, SHORT_BURST, name_race, outage, range_locks, stalled_write, takeover};
 use crate::os::Host;
 use crate::os::disk::{DISK_BYTES, Disk, Refusal, is_simulated};
 use crate::os::scheduler::sleep;
@@ -42,6 +42,8 @@ pub enum Kind {
     Takeover,
     /// A mount without any lock is cut off until its programs are replaced.
     Outage,
+    /// Another mount takes the lock of a writer whose primary is frozen.
+    StalledWrite,
     Heal,
     Migration,
     /// A replica set is added.
@@ -66,6 +68,7 @@ pub enum Activity {
     Refusals(Vec<Host>),
     Takeover(Random),
     Outage(Random),
+    StalledWrite(Random),
     /// This host returns, and has missed some calls.
     Heal(Host),
     /// The replica set with these bricks is drained.
@@ -90,7 +93,12 @@ impl Kind {
     pub fn is_a_fault(self) -> bool {
         matches!(
             self,
-            Kind::FullVolume | Kind::LargeFiles | Kind::Refusals | Kind::Takeover | Kind::Outage
+            Kind::FullVolume
+                | Kind::LargeFiles
+                | Kind::Refusals
+                | Kind::Takeover
+                | Kind::Outage
+                | Kind::StalledWrite
         )
     }
 }
@@ -112,6 +120,7 @@ impl Activity {
                 | Activity::LargeFiles(_)
                 | Activity::Takeover(_)
                 | Activity::Outage(_)
+                | Activity::StalledWrite(_)
                 | Activity::Restore(_)
                 | Activity::Round
                 | Activity::Demotion
@@ -129,6 +138,7 @@ impl Activity {
             Activity::Demotion => drop(pool.volume("geo-replication v demote")),
             Activity::Takeover(random) => takeover::run(world, excuses, random.clone()),
             Activity::Outage(random) => outage::run(world, excuses, random.clone()),
+            Activity::StalledWrite(random) => stalled_write::run(world, random.clone()),
             Activity::NameRace(random) => name_race::run(world, excuses, random.clone()),
             Activity::Heal(_) => pool.wait_healed(),
             Activity::Migration(bricks) => {
@@ -204,6 +214,8 @@ impl Episodes<'_> {
             (Kind::Refusals, is_simulated() && !has_logs(self.world)),
             (Kind::Takeover, !has_logs(self.world)),
             (Kind::Outage, true),
+            // Two peers would both continue.
+            (Kind::StalledWrite, plan.peers != 2 && !has_logs(self.world)),
             (Kind::Heal, plan.replicas > 1),
             (Kind::Migration, plan.sets > 1),
             (Kind::Expansion, (2..SETS_MAX).contains(&self.sets)),
@@ -300,6 +312,12 @@ impl Episodes<'_> {
                 self.logging_mount = None;
                 Activity::Outage(self.random.fork())
             }
+            Kind::StalledWrite => {
+                // The writer takes the host of that mount.
+                self.logging_mount = None;
+                excuses.pauses.allow(&CLIENTS, pauses::UNBOUNDED);
+                Activity::StalledWrite(self.random.fork())
+            }
             Kind::Heal => {
                 let host = self.random.pick(pool.brick_hosts);
                 excuses.pauses.allow(&CLIENTS, pauses::OF_KILL);
@@ -330,7 +348,11 @@ impl Episodes<'_> {
     pub(super) fn conclude(&mut self, activity: Activity, outcome: &Outcome, excuses: &Excuses) {
         let world = self.world;
         match activity {
-            Activity::Calls | Activity::NewQuota | Activity::Heal(_) | Activity::Refusals(_) => {}
+            Activity::Calls
+            | Activity::NewQuota
+            | Activity::Heal(_)
+            | Activity::Refusals(_)
+            | Activity::StalledWrite(_) => {}
             Activity::LargeFiles(files) => {
                 files.conclude(world, excuses);
                 make_room(world);

@@ -43,9 +43,13 @@ fn outlast_takeover(world: &World, random: &mut Random) -> Result<[(Vec<u8>, u32
     let before = std::thread::scope(|scope| {
         scope.spawn(|| {
             for count in (0u32..).take_while(|_| !is_stopped.load(Ordering::Relaxed)) {
-                let _ = match pace.below(3) {
+                let _ = match pace.below(4) {
                     0 => file.write(0, &count.to_le_bytes()),
                     1 => replaced.chmod(&path, count % 0o777),
+                    2 => replaced.open(&path, libc::O_RDWR).and_then(|mapped| {
+                        mapped.store(0, count as u8)?;
+                        mapped.write_back(0, Duration::ZERO)
+                    }),
                     _ => replaced.store(&path, &count.to_le_bytes()),
                 };
                 sleep(pace.millis(0..100));

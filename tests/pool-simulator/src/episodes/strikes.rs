@@ -136,6 +136,13 @@ impl Strike {
         }
     }
 
+    pub fn hits_several_servers(self) -> bool {
+        matches!(
+            self,
+            Strike::KillAll | Strike::Blackout | Strike::BlackoutOfOthers
+        )
+    }
+
     /// Injects the fault, and clears it again.
     pub fn run(self, world: &World, victim: &Victim<'_>, excuses: &Excuses, random: &mut Random) {
         let Victim { pool, host, .. } = *victim;

@@ -43,7 +43,13 @@ impl Theme {
                 Kind::RangeLocks,
             ],
             Theme::Refusals => &[Kind::Refusals],
-            Theme::Takeovers => &[Kind::Takeover, Kind::Takeover, Kind::Outage],
+            Theme::Takeovers => &[
+                Kind::Takeover,
+                Kind::Takeover,
+                Kind::Outage,
+                Kind::StalledWrite,
+                Kind::StalledWrite,
+            ],
             Theme::Logs => &[
                 Kind::Migration,
                 Kind::Migration,

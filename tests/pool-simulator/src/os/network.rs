@@ -139,6 +139,11 @@ pub fn start(mut random: Random) {
     std::thread::spawn(deliver_forever);
 }
 
+/// Returns the shortest round trip between two hosts.
+pub fn round_trip() -> Duration {
+    2 * Duration::from_micros(lock().latency_us)
+}
+
 fn deliver_forever() {
     let mut next_probe = Duration::ZERO;
     loop {

@@ -11,6 +11,7 @@ use mortar_common::FsError;
 use super::content;
 use crate::checker::{Anomaly, Excuse, ensure};
 use crate::kernel::{App, Failed, File};
+use crate::os::incidents::has_handed_over_since;
 use crate::os::scheduler::{now, sleep};
 use crate::plan::{CLIENTS, FULL, Part};
 use crate::pool::eventually;
@@ -138,8 +139,10 @@ fn stall(world: &World, writer: &App, root: &str, random: &mut Random) -> Result
         // The write blocks if it is neither.
         scope.spawn(|| drop(file.write(0, &[1; 5_000])));
         sleep(Duration::from_millis(100));
-        let (seen, deadline) = (scope.spawn(|| drop(other.stat(&path))), now() + STALL_MAX);
-        while !seen.is_finished() && now() < deadline {
+        let (seen, began) = (scope.spawn(|| drop(other.stat(&path))), now());
+        // A new primary starts that time anew.
+        let deadline = || began + STALL_MAX * (1 + u32::from(has_handed_over_since(began)));
+        while !seen.is_finished() && now() < deadline() {
             sleep(Duration::from_millis(100));
         }
         let has_ended = seen.is_finished();

@@ -9,7 +9,9 @@ use mortar_common::FsError;
 use super::{check_mix, content, difference};
 use crate::checker::{Anomaly, Excuse, ensure};
 use crate::kernel::{App, Failed, File};
+use crate::maintenance::Task;
 use crate::os::Host;
+use crate::os::network;
 use crate::os::scheduler::{now, true_time};
 use crate::pauses;
 use crate::plan::{FULL, Part, WRITE_BEHIND};
@@ -140,6 +142,11 @@ impl Tree<'_> {
             Excuse::CrashLoop,
         ];
         let mut limit = checker.pauses.limit(host, began) + self.world.pause_of_handovers(began);
+        let plan = &self.world.plan;
+        let migrations = [Task::Resize, Task::Rebalance].map(Part::Maintenance);
+        if plan.has(&Part::Snapshots) && migrations.iter().any(|it| plan.has(it)) {
+            limit += pauses::ROUND_TRIPS_OF_CUTOVER * network::round_trip();
+        }
         // A step has several calls, and each may wait for a lease.
         limit += u32::from(has_applied(Excuse::SilentClient)) * CALLS_PER_STEP * pauses::OF_LEASE;
         ensure!(

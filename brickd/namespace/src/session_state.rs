@@ -17,6 +17,7 @@ mod silence;
 #[cfg(test)]
 mod tests;
 mod transfer;
+mod unsynced_targets;
 
 use std::collections::BTreeSet;
 
@@ -69,6 +70,7 @@ pub struct SessionTable {
     locks: locks::Locks,
     orphans: BTreeSet<Gfid>,
     pointers: pointers::Pointers,
+    unsynced_targets: unsynced_targets::UnsyncedTargets,
     reclaim: Reclaim,
 }
 
@@ -173,6 +175,7 @@ impl SessionTable {
             }
         }
         self.pointers.apply(change);
+        self.unsynced_targets.apply(change);
         if let Some(recorded) = cache_entry_of(change) {
             self.cache_result(recorded);
         }
@@ -451,6 +454,18 @@ impl SessionTable {
     /// need not sync them. The file is in this replica set; the entries are in other sets.
     pub fn mark_pointers_synced(&mut self, gfid: Gfid) {
         self.pointers.mark_synced(gfid);
+    }
+
+    /// Returns the new pointers in `directory` whose objects, in other replica sets, may not be durable yet.
+    pub fn pointers_to_unsynced(&self, directory: Gfid) -> Vec<Gfid> {
+        self.unsynced_targets.pointers_in(directory)
+    }
+
+    /// Records that the objects of these `pointers` are durable.
+    pub fn mark_targets_synced(&mut self, pointers: &[Gfid]) {
+        pointers
+            .iter()
+            .for_each(|it| self.unsynced_targets.forget(*it));
     }
 
     /// Returns the unlinks that this replica set still has to send to other sets. Each arises from

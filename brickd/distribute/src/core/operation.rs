@@ -4,11 +4,12 @@
 //! sends the request and has the replica plan again with the reply, so no conflict key is held
 //! while waiting. `brickd/namespace/src/plan/cross_set/remote.rs` describes the protocols.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use brickd_namespace::keys::{Key, Keys, Mode};
 use brickd_namespace::plan::{
-    self, LinkIntent, OtherSets, Planned, PlannedReply, RemoteRequest, RemoteResult,
+    self, LinkIntent, OtherSets, Planned, PlannedReply, RemoteObject, RemoteRequest, RemoteResult,
 };
 use brickd_replica::{Attempt, Executed, NotServed, Operation, error_result};
 use brickd_store::steps::{StepKind, step_info};
@@ -218,7 +219,7 @@ fn resolve_and_apply(
                 if let PlannedReply::Refused(error) = planned.reply {
                     unblock_opposing_rename(set, operation.op, error);
                 }
-                finish(set, operation, &mut planned)?;
+                finish(set, layout, operation, &mut planned)?;
                 if is_rename_deferred(operation.op, &planned) {
                     drop(object_locks);
                     return Err(back_off(set));
@@ -270,11 +271,13 @@ fn locks_for(op: &Op, request: &RemoteRequest) -> Keys {
 /// Does what must follow the applied steps of `planned` before the client gets its reply.
 fn finish(
     set: &Distributor,
+    layout: Option<&Layout>,
     operation: &Operation<'_>,
     planned: &mut Planned,
 ) -> Result<(), NotServed> {
     if let Some(file) = planned.step().and_then(made_durable) {
         sync_pointers(set, file)?;
+        layout.map_or(Ok(()), |it| sync_targets(set, it, file))?;
     }
     if let Some(directory) = planned.dir_to_sync {
         make_durable(set, directory)?;
@@ -423,6 +426,34 @@ fn sync_pointers(set: &Distributor, file: Gfid) -> Result<(), NotServed> {
         })?;
     }
     set.sessions(|sessions| sessions.mark_pointers_synced(file));
+    Ok(())
+}
+
+/// Extends an fsync of `directory` to the objects in other replica sets that were created in it recently, so that a
+/// crash cannot leave its entries without them. Their data is not synced.
+fn sync_targets(set: &Distributor, layout: &Layout, directory: Gfid) -> Result<(), NotServed> {
+    let pointers = set.sessions(|sessions| sessions.pointers_to_unsynced(directory));
+    // A pointer that cannot be read has been removed, or leads nowhere.
+    let read = |id: &Gfid| plan::read_pointer(set.store(), *id).ok().flatten();
+    // A directory is durable from its creation.
+    let targets = pointers
+        .iter()
+        .filter_map(read)
+        .filter(|it| it.file_type != libc::S_IFDIR);
+    let mut link_dirs = BTreeSet::from_iter(targets.map(|it| {
+        let home = RemoteObject::of(&it).home_set(layout);
+        (home, Gfid::link_dir_of(&it.remote_name))
+    }));
+    link_dirs.retain(|it| it.0 != set.index() && layout.sets().any(|home| home == it.0));
+    for (home, link_dir) in link_dirs {
+        let reply = request_one(set, home, op(OpKind::fsync(link_dir)), OTHER_SET_TIMEOUT);
+        reply.ok_or_else(|| {
+            NotServed::not_ready(
+                "cannot fsync the directory's new entries: the replica set that stores one did not reply",
+            )
+        })?;
+    }
+    set.sessions(|sessions| sessions.mark_targets_synced(&pointers));
     Ok(())
 }
 

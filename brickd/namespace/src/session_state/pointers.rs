@@ -14,10 +14,10 @@ use mortar_proto::data::{Change, LostName, UnsyncedPointer};
 
 /// Age after which a pointer is assumed durable. Replicas sync every 30 s, so by then each replica
 /// of its set has either synced it or been evicted.
-const UNSYNCED_SECS: i64 = 300;
+pub(super) const UNSYNCED_SECS: i64 = 300;
 /// Maximum number of unsynced pointers tracked; the oldest are dropped first. A set that creates
 /// more within that time has synced in between.
-const UNSYNCED_MAX: usize = 1 << 17;
+pub(super) const UNSYNCED_MAX: usize = 1 << 17;
 
 /// A link whose deferred unlink has not completed after this time is counted again: the set that
 /// removed the pointer may have lost power and got the pointer back.

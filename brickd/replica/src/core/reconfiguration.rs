@@ -284,8 +284,8 @@ impl Core {
     /// primary is dead or has timed out. Backups wait for staggered delays to avoid competing.
     ///
     /// With exactly two in-sync replicas and two registry voters, a silent primary may still be
-    /// serving without quorum. The failover then requires proof that the primary has died, and a
-    /// recent last heartbeat.
+    /// serving without quorum. The failover then requires proof that the primary has died, and either a
+    /// recent last heartbeat or a recent report that it has restarted in this epoch.
     pub(super) fn primary_is_lost(&self, now_ms: u64) -> bool {
         let primary = BrickId(self.epoch.primary);
         let Some(incarnation) = history::member_incarnation(&self.epoch, primary) else {
@@ -301,7 +301,9 @@ impl Core {
         let recent = now_ms < self.last_heartbeat_ms + self.timing.ping_timeout_ms;
         if let Some(death) = self.death_of(primary, incarnation) {
             let clear = !self.may_have_gone_standalone(primary, incarnation, self.primary_heard_ms);
-            let proven = recent && clear || !self.is_two_voter_pair();
+            let is_back = self.restarted_without_diverging(primary, incarnation)
+                && self.recent_state(primary, now_ms).is_some();
+            let proven = recent && clear || is_back || !self.is_two_voter_pair();
             return proven && now_ms >= death.at_ms.max(self.entered_ms) + turn * TURN_MS;
         }
         // The extra delay lets the primary, which clients may still reach, propose first. With two

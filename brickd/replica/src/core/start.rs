@@ -247,7 +247,7 @@ impl Core {
     /// Returns whether `brick` has restarted and is known not to have served alone before that: it
     /// reports this replica's epoch or an ancestor. `partner_incarnation` identifies its run before
     /// the restart.
-    fn restarted_without_diverging(
+    pub(super) fn restarted_without_diverging(
         &self,
         brick: BrickId,
         partner_incarnation: Incarnation,

@@ -2,7 +2,7 @@
 
 use mortar_proto::data::{CopyState, CopySynced};
 
-use super::super::siblings::{Siblings, StandaloneChanges};
+use super::super::siblings::{Pairing, Siblings, StandaloneChanges};
 use super::*;
 
 const FIRST: EpochRef = EpochRef { number: 1, id: 1 };
@@ -46,6 +46,23 @@ fn restarted_backup_waits_for_a_dead_primary_that_may_have_gone_standalone() {
         .on_replica_gone(A, incarnation_of(1), DeathCause::ProcessDied, b.now);
     let commands = b.advance(20_000);
     assert_eq!((proposal(&commands), stored(&commands)), (None, None));
+}
+
+/// The lead set has learned of the reboot a moment earlier, and is in sync again. So no timeout applies.
+#[test]
+fn backup_takes_over_from_a_primary_that_has_rebooted_after_the_timeout() {
+    let mut b = Harness::backup(2, VotingMode::Two);
+    b.core.siblings(Siblings::Follow(Pairing::Paired), b.now);
+    let mut commands = b.advance(5_100);
+    commands.extend(
+        b.core
+            .on_replica_gone(A, incarnation_of(1), DeathCause::ProcessDied, b.now),
+    );
+    commands.extend(b.advance(1_000));
+    assert_eq!(proposal(&commands), None, "it may have gone standalone");
+    let commands = b.report_state(1, Incarnation(901), FIRST, &[]);
+    let (_, next, _) = proposal(&commands).expect("a takeover proposal");
+    assert_eq!(members(&next), [2]);
 }
 
 /// A volume with several sets is stopped and started. The lead set's brick stops last, so the other

@@ -290,6 +290,7 @@ impl Server {
     /// Hands the primary roles to other hosts, and closes the bricks.
     pub fn stop(self) {
         info!("stopping");
+        self.host.drain();
         self.is_stopping.store(true, Ordering::Relaxed);
         let _ = self.stop.send(true);
         let halted = self.host.halt();

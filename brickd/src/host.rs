@@ -269,10 +269,8 @@ impl BrickHost {
         self.control.block_on(work)
     }
 
-    /// Begins shutdown: stops the background threads, closes this host's own client sessions, and
-    /// halts all local replicas, so that they serve no more requests. Returns the halted replicas
-    /// for [`Self::finish_shutdown`].
-    pub fn halt(&self) -> Vec<Arc<Replica>> {
+    /// Begins shutdown: stops the background threads, and waits for the buffers and logs of the clients.
+    pub fn drain(&self) {
         self.stop.stop();
         self.wake.notify_one();
         if let Some(thread) = self.registry_watcher.lock().take()
@@ -280,6 +278,14 @@ impl BrickHost {
         {
             error!("the registry watcher thread panicked");
         }
+        for replica in self.running_replicas() {
+            replica.drain_write_leases();
+        }
+    }
+
+    /// Closes this host's own client sessions, and halts all local replicas, so that they serve no more
+    /// requests. Follows [`Self::drain`]. Returns the halted replicas for [`Self::finish_shutdown`].
+    pub fn halt(&self) -> Vec<Arc<Replica>> {
         self.routers.close_stale(&View::default());
         let running = std::mem::take(&mut *self.lock_running()).into_values();
         let running: Vec<Arc<Replica>> = running.map(|it| it.replica().clone()).collect();
@@ -346,6 +352,7 @@ impl BrickHost {
         let may_run = |id: BrickId| wanted.iter().any(|(_, brick)| brick.id == id.0);
         let mut stopped = self.running_replicas();
         stopped.retain(|replica| !may_run(replica.setting().me) || replica.can_restart());
+        stopped.iter().for_each(Replica::drain_write_leases);
         // A concurrent shutdown stops the bricks that it has removed.
         stopped.retain(|replica| self.lock_running().remove(&replica.setting().me).is_some());
         for replica in stopped {

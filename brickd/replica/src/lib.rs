@@ -386,13 +386,13 @@ impl Replica {
     }
 
     /// Stops serving requests and proposing epochs, and closes all replication streams and
-    /// connections. In-flight client requests first get a short time to complete.
+    /// connections. In-flight client requests first get a short time to complete. Call
+    /// [`Replica::drain_write_leases`] before.
     ///
     /// The caller must send the shutdown notice (`Goodbye`) only afterwards; another replica then
     /// takes over. This replica proposes no successor: in a two-voter pool, that could race with
     /// the other replica's takeover without quorum and cause a split-brain.
     pub fn halt(self: &Arc<Self>) {
-        self.drain_write_leases();
         self.connections
             .shut(DRAIN_TIMEOUT, || self.callbacks.wake_all());
         self.stop.stop();

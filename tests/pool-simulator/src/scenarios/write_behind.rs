@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{BUFFERING, SPREAD, scenarios};
+use super::{BUFFERING, QUICK_EVICTION, SPREAD, scenarios};
 use crate::faults::{ServerFault, isolate};
 use crate::os::network::Cut;
 use crate::os::scheduler::{now, sleep};
@@ -15,6 +15,7 @@ scenarios! {
     a_short_partition_of_the_primary_passes_over_no_writer { parts: BUFFERING }
     a_primary_that_may_be_cut_off_passes_over_no_writer { parts: BUFFERING }
     a_retransmitted_flush_does_not_wait_for_its_own_lease { parts: BUFFERING }
+    a_stop_that_waits_for_a_buffer_keeps_the_backup_in_sync { parts: &[Part::VolumeOption(WRITE_BEHIND), QUICK_EVICTION] }
     an_fsync_that_waits_for_another_set_blocks_no_other_file {
         sets: 2,
         replicas: 1,
@@ -155,5 +156,26 @@ fn an_fsync_that_waits_for_another_set_blocks_no_other_file(world: &World, _: &m
         sleep(PAUSE_MAX);
         assert!(!sync.is_finished(), "the directory entry is not synced");
         pool.start(down);
+    });
+}
+
+/// The writer responds, but its data arrives only after the timeout of a replica.
+fn a_stop_that_waits_for_a_buffer_keeps_the_backup_in_sync(world: &World, _: &mut Random) {
+    let ([writer, reader, _], primary) = (world.apps(), world.pool.primary_of(0));
+    let file = writer
+        .open("/top/file", libc::O_CREAT | libc::O_WRONLY)
+        .unwrap();
+    (0..3).for_each(|_| file.write(0, b"old").and_then(|()| file.fsync()).unwrap());
+    let narrow = writer.mount.drop_large_packets();
+    file.write(0, &[1; 5_000]).unwrap();
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            sleep(4 * LATENESS);
+            drop(narrow);
+        });
+        world.pool.while_stopped(&[primary], || {
+            file.fsync().unwrap();
+            assert_eq!(reader.load("/top/file").unwrap(), [1; 5_000]);
+        });
     });
 }

@@ -55,7 +55,9 @@ impl Replica {
     }
 
     /// Ends write-behind before a clean stop. No replica may be left to accept the buffers afterwards.
-    pub(crate) fn drain_write_leases(self: &Arc<Self>) {
+    ///
+    /// This can take seconds. The replica must still get its partners' messages, or it loses its lease and evicts them.
+    pub fn drain_write_leases(self: &Arc<Self>) {
         self.leases.writes.is_enabled.store(false, Ordering::SeqCst);
         self.flush_write_leases();
         // A successor still knows the delegations.

@@ -377,7 +377,8 @@ impl Striker<'_> {
             },
         };
         strike.run(self.world, &victim, self.excuses, random);
-        self.degraded = Some(host);
-        self.may_lack_replicas |= strike.hits_several_servers();
+        let earlier = self.degraded.replace(host);
+        self.may_lack_replicas |=
+            strike.hits_several_servers() || earlier.is_some_and(|it| it != host);
     }
 }

@@ -1,6 +1,6 @@
 //! How long calls may wait, by the table "Availability" of `docs/promises.md`.
 
-use std::sync::Mutex;
+use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
 
 use crate::os::Host;
@@ -24,18 +24,27 @@ pub const OF_HANDOVER: Duration = Duration::from_millis(2_500);
 pub const OF_ABANDONED_EXPANSION: Duration = Duration::from_secs(10);
 /// The cutover of a migration takes some round trips for each of its objects, and for each file of their history.
 pub const ROUND_TRIPS_OF_CUTOVER: u32 = 1_000;
+/// Before it fails, a change waits this long for space that is being freed.
+pub const OF_FULL_VOLUME: Duration = Duration::from_secs(10);
 /// A pause that has no bound.
 pub const UNBOUNDED: Duration = Duration::from_secs(3_600);
 
-/// The allowed pauses, each with its client, the time at which its cause began, and its length.
+/// The allowed pauses, each with its client, the time at which its cause began, and its length. Also
+/// the pause that every call may have.
 #[derive(Default)]
-pub struct Pauses(Mutex<Vec<(Host, Duration, Duration)>>);
+pub struct Pauses(Mutex<Vec<(Host, Duration, Duration)>>, OnceLock<Duration>);
 
 impl Pauses {
     /// Lets the calls of `clients` wait until `length` from now.
     pub fn allow(&self, clients: &[Host], length: Duration) {
         let pauses = Vec::from_iter(clients.iter().map(|it| (*it, now(), length)));
         self.0.lock().unwrap().extend(pauses);
+    }
+
+    pub fn allow_each_call(&self, length: Duration) {
+        self.1
+            .set(length)
+            .expect("only one cause delays every call");
     }
 
     pub fn longest(&self) -> Duration {
@@ -49,6 +58,6 @@ impl Pauses {
         let own = all.iter().filter(|it| it.0 == client);
         let overlaps =
             own.map(|(_, from, length)| (*from + *length).saturating_sub(began).min(*length));
-        ORDINARY + overlaps.sum::<Duration>()
+        self.1.get().copied().unwrap_or(ORDINARY) + overlaps.sum::<Duration>()
     }
 }

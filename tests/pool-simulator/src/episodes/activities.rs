@@ -274,6 +274,7 @@ impl Episodes<'_> {
                 world.fill_volume();
                 world.sync_disks();
                 excuses.allow_lack_of_space();
+                excuses.pauses.allow_each_call(pauses::OF_FULL_VOLUME);
                 Activity::FullVolume
             }
             Kind::Refusals => {
@@ -378,6 +379,10 @@ impl Episodes<'_> {
                 });
             }
             Activity::Expansion(_) => {
+                // The next episode does not allow this pause.
+                if excuses.has_pauses() {
+                    sleep(pauses::OF_ABANDONED_EXPANSION);
+                }
                 self.sets = world.pool.bricks().len() / world.plan.replicas;
             }
             Activity::Snapshot(name) => match *outcome {

@@ -59,6 +59,8 @@ impl Episodes<'_> {
         let take = || Vec::from_iter(pool.joined().iter().map(|it| Disk(*it).snapshot_host()));
         let backups = pool.while_stopped(pool.joined(), take);
         pool.wait_healed();
+        // A mount may learn only now that the new primary has lost its page cache in an earlier episode.
+        self.tree.may_report_old_loss = true;
         self.change_tree();
         pool.checkpoint();
         self.conclude_round();

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use libc::{FALLOC_FL_ZERO_RANGE, O_CREAT, O_RDWR};
 use mortar_common::FsError;
@@ -10,6 +11,8 @@ use mortar_common::FsError;
 use super::excuses::Excuses;
 use crate::kernel::{App, Failed};
 use crate::os::disk::Disk;
+use crate::os::incidents::has_handed_over_since;
+use crate::os::scheduler::now;
 use crate::pool::eventually;
 use crate::random::Random;
 use crate::workload::difference;
@@ -32,6 +35,7 @@ pub struct LargeFiles {
     /// The oldest first.
     snapshots: Vec<(String, Files)>,
     live: Files,
+    began: Duration,
     random: Random,
 }
 
@@ -46,6 +50,7 @@ fn grow(app: &App, files: &mut Files, path: &'static str, len: usize, byte: u8) 
 impl LargeFiles {
     /// Writes the files, takes their snapshots, and fills the volume. It must have no other snapshot.
     pub fn prepare(world: &World, episode: usize, mut random: Random) -> LargeFiles {
+        let began = now();
         let (app, mut files, mut snapshots) =
             (world.any_app(&mut random), Files::new(), Vec::new());
         PATHS
@@ -80,6 +85,7 @@ impl LargeFiles {
         LargeFiles {
             snapshots,
             live: files,
+            began,
             random,
         }
     }
@@ -103,7 +109,8 @@ impl LargeFiles {
     pub fn conclude(mut self, world: &World, excuses: &Excuses) {
         let mut random = self.random;
         // docs/snapshots.md: after a failover, a snapshot may keep a file that had no name.
-        let surplus = u64::from(excuses.has_pauses()) * MIB as u64;
+        let has_failed_over = excuses.has_pauses() || has_handed_over_since(self.began);
+        let surplus = u64::from(has_failed_over) * MIB as u64;
         let app = world.any_app(&mut random);
         eventually("the large files are removed", || {
             PATHS.iter().try_for_each(|path| match app.remove(path) {

@@ -130,7 +130,13 @@ impl Journal {
                 *versions = Vec::from_iter(versions.drain(..).filter_map(|it| it.cut(*size)));
                 !versions.is_empty()
             }),
-            Change::Deallocate(blocks) => pages.retain(|index, _| !blocks.contains(index)),
+            // A hole is punched after the writeback of its range, which keeps the size that those pages add.
+            Change::Deallocate(blocks) => {
+                let punched = pages.extract_if(blocks.clone(), |_, _| true);
+                for page in punched.filter_map(|(_, mut versions)| versions.pop()) {
+                    self.durable.write(id, page);
+                }
+            }
             Change::Free => _ = self.dirty.remove(&id),
             Change::Attributes(_) | Change::Entry(..) | Change::Allocate(_) => {}
         }

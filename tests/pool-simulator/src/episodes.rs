@@ -72,6 +72,8 @@ struct Episodes<'a> {
     /// That of the running episode.
     number: usize,
     began: Duration,
+    /// Those of the previous episode.
+    last_excuses: Excuses,
     faults: usize,
     /// The number of replica sets.
     sets: usize,
@@ -108,6 +110,7 @@ pub fn run(world: &World, theme: Theme, random: &mut Random) -> usize {
         random: random.fork(),
         number: 0,
         began: now(),
+        last_excuses: Excuses::default(),
         faults: 0,
         sets: world.plan.sets,
         snapshots: Vec::new(),
@@ -129,7 +132,7 @@ pub fn run(world: &World, theme: Theme, random: &mut Random) -> usize {
 
 impl<'a> Episodes<'a> {
     fn run_one(&mut self) {
-        let (world, excuses) = (self.world, Excuses::default());
+        let (world, excuses) = (self.world, self.last_excuses.carry_over());
         let (kind, strike) = self.draw_pair();
         println!("episode {}: {strike:?} during {kind:?}", self.number);
         let mut logger = self.draw_logger(kind);
@@ -167,6 +170,7 @@ impl<'a> Episodes<'a> {
         if self.tree.changes() > UNSYNCED_CHANGES_MAX {
             self.tree.settle();
         }
+        self.last_excuses = excuses;
     }
 
     fn draw_logger(&mut self, kind: Kind) -> Option<Logger<'a>> {
@@ -262,6 +266,7 @@ impl<'a> Episodes<'a> {
             world,
             pool,
             excuses,
+            kind,
             degraded: match activity {
                 Activity::Heal(host) => Some(*host),
                 _ => None,
@@ -340,6 +345,7 @@ struct Striker<'a> {
     /// The possible victims.
     hosts: &'static [Host],
     excuses: &'a Excuses,
+    kind: Kind,
     /// The host whose replicas may be out of sync.
     degraded: Option<Host>,
     /// Whether those of other hosts may be too.
@@ -371,6 +377,7 @@ impl Striker<'_> {
             pool: self.pool,
             host,
             trapped,
+            may_have_waiting_threads: self.degraded.is_some() || self.kind == Kind::Expansion,
             redundancy: match is_last {
                 true => Redundancy::Doubtful,
                 false => Redundancy::Intact,

@@ -29,35 +29,69 @@ pub const OF_FULL_VOLUME: Duration = Duration::from_secs(10);
 /// A pause that has no bound.
 pub const UNBOUNDED: Duration = Duration::from_secs(3_600);
 
-/// The allowed pauses, each with its client, the time at which its cause began, and its length. Also
-/// the pause that every call may have.
+/// A pause of one client, from the time at which its cause began.
+#[derive(Clone, Copy)]
+struct Pause {
+    client: Host,
+    from: Duration,
+    length: Duration,
+}
+
+/// The allowed pauses.
 #[derive(Default)]
-pub struct Pauses(Mutex<Vec<(Host, Duration, Duration)>>, OnceLock<Duration>);
+pub struct Pauses {
+    own: Mutex<Vec<Pause>>,
+    /// Those of earlier episodes that have not run out.
+    inherited: Vec<Pause>,
+    /// What every call may take, instead of [`ORDINARY`].
+    of_each_call: OnceLock<Duration>,
+}
 
 impl Pauses {
+    /// Returns the pauses of the next episode. A mount may learn of a failure long after the pool has recovered from it.
+    pub fn carry_over(&self) -> Pauses {
+        let mut inherited = [&self.inherited[..], &self.own.lock().unwrap()].concat();
+        for pause in inherited.iter_mut().filter(|it| it.length == UNBOUNDED) {
+            pause.length = OF_SILENCE;
+        }
+        inherited.retain(|it| now() < it.from + it.length);
+        Pauses {
+            inherited,
+            ..Pauses::default()
+        }
+    }
+
     /// Lets the calls of `clients` wait until `length` from now.
     pub fn allow(&self, clients: &[Host], length: Duration) {
-        let pauses = Vec::from_iter(clients.iter().map(|it| (*it, now(), length)));
-        self.0.lock().unwrap().extend(pauses);
+        let from = now();
+        let pauses = clients.iter().map(|&client| Pause {
+            client,
+            from,
+            length,
+        });
+        self.own.lock().unwrap().extend(pauses);
     }
 
     pub fn allow_each_call(&self, length: Duration) {
-        self.1
+        self.of_each_call
             .set(length)
             .expect("only one cause delays every call");
     }
 
+    /// Returns the longest pause that is not inherited.
     pub fn longest(&self) -> Duration {
-        let all = self.0.lock().unwrap();
-        all.iter().map(|it| it.2).max().unwrap_or_default()
+        let own = self.own.lock().unwrap();
+        own.iter().map(|it| it.length).max().unwrap_or_default()
     }
 
     /// Returns how long a call of `client` that began at `began` may have taken.
     pub fn limit(&self, client: Host, began: Duration) -> Duration {
-        let all = self.0.lock().unwrap();
-        let own = all.iter().filter(|it| it.0 == client);
-        let overlaps =
-            own.map(|(_, from, length)| (*from + *length).saturating_sub(began).min(*length));
-        self.1.get().copied().unwrap_or(ORDINARY) + overlaps.sum::<Duration>()
+        let own = self.own.lock().unwrap();
+        let pauses = own
+            .iter()
+            .chain(&self.inherited)
+            .filter(|it| it.client == client);
+        let overlaps = pauses.map(|it| (it.from + it.length).saturating_sub(began).min(it.length));
+        self.of_each_call.get().copied().unwrap_or(ORDINARY) + overlaps.sum::<Duration>()
     }
 }

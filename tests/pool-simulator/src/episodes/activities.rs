@@ -230,7 +230,7 @@ impl Episodes<'_> {
 
     /// Makes some durable changes, without a fault.
     pub(super) fn change_tree(&mut self) {
-        let excuses = Excuses::default();
+        let excuses = self.last_excuses.carry_over();
         self.tree.burst(SHORT_BURST, &excuses, drop);
         if !excuses.losses().is_empty() {
             self.tree.verify(&excuses);
@@ -379,10 +379,6 @@ impl Episodes<'_> {
                 });
             }
             Activity::Expansion(_) => {
-                // The next episode does not allow this pause.
-                if excuses.has_pauses() {
-                    sleep(pauses::OF_ABANDONED_EXPANSION);
-                }
                 self.sets = world.pool.bricks().len() / world.plan.replicas;
             }
             Activity::Snapshot(name) => match *outcome {

@@ -39,6 +39,14 @@ impl Losses {
 }
 
 impl Excuses {
+    /// Returns the excuses that are left for later calls.
+    pub fn carry_over(&self) -> Excuses {
+        Excuses {
+            pauses: self.pauses.carry_over(),
+            granted: Mutex::default(),
+        }
+    }
+
     fn lock(&self) -> MutexGuard<'_, Granted> {
         self.granted.lock().unwrap()
     }

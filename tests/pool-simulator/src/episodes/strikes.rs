@@ -57,6 +57,8 @@ pub struct Victim<'a> {
     pub host: Host,
     pub trapped: Option<Process>,
     pub redundancy: Redundancy,
+    /// Whether its threads may wait for a replica set that has no primary yet, or for a new layout.
+    pub may_have_waiting_threads: bool,
 }
 
 /// Whether the pool can do without a victim.
@@ -170,7 +172,9 @@ impl Strike {
         };
         match self {
             Strike::Nothing => {}
-            Strike::Stop if victim.redundancy == Redundancy::Doubtful => {
+            Strike::Stop
+                if victim.redundancy == Redundancy::Doubtful || victim.may_have_waiting_threads =>
+            {
                 log::allowing_unclean_stops(|| on_server(ServerFault::Stop));
             }
             Strike::Stop => on_server(ServerFault::Stop),

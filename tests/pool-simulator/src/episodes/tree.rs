@@ -276,7 +276,13 @@ impl<'a> Tree<'a> {
         self.descriptors.clear();
         eventually("the tree is removed", || {
             let app = self.any_app();
-            app.empty(ROOT).and_then(|()| app.fsync_dir(ROOT))
+            app.empty(ROOT)?;
+            // A listing hides an entry whose object is lost, but a snapshot would show it. A create replaces it.
+            for name in calls::NAMES.iter().filter(|_| self.world.plan.sets > 1) {
+                let path = format!("{ROOT}/{name}");
+                app.make_fifo(&path).and_then(|()| app.remove(&path))?;
+            }
+            app.fsync_dir(ROOT)
         });
         self.may_report_old_loss = false;
         self.continue_from(State::empty());

@@ -37,7 +37,7 @@ static ALLOWS_UNCLEAN_STOPS: AtomicBool = AtomicBool::new(false);
 
 struct Log;
 
-/// Runs `work`, in which a server may stop while its threads wait for a replica set that is down.
+/// Runs `work`, in which a server may stop while its threads wait for another peer.
 pub fn allowing_unclean_stops(work: impl FnOnce()) {
     ALLOWS_UNCLEAN_STOPS.store(true, Ordering::Relaxed);
     work();

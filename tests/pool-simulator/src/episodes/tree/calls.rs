@@ -11,7 +11,7 @@ use crate::kernel::{App, Failed};
 use crate::plan::DIRSYNC;
 use crate::workload::{content, difference};
 
-const NAMES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
+pub(super) const NAMES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 /// Above this number of paths, removals replace the calls that add one.
 const PATHS_MAX: usize = 14;
 const DESCRIPTORS_MAX: usize = 3;

@@ -217,7 +217,12 @@ impl Plan {
             Theme::Geo => PEERS.len(),
             _ => random.pick(&[1, 2, 3, 3, 3, 3, 3, 3, 4, 5, 6]),
         };
-        let replicas = random.pick(&[1, 2, 2, 2, 2, 3]).min(peers);
+        let replicas = match theme {
+            // No failover cuts off the stalled primary of a single replica.
+            Theme::Takeovers => random.pick(&[1, 1, 1, 2, 2, 3]),
+            _ => random.pick(&[1, 2, 2, 2, 2, 3]),
+        };
+        let replicas = replicas.min(peers);
         parts.extend((replicas == 2 && peers > 2 && random.percent(40)).then_some(Part::Witness));
         parts.extend(
             random
@@ -227,9 +232,9 @@ impl Plan {
         let (sets, may_log) = match theme {
             Theme::Space => (1, false),
             Theme::Logs => (random.pick(&[2, 3]), false),
-            Theme::Durability | Theme::Refusals | Theme::Takeovers | Theme::Geo => {
-                (random.pick(&[1, 2, 2, 3]), false)
-            }
+            // A lock and its data are mostly in different sets.
+            Theme::Takeovers => (random.pick(&[1, 2, 2, 2, 2, 3]), false),
+            Theme::Durability | Theme::Refusals | Theme::Geo => (random.pick(&[1, 2, 2, 3]), false),
             Theme::Snapshots => (
                 random.pick(&[1, 2, 2, 3]),
                 replicas > 1 && random.percent(50),

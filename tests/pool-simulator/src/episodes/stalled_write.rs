@@ -8,12 +8,15 @@ use mortar_proto::data::{LockKind, LockType};
 
 use crate::faults::isolate;
 use crate::kernel::App;
+use crate::os::incidents::evictions;
 use crate::os::scheduler::{now, sleep};
 use crate::pool::eventually;
 use crate::random::Random;
 use crate::world::World;
 
 const MOUNT_OPTIONS: [&str; 3] = ["", "io-timeout=1", "io-timeout=3"];
+/// The number of files among which the lock file is chosen.
+const CANDIDATES: usize = 5;
 const OLD: &[u8] = b"old";
 /// Longer than the takeover of a silent mount's lock.
 const FREEZE_MS_MAX: u64 = 16_000;
@@ -36,17 +39,26 @@ pub fn run(world: &World, mut random: Random) {
     let ending = random.pick(&[Ending::Close, Ending::Kill, Ending::Partition]);
     let open = |app: &App, path: &str| app.open(path, libc::O_CREAT | libc::O_RDWR).unwrap();
     // New names in the volume's root are spread over all replica sets.
-    let [lock_path, path] = [(); 2].map(|()| format!("/stalled-{:x}", random.next()));
-    let (held, data) = (open(&holder, &lock_path), open(&holder, &path));
-    let (wanted, set) = (open(&rival, &lock_path), world.set_seen_by(&holder, &path));
-    let primary = world.pool.process(world.pool.primary_of(set));
+    let paths = [(); CANDIDATES].map(|()| format!("/stalled-{:x}", random.next()));
+    let hosts = paths.each_ref().map(|path| {
+        drop(open(&holder, path));
+        world.pool.primary_of(world.set_seen_by(&holder, path))
+    });
+    // Only a lock on another host can be taken over during the freeze.
+    let other = hosts.iter().position(|it| *it != hosts[0]).unwrap_or(1);
+    let (path, lock_path, primary) = (&paths[0], &paths[other], world.pool.process(hosts[0]));
+    let (held, data) = (open(&holder, lock_path), open(&holder, path));
+    let (wanted, evictions_before) = (open(&rival, lock_path), evictions());
     held.lock_as(kind, LockType::LockWrite).unwrap();
     // Later writes may be buffered.
     (0..3).for_each(|_| data.write(0, OLD).and_then(|()| data.fsync()).unwrap());
 
     let mut held = Some(held);
     let (is_frozen, has_lock) = (AtomicBool::new(true), AtomicBool::new(false));
-    let (delay, lasts) = (random.millis(0..3_500), random.millis(2_000..FREEZE_MS_MAX));
+    let (delay, lasts) = (
+        random.millis(0..3_500),
+        random.millis(FREEZE_MS_MAX / 2..FREEZE_MS_MAX),
+    );
     primary.stop();
     sleep(delay);
     let expected = std::thread::scope(|scope| {
@@ -57,9 +69,10 @@ pub fn run(world: &World, mut random: Random) {
         let successor = scope.spawn(|| {
             wanted.lock_as(kind, LockType::LockWrite).unwrap();
             has_lock.store(true, Ordering::Relaxed);
-            match is_frozen.load(Ordering::Relaxed) && world.plan.replicas == 1 {
+            // Without a failover, nobody can have applied the write yet.
+            match is_frozen.load(Ordering::Relaxed) && evictions() == evictions_before {
                 true => OLD.to_vec(),
-                false => rival.load(&path).unwrap(),
+                false => rival.load(path).unwrap(),
             }
         });
         sleep(random.millis(0..100));
@@ -79,13 +92,13 @@ pub fn run(world: &World, mut random: Random) {
     });
     drop((held, data, wanted));
     sleep(Duration::from_secs(1));
-    let found = rival.load(&path).unwrap();
+    let found = rival.load(path).unwrap();
     assert!(
         found == expected,
         "after a {ending:?}, the former holder of a {kind:?} has changed {expected:?} to {found:?}"
     );
-    for path in [lock_path, path] {
-        eventually("a file is removed", || rival.remove(&path));
+    for path in &paths {
+        eventually("a file is removed", || rival.remove(path));
     }
     eventually("the removals are synced", || rival.fsync_dir(""));
 }

@@ -46,6 +46,7 @@ impl Theme {
             Theme::Takeovers => &[
                 Kind::Takeover,
                 Kind::Takeover,
+                Kind::Takeover,
                 Kind::Outage,
                 Kind::StalledWrite,
                 Kind::StalledWrite,

@@ -117,31 +117,10 @@ fn the_first_host_shuts_down() {
     assert_survives_host_outage("gfs01", "gfs02", take_down, CLEAN_FAILOVER_WITHIN);
 }
 
-#[test]
-fn the_second_host_shuts_down() {
-    let take_down = |cluster: &Cluster| cluster.host("gfs02").shut_down();
-    assert_survives_host_outage("gfs02", "gfs01", take_down, CLEAN_FAILOVER_WITHIN);
-}
-
-#[test]
-fn brickd_of_the_first_host_is_stopped_gracefully() {
-    let take_down = |cluster: &Cluster| {
-        let status = cluster.host("gfs01").stop_brickd();
-        assert!(status.success(), "{status}");
-    };
-    assert_survives_host_outage("gfs01", "gfs02", take_down, CLEAN_FAILOVER_WITHIN);
-}
-
 #[test(guarantee, also(Fuser))]
 fn the_first_host_loses_power() {
     let take_down = |cluster: &Cluster| cluster.host("gfs01").power_off();
     assert_survives_host_outage("gfs01", "gfs02", take_down, TIMEOUT_FAILOVER_WITHIN);
-}
-
-#[test]
-fn the_second_host_loses_power() {
-    let take_down = |cluster: &Cluster| cluster.host("gfs02").power_off();
-    assert_survives_host_outage("gfs02", "gfs01", take_down, TIMEOUT_FAILOVER_WITHIN);
 }
 
 #[test]

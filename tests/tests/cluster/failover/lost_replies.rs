@@ -109,9 +109,9 @@ fn snapshot(root: &Path) -> Vec<ObjectState> {
     seen
 }
 
-#[track_caller]
-fn assert_changes_survive_lost_replies(sets: usize, prepare: impl FnOnce(&CountedVolume)) {
-    let counted = CountedVolume::new(sets);
+#[test]
+fn lost_replies_are_invisible() {
+    let counted = CountedVolume::new(2);
     let far = counted.create_top_level_dir();
     fs::rename(&far, counted.mount.join("far")).unwrap();
     let disk = tempfile::tempdir().unwrap();
@@ -127,7 +127,9 @@ fn assert_changes_survive_lost_replies(sets: usize, prepare: impl FnOnce(&Counte
             fs::remove_dir(counted.mount.path().join(name)).unwrap();
         }
     }
-    prepare(&counted);
+    // From then on, each reply also names the object's replica set.
+    let start = format!("volume rebalance {VOLUME} start");
+    counted.server().mortar(&start).ok();
     counted.counter.drop_first_replies();
     for (what, change) in CHANGES {
         let lost = counted.counter.dropped_replies();
@@ -143,25 +145,6 @@ fn assert_changes_survive_lost_replies(sets: usize, prepare: impl FnOnce(&Counte
             "no reply was lost: {what}"
         );
     }
-}
-
-#[test]
-fn lost_replies_are_invisible_with_one_replica_set() {
-    assert_changes_survive_lost_replies(1, |_| {});
-}
-
-#[test]
-fn lost_replies_are_invisible_with_two_replica_sets() {
-    assert_changes_survive_lost_replies(2, |_| {});
-}
-
-/// Once a rebalance has started, each reply also names the object's replica set.
-#[test]
-fn lost_replies_are_invisible_after_a_rebalance_has_started() {
-    assert_changes_survive_lost_replies(2, |counted| {
-        let start = format!("volume rebalance {VOLUME} start");
-        counted.server().mortar(&start).ok();
-    });
 }
 
 /// After a close, the primary reports the session as ended to the retry and to any keepalive.

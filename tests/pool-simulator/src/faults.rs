@@ -6,7 +6,7 @@ use crate::checker::Excuse;
 use crate::os::disk::{Backup, Disk};
 use crate::os::network::{Cut, while_congested};
 use crate::os::scheduler::{now, set_clock_error, sleep};
-use crate::os::{Host, bad_blocks};
+use crate::os::{Host, bad_blocks, log};
 use crate::pauses;
 use crate::plan::{CLIENTS, HOSTS, PEERS};
 use crate::pool::Pool;
@@ -124,7 +124,8 @@ impl Fault {
         }
         match self {
             Fault::Server(host, fault) => {
-                if checker.applies(Excuse::Degraded) {
+                let is_degraded = checker.applies(Excuse::Degraded);
+                if is_degraded {
                     // The last replica of a set may forget its sessions, or be out of reach.
                     let loses_state = fault.ends_process() || world.has_write_behind();
                     let excuse = if loses_state {
@@ -144,7 +145,10 @@ impl Fault {
                     matches!(fault, ServerFault::FullDisk(_))
                         .then(|| checker.excuse(Excuse::NoSpace)),
                 );
-                fault.run(&world.pool, host, lasts);
+                match is_degraded && fault == ServerFault::Stop {
+                    true => log::allowing_unclean_stops(|| fault.run(&world.pool, host, lasts)),
+                    false => fault.run(&world.pool, host, lasts),
+                }
             }
             Fault::Blackout => {
                 excuses

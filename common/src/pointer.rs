@@ -8,6 +8,10 @@ use crate::link_dir::LinkDir;
 use crate::name::{NAME_BYTES_MAX, check_entry_name};
 use crate::placement::SetIndex;
 
+/// Age after which a pointer and its object are durable. Replicas sync every 30 s, so by then each has
+/// either synced its half or been evicted.
+pub const SYNCED_AFTER: std::time::Duration = std::time::Duration::from_secs(300);
+
 /// The xattr of a pointer whose object has since migrated; see [`Pointer::home_xattr_value`].
 pub const HOME_XATTR: &[u8] = b"trusted.mortar-home";
 

@@ -12,6 +12,7 @@
 //! - [`recovery`] settles the durable intents that any of these leaves behind.
 
 mod declined;
+mod extended_sync;
 pub mod generation;
 pub mod invalidation;
 pub mod location;

@@ -6,18 +6,18 @@
 //! [`SessionTable::import`]. The rest (each session's last activity, the requests seen, lock waiters) is
 //! local to the primary and starts empty on the next one.
 
+mod deferred_unlinks;
 mod delegations;
 mod locks;
 mod opens;
 mod owners;
-mod pointers;
 mod reply_cache;
 mod sessions;
 mod silence;
 #[cfg(test)]
 mod tests;
 mod transfer;
-mod unsynced_targets;
+mod unsynced_pointers;
 
 use std::collections::BTreeSet;
 
@@ -69,8 +69,8 @@ pub struct SessionTable {
     opens: opens::Opens,
     locks: locks::Locks,
     orphans: BTreeSet<Gfid>,
-    pointers: pointers::Pointers,
-    unsynced_targets: unsynced_targets::UnsyncedTargets,
+    unlinks: deferred_unlinks::DeferredUnlinks,
+    unsynced: unsynced_pointers::UnsyncedPointers,
     reclaim: Reclaim,
 }
 
@@ -174,8 +174,8 @@ impl SessionTable {
                 }
             }
         }
-        self.pointers.apply(change);
-        self.unsynced_targets.apply(change);
+        self.unlinks.apply(change);
+        self.unsynced.apply(change);
         if let Some(recorded) = cache_entry_of(change) {
             self.cache_result(recorded);
         }
@@ -411,7 +411,7 @@ impl SessionTable {
     /// the file's directory entry in another replica set has been removed, but the matching local
     /// link, `name`, has not been unlinked yet.
     pub fn add_pending_unlink(&mut self, gfid: Gfid, name: &[u8], now_ms: u64) {
-        self.pointers.add_pending_unlink(gfid, name, now_ms);
+        self.unlinks.add_pending_unlink(gfid, name, now_ms);
     }
 
     /// Returns the number of deferred unlinks that are pending for `object`, to subtract from the
@@ -419,12 +419,12 @@ impl SessionTable {
     /// directory entry, but the link on this brick still exists. Unlinks pending for over two
     /// minutes are left out.
     pub fn pending_unlink_count(&self, object: Gfid, now_ms: u64) -> u32 {
-        self.pointers.pending_unlinks(object, now_ms)
+        self.unlinks.pending_unlinks(object, now_ms)
     }
 
     /// Returns whether the deferred unlink of the link `name` of `object` is pending.
     pub fn has_pending_unlink(&self, object: Gfid, name: &[u8]) -> bool {
-        self.pointers.has_pending_unlink(object, name)
+        self.unlinks.has_pending_unlink(object, name)
     }
 
     /// Returns how many deferred unlinks have completed in this replica set. A deferred unlink
@@ -433,39 +433,37 @@ impl SessionTable {
     /// To detect a stale link count, call this before reading the link count, and pass the result
     /// to [`Self::unlink_completed_since`] afterwards.
     pub fn completed_unlink_count(&self) -> u64 {
-        self.pointers.completed_count()
+        self.unlinks.completed_count()
     }
 
     /// Returns whether a deferred unlink of `object` has completed since
     /// [`Self::completed_unlink_count`] returned `count`. If so, a link count read in the meantime
     /// may be stale. Also returns `true` if `count` is too old to check.
     pub fn unlink_completed_since(&self, object: Gfid, count: u64) -> bool {
-        self.pointers.completed_since(object, count)
+        self.unlinks.completed_since(object, count)
     }
 
     /// Returns the directory entries in other replica sets that an fsync of the local file `gfid`
     /// must also sync, because they were created recently. Each is returned as the entry's own gfid
     /// and its replica set.
     pub fn unsynced_pointers(&self, gfid: Gfid) -> Vec<(Gfid, SetIndex)> {
-        self.pointers.unsynced_of(gfid)
-    }
-
-    /// Marks the directory entries of file `gfid` as durable, so that a later fsync of the file
-    /// need not sync them. The file is in this replica set; the entries are in other sets.
-    pub fn mark_pointers_synced(&mut self, gfid: Gfid) {
-        self.pointers.mark_synced(gfid);
+        let pointers = self.unsynced.of(gfid);
+        Vec::from_iter(pointers.map(|(pointer, it)| (pointer, SetIndex(it.set))))
     }
 
     /// Returns the new pointers in `directory` whose objects, in other replica sets, may not be durable yet.
     pub fn pointers_to_unsynced(&self, directory: Gfid) -> Vec<Gfid> {
-        self.unsynced_targets.pointers_in(directory)
+        Vec::from_iter(self.unsynced.of(directory.pointer_dir()).map(|it| it.0))
     }
 
-    /// Records that the objects of these `pointers` are durable.
-    pub fn mark_targets_synced(&mut self, pointers: &[Gfid]) {
-        pointers
-            .iter()
-            .for_each(|it| self.unsynced_targets.forget(*it));
+    /// Records that these `pointers` and their objects are durable.
+    pub fn mark_synced(&mut self, pointers: impl IntoIterator<Item = Gfid>) {
+        pointers.into_iter().for_each(|it| self.unsynced.forget(it));
+    }
+
+    /// Forgets the new pointers that a periodic sync has covered by `now_ms`. Must precede [`Self::apply`].
+    pub fn expire_unsynced_pointers(&mut self, now_ms: u64) {
+        self.unsynced.expire(now_ms);
     }
 
     /// Returns the unlinks that this replica set still has to send to other sets. Each arises from
@@ -498,7 +496,7 @@ impl SessionTable {
     /// Returns the local objects that wait for their free, or for a deferred unlink.
     pub fn removed_objects(&self, now_ms: u64) -> impl Iterator<Item = Gfid> {
         let freed = self.pending_frees().filter(|it| !it.is_pointer());
-        freed.chain(self.pointers.unlinking(now_ms))
+        freed.chain(self.unlinks.unlinking(now_ms))
     }
 
     /// Returns the orphans that a session has not released.

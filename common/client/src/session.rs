@@ -436,6 +436,11 @@ impl Session {
         }
     }
 
+    /// Returns the time up to which [`Session::loss_count`] is known to be complete.
+    pub fn losses_known_until(&self) -> Option<Instant> {
+        self.caches.last_renewal()
+    }
+
     /// Returns whether the replica set was removed while this client could not reach it. Nobody can then
     /// tell whether the set had lost changes before its objects migrated.
     pub fn has_vanished(&self) -> bool {

@@ -41,6 +41,7 @@ mod snapshots;
 mod stalled_holders;
 mod stalled_jobs;
 mod synced_mounts;
+mod syncs_between_sets;
 mod two_hosts;
 mod write_behind;
 
@@ -165,6 +166,7 @@ pub fn all() -> impl Iterator<Item = &'static Scenario> {
         snapshots::ALL,
         stalled_holders::ALL,
         synced_mounts::ALL,
+        syncs_between_sets::ALL,
         stalled_jobs::ALL,
         two_hosts::ALL,
         write_behind::ALL,

@@ -4,12 +4,11 @@
 //! sends the request and has the replica plan again with the reply, so no conflict key is held
 //! while waiting. `brickd/namespace/src/plan/cross_set/remote.rs` describes the protocols.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use brickd_namespace::keys::{Key, Keys, Mode};
 use brickd_namespace::plan::{
-    self, LinkIntent, OtherSets, Planned, PlannedReply, RemoteObject, RemoteRequest, RemoteResult,
+    self, LinkIntent, OtherSets, Planned, PlannedReply, RemoteRequest, RemoteResult,
 };
 use brickd_replica::{Attempt, Executed, NotServed, Operation, error_result};
 use brickd_store::steps::{StepKind, step_info};
@@ -17,15 +16,13 @@ use mortar_common::placement::Layout;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{
-    EndMove, Fsync, FsyncStep, Object, Op, Recorded, Rename, RenameMode, Request,
-};
+use mortar_proto::data::{EndMove, FsyncStep, Object, Op, Recorded, Rename, RenameMode, Request};
 
 use super::declined::{must_complete, remove_remote_part};
+use super::extended_sync::{extend_sync, is_gone};
 use super::recovery::IntentKind;
 use super::{
     has_migrated, inspect, invalidation, make_durable, migration, op, order_if, other_sets,
-    request_one,
 };
 use crate::Distributor;
 
@@ -275,9 +272,10 @@ fn finish(
     operation: &Operation<'_>,
     planned: &mut Planned,
 ) -> Result<(), NotServed> {
-    if let Some(file) = planned.step().and_then(made_durable) {
-        sync_pointers(set, file)?;
-        layout.map_or(Ok(()), |it| sync_targets(set, it, file))?;
+    if let Some(synced) = planned.step().and_then(made_durable)
+        && let Err(error) = extend_sync(set, layout, synced)?
+    {
+        planned.reply = PlannedReply::Refused(error);
     }
     if let Some(directory) = planned.dir_to_sync {
         make_durable(set, directory)?;
@@ -287,7 +285,9 @@ fn finish(
         && let Some(file) = make.step.as_ref().and_then(|step| step.gfid)
         && make.named_durably
     {
-        set.sessions(|sessions| sessions.mark_pointers_synced(file));
+        set.sessions(|sessions| {
+            sessions.mark_synced(sessions.unsynced_pointers(file).iter().map(|it| it.0));
+        });
     }
     Ok(())
 }
@@ -311,9 +311,12 @@ fn replay(
         true => recorded.gfid,
         false => cross_set_rename_source(set, op),
     };
-    if let Some(gfid) = synced {
-        // This has an errno only if the object is gone, which leaves nothing to sync.
-        let _ = execute_internal(set, &OpKind::fsync(gfid).into())?;
+    if let Some(gfid) = synced
+        && let Err(error) = execute_internal(set, &OpKind::fsync(gfid).into())?
+        && requires_durability(op)
+        && !is_gone(error)
+    {
+        return Ok(Executed::unconfirmed(plan::error_reply(error)));
     }
     invalidation::resend(set, op, recorded, operation.requester());
     let rebuilt = plan::rebuild_reply(op, operation.previous, recorded, set.store());
@@ -401,60 +404,6 @@ fn request_durably(
     // The remaining operations make the first one durable.
     let is_durable = results.len() == count && results.iter().all(|result| result.errno == 0);
     is_durable.then(|| Ok(first.clone()))
-}
-
-/// Extends an fsync of the local `file` to its recently created directory entries in other replica
-/// sets, so that a crash cannot leave the synced file without a name.
-fn sync_pointers(set: &Distributor, file: Gfid) -> Result<(), NotServed> {
-    let unsynced = set.sessions(|sessions| sessions.unsynced_pointers(file));
-    if unsynced.is_empty() {
-        return Ok(());
-    }
-    for (pointer, entry_set) in unsynced {
-        // A full fsync of a symlink would flush the whole disk.
-        let fsync = op(OpKind::Fsync(Fsync {
-            gfid: Some(pointer),
-            data_only: true,
-        }));
-        // An errno means that the pointer is gone.
-        let reply = request_one(set, entry_set, fsync, OTHER_SET_TIMEOUT);
-        reply.ok_or_else(|| {
-            NotServed::not_ready(
-                "cannot fsync the file's directory entry: the replica set that holds it did not \
-                 reply",
-            )
-        })?;
-    }
-    set.sessions(|sessions| sessions.mark_pointers_synced(file));
-    Ok(())
-}
-
-/// Extends an fsync of `directory` to the objects in other replica sets that were created in it recently, so that a
-/// crash cannot leave its entries without them. Their data is not synced.
-fn sync_targets(set: &Distributor, layout: &Layout, directory: Gfid) -> Result<(), NotServed> {
-    let pointers = set.sessions(|sessions| sessions.pointers_to_unsynced(directory));
-    // A pointer that cannot be read has been removed, or leads nowhere.
-    let read = |id: &Gfid| plan::read_pointer(set.store(), *id).ok().flatten();
-    // A directory is durable from its creation.
-    let targets = pointers
-        .iter()
-        .filter_map(read)
-        .filter(|it| it.file_type != libc::S_IFDIR);
-    let mut link_dirs = BTreeSet::from_iter(targets.map(|it| {
-        let home = RemoteObject::of(&it).home_set(layout);
-        (home, Gfid::link_dir_of(&it.remote_name))
-    }));
-    link_dirs.retain(|it| it.0 != set.index() && layout.sets().any(|home| home == it.0));
-    for (home, link_dir) in link_dirs {
-        let reply = request_one(set, home, op(OpKind::fsync(link_dir)), OTHER_SET_TIMEOUT);
-        reply.ok_or_else(|| {
-            NotServed::not_ready(
-                "cannot fsync the directory's new entries: the replica set that stores one did not reply",
-            )
-        })?;
-    }
-    set.sessions(|sessions| sessions.mark_targets_synced(&pointers));
-    Ok(())
 }
 
 /// Waits briefly, then returns the status that makes the client retry an operation that a rename or

@@ -27,8 +27,8 @@ impl SessionTable {
     /// Exports what is known about directory entries in other replica sets.
     pub fn export_pointers(&self, now_ms: u64) -> Ordered {
         Ordered {
-            pending_unlinks: self.pointers.lost_names(now_ms),
-            unsynced_pointers: self.pointers.unsynced.iter().copied().collect(),
+            pending_unlinks: self.unlinks.lost_names(now_ms),
+            unsynced_pointers: self.unsynced.export(),
             ..Ordered::default()
         }
     }
@@ -38,7 +38,10 @@ impl SessionTable {
         for lost in &part.pending_unlinks {
             self.add_pending_unlink(lost.gfid.unwrap_or_default(), &lost.away, now_ms);
         }
-        self.pointers.unsynced.extend(&part.unsynced_pointers);
+        self.unsynced.expire(now_ms);
+        for pointer in &part.unsynced_pointers {
+            self.unsynced.add(*pointer);
+        }
     }
 
     /// Merges cached results (`table`) and sessions (`states`) exported by another replica into

@@ -315,6 +315,7 @@ impl Replica {
         if session.is_some_and(|it| !session_state.is_inter_set_session(it)) {
             self.usage.add_written(bytes);
         }
+        session_state.expire_unsynced_pointers(now_ms());
         session_state.apply(change);
         drop(session_state);
         if let Some(Step::Settled(SettledStep {

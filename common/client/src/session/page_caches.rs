@@ -27,6 +27,8 @@ pub struct PageCaches {
 struct State {
     kept: Kept<mount::PageCaches>,
     last_loss: Option<Instant>,
+    /// When a primary last renewed the session.
+    last_renewal: Option<Instant>,
 }
 
 impl State {
@@ -44,6 +46,7 @@ impl PageCaches {
             state: Mutex::new(State {
                 kept,
                 last_loss: None,
+                last_renewal: None,
             }),
         }
     }
@@ -75,6 +78,7 @@ impl PageCaches {
     /// primary's id differs from the id last recorded for that brick.
     pub fn record_joined(&self, caches: &[PageCache]) {
         let mut state = self.lock();
+        state.last_renewal = Some(mortar_sys::now());
         let [primary, others @ ..] = caches else {
             return;
         };
@@ -84,6 +88,11 @@ impl PageCaches {
         }
         let others = others.iter().map(|it| (it.brick, it.clone()));
         state.kept.update(|it| it.seen.extend(others));
+    }
+
+    /// Returns when a primary last renewed the session. It remembered the session, so all earlier losses are counted.
+    pub fn last_renewal(&self) -> Option<Instant> {
+        self.lock().last_renewal
     }
 
     /// Clears the flag that unsynced writes may have been lost. Called when no replica knows the

@@ -6,8 +6,8 @@
 use std::time::Instant;
 
 use mortar_client::session::{CallReply, Session};
-use mortar_common::Gfid;
 use mortar_common::placement::SetIndex;
+use mortar_common::{Gfid, pointer};
 use mortar_proto::data::op::Op;
 use mortar_proto::routing_target;
 use mortar_sys::{HashMap, Mutex, MutexGuard};
@@ -123,6 +123,14 @@ impl UnsyncedChanges {
         table.young.contains_key(&key) || table.old.contains_key(&key)
     }
 
+    /// Returns whether the set of `session` may have lost changes to `gfid`, and the mount would not know yet.
+    pub fn may_miss_loss(&self, gfid: Gfid, session: &Session) -> bool {
+        let (known_until, set) = (session.losses_known_until(), session.loss_count().set);
+        let (table, key) = (self.lock(), (gfid.ino(), set));
+        let span = table.young.get(&key).or(table.old.get(&key));
+        span.is_some_and(|it| known_until < Some(it.last_replied + pointer::SYNCED_AFTER))
+    }
+
     /// Forgets the changes to `gfid` that the set of `session` acknowledged before `synced_from`, when a
     /// successful fsync began. First calls `report` if the set may have lost some of them.
     pub fn settle(
@@ -201,6 +209,20 @@ impl Fs {
             && let Some(parent) = rename.to_parent
         {
             record(parent, self.home_of(parent));
+            let moves = [(rename.gfid, gfid, parent), (rename.to_gfid, parent, gfid)];
+            for (object, from, to) in moves {
+                let home = object.map(|it| self.home_of(it));
+                home.filter(|it| self.unsynced.contains(from, *it))
+                    .inspect(|it| record(to, *it));
+            }
+        }
+        // A new entry is lost with its object, which may be in another set. A directory is durable at once.
+        if let Op::Create(create) = change
+            && create.mode & libc::S_IFMT != libc::S_IFDIR
+            && let Some(home) = create.gfid.map(|it| self.home_of(it))
+            && home != reply.set
+        {
+            record(gfid, home);
         }
     }
 }

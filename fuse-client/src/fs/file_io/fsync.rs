@@ -126,9 +126,9 @@ impl Fs {
             if !self.unsynced.contains(gfid, set) {
                 continue;
             }
-            if set != home.loss_count().set {
-                // The object has left this set unnoticed. Any request reveals whether the set had
-                // lost the changes by then.
+            if set != home.loss_count().set && self.unsynced.may_miss_loss(gfid, &session) {
+                // The object has left this set unnoticed, or is a directory with new objects there. Any
+                // request reveals whether the set had lost the changes by then.
                 session.call(probe(caller, gfid))?;
             }
             self.unsynced.settle(gfid, &session, began, || {

@@ -55,6 +55,10 @@ impl Fs {
                 exclusive: true,
                 ..self.new_create_op(parent_gfid, name, new.mode)?
             };
+            // Only through a session does the mount learn that the other set has lost the new object.
+            if new.mode & libc::S_IFMT != libc::S_IFDIR {
+                self.remote_session_id(&caller, &create)?;
+            }
             self.change_op(caller, op::Op::Create(create), Idempotency::NonIdempotent)
         })?;
         let (object, sent_at) = self.with_full_attrs(caller, target_object(&result)?, sent_at)?;

@@ -1,5 +1,4 @@
 //! The mount options `dirsync` and `sync`: a change is durable when it returns, although nobody calls fsync.
-//! Without them, the fsync of a directory makes its new entries durable.
 
 use std::time::Duration;
 
@@ -15,14 +14,13 @@ scenarios! {
     published_files_survive_a_blackout { mount_options: "dirsync" }
     each_change_of_names_is_durable { mount_options: "dirsync" }
     each_change_of_names_is_durable as between_sets { sets: 2, replicas: 1, parts: &[SPREAD], mount_options: "sync" }
-    an_fsync_of_a_directory_keeps_its_objects_in_other_sets { sets: 2, replicas: 1, parts: &[SPREAD] }
     attributes_are_durable_with_sync { mount_options: "sync" }
     a_replayed_rename_is_durable { mount_options: "dirsync" }
     a_file_that_has_lost_data_is_not_published { mount_options: "dirsync" }
 }
 
 /// Cuts the power of all hosts. Returns an application on a new mount, which has cached nothing.
-fn after_blackout(world: &World) -> App {
+pub(super) fn after_blackout(world: &World) -> App {
     black_out(&world.pool, Duration::from_secs(1));
     world.pool.wait_healed();
     let host = world.apps()[2].host();
@@ -41,31 +39,6 @@ fn published_files_survive_a_blackout(world: &World, _: &mut Random) {
     let reader = after_blackout(world);
     for path in &paths {
         assert_eq!(reader.load(path).unwrap(), path.as_bytes());
-    }
-}
-
-fn an_fsync_of_a_directory_keeps_its_objects_in_other_sets(world: &World, _: &mut Random) {
-    let [app, other, _] = world.apps();
-    let staging = world.mkdir_in(world.set_of(TOP), "/top/staging");
-    for dir in [TOP, &staging] {
-        let names = Vec::from_iter((0..8).map(|it| format!("{}-{it}", dir.len())));
-        for (number, name) in names.iter().enumerate() {
-            let path = format!("{dir}/new");
-            match number % 2 {
-                0 => app.make_symlink(&path, b"release").unwrap(),
-                _ => app.store(&path, b"").unwrap(),
-            }
-            app.rename(&path, &format!("{TOP}/{name}")).unwrap();
-        }
-        // The first may report the last blackout.
-        other
-            .fsync_dir(TOP)
-            .or_else(|_| other.fsync_dir(TOP))
-            .unwrap();
-        let reader = after_blackout(world);
-        for name in names {
-            reader.stat(&format!("{TOP}/{name}")).unwrap();
-        }
     }
 }
 

@@ -1,23 +1,10 @@
-//! Tracks recent activity of pointers: directory entries whose object is in another replica set.
-//!
-//! A recently created pointer to a local file may not be durable yet, so an fsync of the file also
-//! syncs that pointer. Older pointers are covered by their set's periodic sync.
-//!
-//! The module also tracks pending deferred unlinks.
+//! Tracks deferred unlinks: local links whose pointer, their directory entry in another replica set, has been removed.
 
 use std::collections::{HashMap, VecDeque};
 
 use brickd_store::steps::{Effect, step_info};
-use mortar_common::placement::SetIndex;
-use mortar_common::{Gfid, pointer};
-use mortar_proto::data::{Change, LostName, UnsyncedPointer};
-
-/// Age after which a pointer is assumed durable. Replicas sync every 30 s, so by then each replica
-/// of its set has either synced it or been evicted.
-pub(super) const UNSYNCED_SECS: i64 = 300;
-/// Maximum number of unsynced pointers tracked; the oldest are dropped first. A set that creates
-/// more within that time has synced in between.
-pub(super) const UNSYNCED_MAX: usize = 1 << 17;
+use mortar_common::Gfid;
+use mortar_proto::data::{Change, LostName};
 
 /// A link whose deferred unlink has not completed after this time is counted again: the set that
 /// removed the pointer may have lost power and got the pointer back.
@@ -27,11 +14,9 @@ const PENDING_UNLINK_TTL_MS: u64 = 120_000;
 /// counts recomputed.
 const COMPLETED_UNLINKS_MAX: usize = 256;
 
-/// Unsynced pointers, and pending and completed deferred unlinks.
+/// Pending and completed deferred unlinks.
 #[derive(Debug, Default)]
-pub(super) struct Pointers {
-    /// Pointers that may not be durable yet, oldest first.
-    pub unsynced: VecDeque<UnsyncedPointer>,
+pub(super) struct DeferredUnlinks {
     /// For each file, the local entries whose pointer was removed, with the time at which this
     /// replica learned of it.
     pending_unlinks: HashMap<Gfid, HashMap<Vec<u8>, u64>>,
@@ -41,13 +26,9 @@ pub(super) struct Pointers {
     completed_count: u64,
 }
 
-impl Pointers {
-    /// Updates the in-memory records about pointers (directory entries whose object is in another
-    /// replica set) after `change` was applied. The records cover:
-    /// - new pointers to local files, which an fsync of the file must also sync;
-    /// - local links that are still to be unlinked because their pointer was removed.
+impl DeferredUnlinks {
+    /// Completes the deferred unlink that `change` performs, if any.
     pub fn apply(&mut self, change: &Change) {
-        let since_secs = change.time.map_or(0, |time| time.secs);
         let Some(step) = &change.step else { return };
         for effect in step_info(step).effects() {
             if let Effect::Name {
@@ -71,27 +52,6 @@ impl Pointers {
                     }
                 }
             }
-            if let Effect::Name {
-                parent,
-                name,
-                after: Some(object),
-                ..
-            } = effect
-                && parent.is_link_dir()
-                && let Some((pointer, set)) = pointer::pointer_to(*object, name)
-            {
-                self.unsynced.push_back(UnsyncedPointer {
-                    since_secs,
-                    object: Some(*object),
-                    pointer: Some(pointer),
-                    set,
-                });
-            }
-        }
-        while self.unsynced.front().is_some_and(|first| {
-            self.unsynced.len() > UNSYNCED_MAX || first.since_secs + UNSYNCED_SECS < since_secs
-        }) {
-            self.unsynced.pop_front();
         }
     }
 
@@ -163,68 +123,25 @@ impl Pointers {
                 .take(since)
                 .any(|it| *it == object)
     }
-
-    pub fn unsynced_of(&self, object: Gfid) -> Vec<(Gfid, SetIndex)> {
-        let unsynced = self.unsynced.iter().filter(|it| it.object == Some(object));
-        Vec::from_iter(unsynced.filter_map(|it| Some((it.pointer?, SetIndex(it.set)))))
-    }
-
-    pub fn mark_synced(&mut self, object: Gfid) {
-        self.unsynced.retain(|it| it.object != Some(object));
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use mortar_proto::data::UnlinkStep;
     use mortar_proto::data::change::Step;
-    use mortar_proto::data::{CreateStep, Time, UnlinkStep};
-
-    #[test]
-    fn pointer_is_unsynced_until_it_ages_out_or_is_synced() {
-        let mut pointers = Pointers::default();
-        let object = |lo| Gfid { hi: 9, lo };
-        let mut make = |secs, lo: u64| {
-            let object = object(lo);
-            let name = pointer::build_remote_name(
-                b"name",
-                object.pointer(lo),
-                3,
-                mortar_common::link_dir::LinkDir::Top,
-            );
-            let step = CreateStep {
-                parent: Some(Gfid::REMOTE),
-                name: name.into(),
-                gfid: Some(object),
-                ..CreateStep::default()
-            };
-            pointers.apply(&Change {
-                time: Some(Time { secs, nanos: 0 }),
-                step: Some(Step::Create(step)),
-                ..Change::default()
-            });
-            pointers.unsynced.len()
-        };
-        assert_eq!((make(1_000, 4), make(1_001, 8)), (1, 2));
-        assert_eq!(make(1_000 + UNSYNCED_SECS + 1, 12), 2);
-        assert!(pointers.unsynced_of(object(4)).is_empty());
-        let expected = (object(8).pointer(8), SetIndex(3));
-        assert_eq!(pointers.unsynced_of(object(8)), [expected]);
-        pointers.mark_synced(object(8));
-        assert!(pointers.unsynced_of(object(8)).is_empty());
-    }
 
     #[test]
     fn link_with_a_pending_unlink_is_not_counted_until_the_ttl_expires() {
-        let mut pointers = Pointers::default();
+        let mut unlinks = DeferredUnlinks::default();
         let file = Gfid { hi: 9, lo: 4 };
-        let links = |pointers: &Pointers, now_ms| 2 - pointers.pending_unlinks(file, now_ms);
-        assert_eq!(links(&pointers, 0), 2);
-        pointers.add_pending_unlink(file, b"name", 10);
-        pointers.add_pending_unlink(file, b"name", 10);
-        assert_eq!(links(&pointers, 20), 1);
+        let links = |unlinks: &DeferredUnlinks, now_ms| 2 - unlinks.pending_unlinks(file, now_ms);
+        assert_eq!(links(&unlinks, 0), 2);
+        unlinks.add_pending_unlink(file, b"name", 10);
+        unlinks.add_pending_unlink(file, b"name", 10);
+        assert_eq!(links(&unlinks, 20), 1);
         assert_eq!(
-            links(&pointers, 10 + PENDING_UNLINK_TTL_MS),
+            links(&unlinks, 10 + PENDING_UNLINK_TTL_MS),
             2,
             "the link counts again after the TTL"
         );
@@ -235,34 +152,34 @@ mod tests {
             orphan: false,
             ..Default::default()
         };
-        pointers.apply(&Change {
+        unlinks.apply(&Change {
             step: Some(Step::Unlink(unlink)),
             ..Change::default()
         });
-        assert_eq!(links(&pointers, 20), 2, "the unlink is no longer pending");
-        assert!(pointers.completed_since(file, 0) && !pointers.completed_since(file, 1));
-        assert!(!pointers.completed_since(Gfid { hi: 9, lo: 8 }, 0));
+        assert_eq!(links(&unlinks, 20), 2, "the unlink is no longer pending");
+        assert!(unlinks.completed_since(file, 0) && !unlinks.completed_since(file, 1));
+        assert!(!unlinks.completed_since(Gfid { hi: 9, lo: 8 }, 0));
     }
 
     #[test]
     fn snapshot_older_than_the_history_assumes_a_completed_unlink() {
-        let mut pointers = Pointers::default();
+        let mut unlinks = DeferredUnlinks::default();
         let other = Gfid { hi: 9, lo: 8 };
         for number in 0..=COMPLETED_UNLINKS_MAX {
             let name = format!("name{number}");
-            pointers.add_pending_unlink(other, name.as_bytes(), 10);
+            unlinks.add_pending_unlink(other, name.as_bytes(), 10);
             let unlink = UnlinkStep {
                 parent: Some(Gfid::REMOTE),
                 name: name.into(),
                 gfid: Some(other),
                 ..UnlinkStep::default()
             };
-            pointers.apply(&Change {
+            unlinks.apply(&Change {
                 step: Some(Step::Unlink(unlink)),
                 ..Change::default()
             });
         }
         let file = Gfid { hi: 9, lo: 4 };
-        assert!(pointers.completed_since(file, 0) && !pointers.completed_since(file, 1));
+        assert!(unlinks.completed_since(file, 0) && !unlinks.completed_since(file, 1));
     }
 }

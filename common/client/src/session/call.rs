@@ -150,7 +150,7 @@ impl Session {
                 // The change may have been applied.
                 self.lease_cache().reset(now_ms());
                 self.abandoned_until_ms
-                    .fetch_max(attempts.deadline_ms.unwrap_or(0), Ordering::SeqCst);
+                    .fetch_max(attempts.lock_deadline_ms, Ordering::SeqCst);
             }
             match outcome {
                 Ok(SendOutcome::Silent(silences, _)) => {
@@ -510,6 +510,8 @@ pub(super) struct Attempts<'a> {
     checked_ms: u64,
     /// Until when that check is valid, if its validity is limited.
     deadline_ms: Option<u64>,
+    /// The latest such deadline that a lock has set, or 0.
+    lock_deadline_ms: u64,
 }
 
 impl<'a> Attempts<'a> {
@@ -532,6 +534,9 @@ impl<'a> Attempts<'a> {
             precondition.check()?;
             self.checked_ms = began_ms;
             self.deadline_ms = validity.map(|it| began_ms.saturating_add(it.as_millis() as u64));
+            if let Some(deadline_ms) = self.deadline_ms.filter(|_| precondition.depends_on_lock()) {
+                self.lock_deadline_ms = deadline_ms;
+            }
         }
         Ok(())
     }

@@ -57,6 +57,11 @@ pub trait Precondition: fmt::Debug + Sync {
     /// Returns for how long after a check the change may still be ordered, if the condition can end without
     /// the knowledge of the change's primary.
     fn validity(&self) -> Option<Duration>;
+
+    /// Returns whether a lock limits the validity. An unlock must then outlast an abandoned change.
+    fn depends_on_lock(&self) -> bool {
+        self.validity().is_some()
+    }
 }
 
 /// A request to send: a list of operations and the data of its writes.

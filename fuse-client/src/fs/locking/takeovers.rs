@@ -120,6 +120,10 @@ impl Precondition for UntilTakeover<'_> {
         let limits = [self.fence.validity(), self.fence.fs.settings.takeover_after];
         limits.into_iter().flatten().min()
     }
+
+    fn depends_on_lock(&self) -> bool {
+        self.fence.depends_on_lock()
+    }
 }
 
 impl Fs {

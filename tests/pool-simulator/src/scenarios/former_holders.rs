@@ -50,6 +50,8 @@ scenarios! {
     a_replayed_change_is_fenced { mount_options: "x-mortar.takeover-after=30,entry-timeout=90,attribute-timeout=90" }
     a_write_that_timed_out_does_not_follow_the_unlock { sets: 2, replicas: 1, parts: &[SPREAD], mount_options: "io-timeout=1" }
     a_buffer_does_not_outlive_a_failed_release { sets: 2, replicas: 1, parts: &[SPREAD, Part::VolumeOption(WRITE_BEHIND)], mount_options: "io-timeout=3" }
+    an_unlock_does_not_wait_for_a_write_that_no_lock_protects { sets: 2, replicas: 1, parts: &[SPREAD], mount_options: "io-timeout=1,x-mortar.takeover-after=60" }
+    an_unlock_cancels_a_write_that_waits_for_a_lease { replicas: 1 }
     a_mapped_page_of_another_file_ends_with_the_lock {}
     a_blocked_truncation_spares_the_file_that_has_been_renamed {}
     a_former_service_changes_nothing_and_its_neighbours_continue {}
@@ -514,6 +516,47 @@ fn a_write_that_timed_out_does_not_follow_the_unlock(world: &World, _: &mut Rand
     primary.resume();
     sleep(OUTAGE);
     assert_eq!(rival.load(&path).unwrap(), b"old");
+}
+
+fn an_unlock_does_not_wait_for_a_write_that_no_lock_protects(world: &World, _: &mut Random) {
+    let ([app, ..], (lock_path, path)) = (world.apps(), files_in_two_sets(world));
+    let (data, primary) = (
+        open(&app, &path),
+        world.pool.process(world.pool.primary_of(1)),
+    );
+    data.write(0, b"old").unwrap();
+    primary.stop();
+    assert_fails(data.write(0, b"new"), FsError::TimedOut);
+    sleep(5 * SECOND);
+    let locked = lock(&app, &lock_path, LockKind::LockFlock);
+    at_once(|| {
+        locked
+            .lock_as(LockKind::LockFlock, LockType::LockUnlock)
+            .unwrap()
+    });
+    primary.resume();
+}
+
+/// The write has its conflict keys when its caller is killed.
+fn an_unlock_cancels_a_write_that_waits_for_a_lease(world: &World, _: &mut Random) {
+    let [app, reader, rival] = world.apps();
+    app.store("/top/data", b"old").unwrap();
+    let (locked, data) = (
+        lock(&app, "/top/lock", LockKind::LockFlock),
+        open(&app, "/top/data"),
+    );
+    (0..3).for_each(|_| drop(reader.load("/top/data").unwrap()));
+    let cut = isolate(reader.host());
+    std::thread::scope(|scope| {
+        scope.spawn(|| assert_fails(data.write(0, b"new"), FsError::Interrupted));
+        sleep(SECOND / 50);
+        app.kill();
+    });
+    drop(locked);
+    let _successor = lock(&rival, "/top/lock", LockKind::LockFlock);
+    sleep(2 * SECOND);
+    drop(cut);
+    assert_eq!(rival.load("/top/data").unwrap(), b"old");
 }
 
 fn an_outage_counts_across_a_restart_of_all_replicas(world: &World, _: &mut Random) {

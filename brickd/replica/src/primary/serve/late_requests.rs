@@ -43,6 +43,8 @@ impl Replica {
     /// Makes the client repeat the request if a lock of the caller may have ended while `operation` waited.
     /// The caller holds the conflict keys, so no change of the next holder can come in between.
     pub(super) fn check_in_time(&self, operation: &Operation<'_>) -> Result<(), NotServed> {
+        // An unlock may have cancelled it.
+        self.cached_outcome(operation.origin)?;
         let request = operation.request;
         let is_confirmed = operation.passes.iter().all(|it| it.is_valid(now_ms()));
         let reason = if !is_confirmed {

@@ -456,9 +456,29 @@ impl SessionTable {
         Vec::from_iter(self.unsynced.of(directory.pointer_dir()).map(|it| it.0))
     }
 
+    /// Returns whether [`Self::pointers_to_unsynced`] lists any.
+    pub fn has_pointers_to_unsynced(&self, directory: Gfid) -> bool {
+        self.unsynced.of(directory.pointer_dir()).next().is_some()
+    }
+
+    /// Returns whether the other half of `pointer` may not be durable yet.
+    pub fn is_unsynced(&self, pointer: Gfid) -> bool {
+        self.unsynced.contains(pointer)
+    }
+
     /// Records that these `pointers` and their objects are durable.
     pub fn mark_synced(&mut self, pointers: impl IntoIterator<Item = Gfid>) {
         pointers.into_iter().for_each(|it| self.unsynced.forget(it));
+    }
+
+    /// Returns whether a restart may have made this replica forget that `object` has a new entry or object in `set`.
+    pub fn may_have_forgotten_pointers(&self, object: Gfid, set: SetIndex) -> bool {
+        self.unsynced.may_lack(object, set)
+    }
+
+    /// Records that the other replica set `set` has made all its changes durable.
+    pub fn mark_set_synced(&mut self, set: SetIndex) {
+        self.unsynced.record_sync_of(set);
     }
 
     /// Forgets the new pointers that a periodic sync has covered by `now_ms`. Must precede [`Self::apply`].

@@ -6,8 +6,8 @@ use brickd_namespace::plan::{self, PlanError, RemoteObject};
 use brickd_replica::{NotServed, error_result};
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{FsError, Gfid};
-use mortar_proto::data::Fsync;
 use mortar_proto::data::op::Op as OpKind;
+use mortar_proto::data::{Fsync, Rename, SyncBricks};
 
 use super::operation::OTHER_SET_TIMEOUT;
 use super::{op, request_one};
@@ -23,6 +23,11 @@ pub(super) fn extend_sync(
     layout: Option<&Layout>,
     synced: Gfid,
 ) -> Result<Result<(), FsError>, NotServed> {
+    if let Some(layout) = layout
+        && let Err(error) = sync_forgotten(set, layout, synced)?
+    {
+        return Ok(Err(error));
+    }
     let (names, entries) = set.sessions(|it| {
         (
             it.unsynced_pointers(synced),
@@ -32,6 +37,46 @@ pub(super) fn extend_sync(
     if names.is_empty() && entries.is_empty() {
         return Ok(Ok(()));
     }
+    sync_halves(set, layout, &names, entries)
+}
+
+/// Syncs the new object in another set that `rename` puts in the place of an existing one. Otherwise a power loss of
+/// that set would leave the name with neither.
+pub(super) fn sync_replacement(
+    set: &Distributor,
+    layout: Option<&Layout>,
+    rename: &Rename,
+) -> Result<Result<(), FsError>, NotServed> {
+    let (Some(from), Some(to)) = (rename.from_parent, rename.to_parent) else {
+        return Ok(Ok(()));
+    };
+    if !set.sessions(|it| it.has_pointers_to_unsynced(from)) {
+        return Ok(Ok(()));
+    }
+    let store = set.store();
+    let may_exist = |dir| {
+        !store
+            .lookup(dir, &rename.to_name)
+            .is_err_and(|it| is_gone(it.fs_error()))
+    };
+    // The rename reports a failure of this lookup.
+    let moved = store.lookup(from.pointer_dir(), &rename.from_name).ok();
+    let moved = moved
+        .and_then(|it| it.gfid)
+        .filter(|it| set.sessions(|table| table.is_unsynced(*it)));
+    match moved.filter(|_| may_exist(to) || may_exist(to.pointer_dir())) {
+        Some(entry) => sync_halves(set, layout, &[], vec![entry]),
+        None => Ok(Ok(())),
+    }
+}
+
+/// Syncs the pointers `names` in their sets, and the objects of the local pointers `entries`.
+fn sync_halves(
+    set: &Distributor,
+    layout: Option<&Layout>,
+    names: &[(Gfid, SetIndex)],
+    entries: Vec<Gfid>,
+) -> Result<Result<(), FsError>, NotServed> {
     let mut halves = BTreeSet::from_iter(names.iter().copied());
     for (entry, layout) in entries.iter().filter_map(|it| Some((*it, layout?))) {
         match link_dir_of(set, layout, entry) {
@@ -41,26 +86,68 @@ pub(super) fn extend_sync(
         }
     }
     for (gfid, home) in halves {
-        let fsync = op(OpKind::Fsync(Fsync {
+        let fsync = OpKind::Fsync(Fsync {
             gfid: Some(gfid),
             // A full fsync of a symlink would flush the whole disk.
             data_only: !gfid.is_link_dir(),
-        }));
-        let errno = request_one(set, home, fsync, OTHER_SET_TIMEOUT).map(|it| it.errno);
-        match errno.map(|it| (it != 0).then(|| FsError::from_errno(it))) {
-            Some(None) => {}
-            None | Some(Some(FsError::Again)) => {
-                return Err(NotServed::not_ready(
-                    "cannot fsync a new directory entry together with its object: the other replica set did not reply",
-                ));
-            }
-            // The mount that has created it reports the loss, if that is the cause.
-            Some(Some(error)) if is_gone(error) => {}
-            Some(Some(error)) => return Ok(Err(error)),
+        });
+        // If it is lost, the mount that has created it reports that.
+        if let Err(error) = request_sync(set, home, fsync)?
+            && !is_gone(error)
+        {
+            return Ok(Err(error));
         }
     }
     set.sessions(|it| it.mark_synced(names.iter().map(|it| it.0).chain(entries)));
     Ok(Ok(()))
+}
+
+/// Has the other sets sync all their changes once, if a restart may have made this one forget a half of `synced`.
+fn sync_forgotten(
+    set: &Distributor,
+    layout: &Layout,
+    synced: Gfid,
+) -> Result<Result<(), FsError>, NotServed> {
+    let is_unknown = |other: &SetIndex| {
+        *other != set.index() && set.sessions(|it| it.may_have_forgotten_pointers(synced, *other))
+    };
+    let unknown = Vec::from_iter(layout.sets().filter(is_unknown));
+    let is_absent = |gfid| {
+        set.store()
+            .object(gfid)
+            .is_err_and(|it| is_gone(it.fs_error()))
+    };
+    // A directory is durable with its own name.
+    let has_no_pointers = || {
+        set.store().object(synced).is_ok_and(|it| it.is_dir()) && is_absent(synced.pointer_dir())
+    };
+    if unknown.is_empty() || plan::is_internal(synced) || has_no_pointers() {
+        return Ok(Ok(()));
+    }
+    for other in unknown {
+        match request_sync(set, other, OpKind::SyncBricks(SyncBricks {}))? {
+            // Release 0.2.0 lacks that operation.
+            Ok(()) | Err(FsError::Invalid | FsError::NotImplemented | FsError::NotSupported) => {}
+            Err(error) => return Ok(Err(error)),
+        }
+        set.sessions(|it| it.mark_set_synced(other));
+    }
+    Ok(Ok(()))
+}
+
+/// Sends the operation `sync` to the set `to`, and returns its errno.
+fn request_sync(
+    set: &Distributor,
+    to: SetIndex,
+    sync: OpKind,
+) -> Result<Result<(), FsError>, NotServed> {
+    match request_one(set, to, op(sync), OTHER_SET_TIMEOUT).map(|it| it.errno) {
+        Some(0) => Ok(Ok(())),
+        None | Some(libc::EAGAIN) => Err(NotServed::not_ready(
+            "cannot fsync a new directory entry together with its object: the other replica set did not reply",
+        )),
+        Some(errno) => Ok(Err(FsError::from_errno(errno))),
+    }
 }
 
 /// Returns whether `error` says that an object does not exist, which leaves nothing to sync.

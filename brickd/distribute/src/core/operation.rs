@@ -19,7 +19,7 @@ use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{EndMove, FsyncStep, Object, Op, Recorded, Rename, RenameMode, Request};
 
 use super::declined::{must_complete, remove_remote_part};
-use super::extended_sync::{extend_sync, is_gone};
+use super::extended_sync::{extend_sync, is_gone, sync_replacement};
 use super::recovery::IntentKind;
 use super::{
     has_migrated, inspect, invalidation, make_durable, migration, op, order_if, other_sets,
@@ -49,6 +49,12 @@ pub fn execute(
     if let Some(OpKind::Migrate(message)) = &operation.op.op {
         let result = migration::receive(set, message, operation.payload.clone());
         return Ok(Executed::unconfirmed(result));
+    }
+    if let Some(OpKind::Rename(rename)) = &operation.op.op
+        && layout.is_some()
+        && let Err(error) = sync_replacement(set, layout, rename)?
+    {
+        return Ok(Executed::unconfirmed(plan::error_reply(error)));
     }
     let is_exchange = is_exchange_between_sets(set, operation.op);
     let is_decided = matches!(&operation.op.op, Some(OpKind::Arrive(it)) if it.intent.is_some());

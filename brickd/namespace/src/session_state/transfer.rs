@@ -3,6 +3,7 @@
 use mortar_common::SessionId;
 use mortar_proto::data::{HeldLock, Ordered, Recorded, SessionOpenStep, SessionState};
 
+use super::unsynced_pointers::UnsyncedPointers;
 use super::{LockScope, SessionTable, sessions};
 
 impl SessionTable {
@@ -94,6 +95,7 @@ impl SessionTable {
         *self = SessionTable {
             orphans,
             reclaim: self.reclaim,
+            unsynced: UnsyncedPointers::for_import(),
             leases: std::mem::take(&mut self.leases),
             ..SessionTable::default()
         };

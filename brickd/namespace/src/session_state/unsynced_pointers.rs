@@ -7,12 +7,38 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use brickd_store::steps::{Effect, step_info};
+use mortar_common::placement::SetIndex;
 use mortar_common::{Gfid, pointer};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Change, UnsyncedPointer};
 
 /// Maximum number of pointers; the oldest are dropped first. A set syncs before it has created so many.
 const POINTERS_MAX: usize = 1 << 17;
+/// After this time, each other set or its kernel has synced what preceded a restart of this one.
+const GAP_MS: u64 = 60_000;
+
+/// What a table lacks that has not come from another replica: the pointers from before the start of this process.
+#[derive(Debug, Default)]
+struct Gap {
+    /// When the first change was applied.
+    since_ms: Option<u64>,
+    /// The other sets that have synced since.
+    synced: BTreeSet<SetIndex>,
+    /// Up to [`POINTERS_MAX`] objects that were created since.
+    created: BTreeSet<Gfid>,
+}
+
+#[derive(Debug)]
+enum Coverage {
+    Partial(Gap),
+    Complete,
+}
+
+impl Default for Coverage {
+    fn default() -> Self {
+        Coverage::Partial(Gap::default())
+    }
+}
 
 /// The pointers whose other half may not be durable. [`UnsyncedPointer::object`] is this set's half: the file that
 /// the pointer leads to, or the pointer directory that contains it.
@@ -26,9 +52,33 @@ pub(super) struct UnsyncedPointers {
     ages: VecDeque<(Gfid, u64)>,
     /// The last reading of the monotonic clock.
     now_ms: u64,
+    coverage: Coverage,
 }
 
 impl UnsyncedPointers {
+    /// Returns an empty table that is about to get all pointers of another replica.
+    pub fn for_import() -> Self {
+        UnsyncedPointers {
+            coverage: Coverage::Complete,
+            ..UnsyncedPointers::default()
+        }
+    }
+
+    /// Returns whether `object` may have a half in `set` that is not durable, and that this table lacks.
+    pub fn may_lack(&self, object: Gfid, set: SetIndex) -> bool {
+        match &self.coverage {
+            Coverage::Partial(gap) => !gap.synced.contains(&set) && !gap.created.contains(&object),
+            Coverage::Complete => false,
+        }
+    }
+
+    /// Records that `set` has made all its changes durable.
+    pub fn record_sync_of(&mut self, set: SetIndex) {
+        if let Coverage::Partial(gap) = &mut self.coverage {
+            gap.synced.insert(set);
+        }
+    }
+
     /// Follows the pointers and the links that `change` creates, renames, removes or syncs.
     pub fn apply(&mut self, change: &Change) {
         let Some(step) = &change.step else { return };
@@ -41,6 +91,11 @@ impl UnsyncedPointers {
         for effect in step_info(step).effects() {
             if let Effect::Unlinks(pointer) = effect {
                 self.forget(*pointer);
+            }
+            if let (Effect::Creates(object), Coverage::Partial(gap)) = (effect, &mut self.coverage)
+                && gap.created.len() < POINTERS_MAX
+            {
+                gap.created.insert(*object);
             }
             let Effect::Name {
                 parent,
@@ -70,6 +125,11 @@ impl UnsyncedPointers {
     /// Forgets the pointers that the periodic sync of the other set has covered at `now_ms`.
     pub fn expire(&mut self, now_ms: u64) {
         self.now_ms = now_ms;
+        if let Coverage::Partial(gap) = &mut self.coverage
+            && now_ms > *gap.since_ms.get_or_insert(now_ms) + GAP_MS
+        {
+            self.coverage = Coverage::Complete;
+        }
         while let Some(&(pointer, since_ms)) = self.ages.front()
             && (self.ages.len() > POINTERS_MAX
                 || Duration::from_millis(now_ms.saturating_sub(since_ms)) > pointer::SYNCED_AFTER)
@@ -81,8 +141,10 @@ impl UnsyncedPointers {
         }
     }
 
+    /// An empty `record` stands for the pointers that another replica lacks.
     pub fn add(&mut self, record: UnsyncedPointer) {
         let (Some(half), Some(pointer)) = (record.object, record.pointer) else {
+            self.coverage = Coverage::default();
             return;
         };
         self.forget(pointer);
@@ -98,6 +160,10 @@ impl UnsyncedPointers {
         }
     }
 
+    pub fn contains(&self, pointer: Gfid) -> bool {
+        self.all.contains_key(&pointer)
+    }
+
     /// Returns the pointers of the local `half`.
     pub fn of(&self, half: Gfid) -> impl Iterator<Item = (Gfid, &UnsyncedPointer)> {
         let pairs = self.by_half.range((half, Gfid::default())..);
@@ -109,7 +175,8 @@ impl UnsyncedPointers {
     pub fn export(&self) -> Vec<UnsyncedPointer> {
         let mut all = Vec::from_iter(self.all.values());
         all.sort_by_key(|it| it.1);
-        Vec::from_iter(all.iter().map(|it| it.0))
+        let gap = matches!(self.coverage, Coverage::Partial(_)).then(UnsyncedPointer::default);
+        Vec::from_iter(all.iter().map(|it| it.0).chain(gap))
     }
 }
 

@@ -19,6 +19,8 @@ use mortar_proto::mount;
 
 /// Maximum number of objects in each of two generations. When the younger is full, the older is forgotten.
 const GENERATION_MAX: usize = 57_000;
+/// With more partners, a span no longer follows them.
+const PARTNERS_MAX: usize = 16;
 
 /// The most recently changed objects that may have unsynced changes.
 #[derive(Debug, Default)]
@@ -41,6 +43,9 @@ struct Span {
     losses_before: Option<u64>,
     last_replied: Instant,
     record: Record,
+    /// If the span stands only for new directory entries whose two halves are in different sets: the halves in this
+    /// set. Those are the objects in a directory, or the directories of an object.
+    partners: Option<Vec<Gfid>>,
 }
 
 impl Span {
@@ -87,19 +92,28 @@ impl UnsyncedChanges {
                     losses_before: it.losses_before,
                     last_replied,
                     record: it.take_record(),
+                    partners: None,
                 },
             );
         }
         UnsyncedChanges(table.into())
     }
 
-    fn record(&self, gfid: Gfid, set: SetIndex, losses_before: Option<u64>) {
+    /// Records a change of `gfid` in `set`, or else that its `partner` is new there.
+    fn record(&self, gfid: Gfid, set: SetIndex, losses_before: Option<u64>, partner: Option<Gfid>) {
         let (mut table, key, last_replied) = (self.lock(), (gfid.ino(), set), mortar_sys::now());
         let mut span = table.take(key).unwrap_or_else(|| Span {
             losses_before: Some(u64::MAX),
             last_replied,
             record: table.store.empty(),
+            partners: Some(Vec::new()),
         });
+        match (&mut span.partners, partner) {
+            (Some(partners), Some(partner)) if partners.len() < PARTNERS_MAX => {
+                partners.push(partner)
+            }
+            (partners, _) => *partners = None,
+        }
         if losses_before < span.losses_before {
             span.set_losses_before(key, losses_before);
         }
@@ -112,9 +126,42 @@ impl UnsyncedChanges {
         );
     }
 
+    /// Returns the partners of `gfid` in `set`, unless it has other changes there, or too many.
+    pub fn partners(&self, gfid: Gfid, set: SetIndex) -> Option<Vec<Gfid>> {
+        let (table, key) = (self.lock(), (gfid.ino(), set));
+        table
+            .young
+            .get(&key)
+            .or(table.old.get(&key))?
+            .partners
+            .clone()
+    }
+
+    /// Records that `gfid` no longer depends on its `partner` in `set`.
+    pub fn forget_partner(&self, gfid: Gfid, set: SetIndex, partner: Gfid) {
+        let (mut table, key) = (self.lock(), (gfid.ino(), set));
+        let Some(mut span) = table.take(key) else {
+            return;
+        };
+        span.partners
+            .iter_mut()
+            .for_each(|it| it.retain(|it| *it != partner));
+        if span.partners.as_ref().is_none_or(|it| !it.is_empty()) {
+            table.put(key, span);
+        }
+    }
+
+    /// Returns whether the set of `session` is known to have lost changes since those of `gfid`.
+    pub fn is_hit(&self, gfid: Gfid, session: &Session) -> bool {
+        let losses = session.loss_count();
+        let (table, key) = (self.lock(), (gfid.ino(), losses.set));
+        let span = table.young.get(&key).or(table.old.get(&key));
+        span.is_some_and(|it| it.is_hit_by(losses))
+    }
+
     /// Records that buffered writes to `gfid`, which is stored in `set`, have been dropped.
     pub fn record_dropped(&self, gfid: Gfid, set: SetIndex) {
-        self.record(gfid, set, None);
+        self.record(gfid, set, None, None);
     }
 
     /// Returns whether `set` has acknowledged changes to `gfid` that may not be synced.
@@ -189,41 +236,64 @@ impl Fs {
         };
         if empties_file(change) {
             for session in self.router.sessions() {
-                self.unsynced.settle(gfid, &session, reply.sent_at, || ());
+                if self.unsynced.partners(gfid, session.set()).is_none() {
+                    self.unsynced.settle(gfid, &session, reply.sent_at, || ());
+                }
             }
         }
-        let record = |gfid, set| {
+        let record = |gfid, set, partner| {
             let losses = self
                 .router
                 .existing_session(set)
                 .map(|it| it.loss_count())
                 .unwrap_or_default();
-            self.unsynced.record(
-                gfid,
-                set,
-                Some(losses.count - u64::from(losses.last >= Some(reply.sent_at))),
-            );
+            let before = losses.count - u64::from(losses.last >= Some(reply.sent_at));
+            self.unsynced.record(gfid, set, Some(before), partner);
         };
-        record(gfid, reply.set);
+        // A new entry and its object are lost with each other.
+        let join = |directory, object| {
+            let (near, far) = (self.home_of(directory), self.home_of(object));
+            if near != far {
+                record(directory, far, Some(object));
+                record(object, near, Some(directory));
+            }
+        };
+        record(gfid, reply.set, None);
         if let Op::Rename(rename) = change
             && let Some(parent) = rename.to_parent
         {
-            record(parent, self.home_of(parent));
-            let moves = [(rename.gfid, gfid, parent), (rename.to_gfid, parent, gfid)];
-            for (object, from, to) in moves {
-                let home = object.map(|it| self.home_of(it));
-                home.filter(|it| self.unsynced.contains(from, *it))
-                    .inspect(|it| record(to, *it));
+            record(parent, self.home_of(parent), None);
+            for (object, from, to) in [(rename.gfid, gfid, parent), (rename.to_gfid, parent, gfid)]
+            {
+                if let Some(object) = object.filter(|it| self.separate(from, *it)) {
+                    join(to, object);
+                }
             }
-        }
-        // A new entry is lost with its object, which may be in another set. A directory is durable at once.
-        if let Op::Create(create) = change
+        } else if let Op::Unlink(unlink) = change {
+            unlink.gfid.inspect(|it| _ = self.separate(gfid, *it));
+        } else if let Op::Create(create) = change
+            // A directory is durable at once.
             && create.mode & libc::S_IFMT != libc::S_IFDIR
-            && let Some(home) = create.gfid.map(|it| self.home_of(it))
-            && home != reply.set
+            && !create.name.is_empty()
         {
-            record(gfid, home);
+            create.gfid.inspect(|it| join(gfid, *it));
         }
+    }
+
+    /// Records that `object` has left `directory`. Returns whether it may have been new there, and in another set.
+    fn separate(&self, directory: Gfid, object: Gfid) -> bool {
+        let (near, far) = (self.home_of(directory), self.home_of(object));
+        let is_new = near != far
+            && self.unsynced.contains(directory, far)
+            && self
+                .unsynced
+                .partners(directory, far)
+                .is_none_or(|it| it.contains(&object));
+        if is_new {
+            self.unsynced.forget_partner(directory, far, object);
+            self.unsynced.forget_partner(object, near, directory);
+        }
+        is_new
     }
 }
 
@@ -242,11 +312,11 @@ mod tests {
         let (table, set) = (UnsyncedChanges::default(), SetIndex(0));
         let gfid = |lo| Gfid { hi: 1, lo };
         let (busy, idle) = (gfid(1 << 40), gfid(2 << 40));
-        table.record(idle, set, Some(0));
+        table.record(idle, set, Some(0), None);
         for lo in 10..10 + 2 * GENERATION_MAX as u64 {
-            table.record(gfid(lo), set, Some(0));
+            table.record(gfid(lo), set, Some(0), None);
             if lo % 1000 == 0 {
-                table.record(busy, set, Some(0));
+                table.record(busy, set, Some(0), None);
             }
         }
         assert!(table.contains(busy, set) && !table.contains(idle, set));

@@ -126,17 +126,44 @@ impl Fs {
             if !self.unsynced.contains(gfid, set) {
                 continue;
             }
+            let partners = self.unsynced.partners(gfid, set);
             if set != home.loss_count().set && self.unsynced.may_miss_loss(gfid, &session) {
-                // The object has left this set unnoticed, or is a directory with new objects there. Any
+                // The object has left this set unnoticed, or has a new entry or object there. Any
                 // request reveals whether the set had lost the changes by then.
                 session.call(probe(caller, gfid))?;
             }
+            // The loss may have preceded them.
+            let is_spared = self.unsynced.is_hit(gfid, &session)
+                && partners
+                    .as_ref()
+                    .is_some_and(|all| all.iter().all(|it| self.is_existing_file(caller, *it)));
+            let mut is_lost = false;
             self.unsynced.settle(gfid, &session, began, || {
-                self.handles.report_loss(gfid);
-                on_loss();
+                if !is_spared {
+                    is_lost = true;
+                    self.handles.report_loss(gfid);
+                    on_loss();
+                }
             });
+            // A partner that is newer than the sync keeps the span.
+            let is_durable = !is_lost && !self.unsynced.contains(gfid, set);
+            for partner in partners.into_iter().flatten().filter(|_| is_durable) {
+                self.unsynced.forget_partner(partner, home.set(), gfid);
+            }
         }
         Ok(())
+    }
+
+    fn is_existing_file(&self, caller: Caller, gfid: Gfid) -> bool {
+        let found = self
+            .session_of(gfid)
+            .and_then(|it| it.call(probe(caller, gfid)));
+        let result = found.and_then(|mut it| it.take(0));
+        result.is_ok_and(|it| {
+            it.objects
+                .first()
+                .is_some_and(|it| it.mode != 0 && !it.is_dir())
+        })
     }
 }
 

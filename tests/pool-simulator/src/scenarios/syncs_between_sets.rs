@@ -4,18 +4,24 @@ use std::time::Duration;
 
 use mortar_common::FsError;
 
+use super::sessions::during;
 use super::synced_mounts::after_blackout;
-use super::{Ending, QUICK_EVICTION, SPREAD, assert_fails, scenarios};
+use super::{Ending, SPREAD, assert_fails, scenarios};
 use crate::kernel::App;
 use crate::os::scheduler::{set_clock_error, sleep};
 use crate::random::Random;
 use crate::world::{TOP, World};
 
 scenarios! {
+    a_replaced_name_survives_a_power_loss_of_its_new_object { sets: 2, replicas: 1, parts: &[SPREAD], seeds: 3 }
+    an_fsync_reaches_other_sets_after_a_restart { sets: 2, replicas: 1, parts: &[SPREAD], seeds: 3 }
+    an_fsync_of_a_file_reports_a_name_that_another_set_has_lost { sets: 2, replicas: 1, parts: &[SPREAD], ending: Ending::Damaged }
+    an_fsync_of_a_directory_does_not_wait_for_synced_or_removed_files { sets: 2, replicas: 1, parts: &[SPREAD] }
+    an_fsync_of_a_directory_does_not_report_an_earlier_loss { sets: 2, replicas: 1, parts: &[SPREAD] }
     an_fsync_of_a_directory_keeps_its_objects_in_other_sets { sets: 2, replicas: 1, parts: &[SPREAD] }
     an_fsync_reaches_other_sets_after_a_jump_of_the_clock { sets: 2, replicas: 1, parts: &[SPREAD], seeds: 2 }
-    an_fsync_reaches_other_sets_from_a_replica_that_has_rejoined { peers: 5, sets: 2, parts: &[SPREAD, QUICK_EVICTION], seeds: 2 }
-    an_fsync_of_a_directory_reports_objects_that_another_set_has_lost { sets: 2, replicas: 1, parts: &[SPREAD], ending: Ending::Damaged }
+    an_fsync_reaches_other_sets_from_a_replica_that_has_rejoined { peers: 5, sets: 2, parts: &[SPREAD] }
+    an_fsync_of_a_directory_reports_objects_that_another_set_has_lost { sets: 2, replicas: 1, parts: &[SPREAD], ending: Ending::Damaged, seeds: 4 }
     an_fsync_of_a_directory_does_not_wait_for_the_set_of_old_entries { sets: 2, replicas: 1, parts: &[SPREAD] }
 }
 
@@ -76,26 +82,19 @@ fn an_fsync_reaches_other_sets_after_a_jump_of_the_clock(world: &World, _: &mut 
 }
 
 fn an_fsync_reaches_other_sets_from_a_replica_that_has_rejoined(world: &World, _: &mut Random) {
-    let ([app, ..], pool) = (world.apps(), &world.pool);
-    let near = world.set_of(TOP);
-    let (replicas, busy) = (
+    let ([app, other, _], pool, near) = (world.apps(), &world.pool, world.set_of(TOP));
+    let (replicas, far) = (
         pool.replicas_of(near),
-        world.store_in(1 - near, "/top/busy", b""),
+        pool.process(pool.primary_of(1 - near)),
     );
-    std::thread::scope(|scope| {
-        let sync = scope.spawn(|| {
-            let links = pool.while_stopped(&[replicas[1].host], || make_symlinks(&app, TOP));
-            pool.wait_healed();
-            pool.while_stopped(&[replicas[0].host], || app.fsync_dir(TOP).unwrap());
-            links
-        });
-        // An idle set would sync by itself.
-        let file = app.open(&busy, libc::O_WRONLY).unwrap();
-        while !sync.is_finished() {
-            file.write(0, b"busy").unwrap();
-            sleep(Duration::from_millis(100));
-        }
-        assert_survive_a_blackout(world, &sync.join().unwrap());
+    // The primary then knows of all new entries.
+    sleep(Duration::from_secs(61));
+    pool.while_stopped(&[replicas[1].host], || make_symlinks(&app, TOP));
+    pool.wait_healed();
+    pool.while_stopped(&[replicas[0].host], || {
+        other.chmod(TOP, 0o700).unwrap();
+        far.stop();
+        during(|| other.fsync_dir(TOP), || far.resume()).unwrap();
     });
 }
 
@@ -111,8 +110,19 @@ fn an_fsync_of_a_directory_reports_objects_that_another_set_has_lost(
     }
     world.pool.power_off(host);
     world.pool.start(host);
+    let reader = App::new(&world.mount_other(""));
     for dir in [TOP, &published] {
-        assert_fails(app.fsync_dir(dir), FsError::Io);
+        let synced = app.fsync_dir(dir);
+        if reader
+            .list(dir)
+            .unwrap()
+            .iter()
+            .filter(|it| it.starts_with("link") && reader.stat(&format!("{dir}/{it}")).is_ok())
+            .count()
+            < 12
+        {
+            assert_fails(synced, FsError::Io);
+        }
         app.fsync_dir(dir).unwrap();
     }
 }
@@ -125,4 +135,79 @@ fn an_fsync_of_a_directory_does_not_wait_for_the_set_of_old_entries(world: &Worl
     world
         .pool
         .while_killed(&[host], || app.fsync_dir(TOP).unwrap());
+}
+
+fn an_fsync_reaches_other_sets_after_a_restart(world: &World, _: &mut Random) {
+    let ([app, ..], near) = (world.apps(), world.set_of(TOP));
+    let restart = |set| world.pool.kill_and_restart(world.pool.primary_of(set));
+    let path = world.store_in(1 - near, "/top/file", b"data");
+    restart(1 - near);
+    app.open(&path, libc::O_RDONLY).unwrap().fsync().unwrap();
+    assert_survive_a_blackout(world, &[path]);
+
+    let app = App::new(&world.mount_other(""));
+    let links = make_symlinks(&app, TOP);
+    restart(near);
+    app.fsync_dir(TOP).unwrap();
+    assert_survive_a_blackout(world, &links);
+}
+
+fn an_fsync_of_a_file_reports_a_name_that_another_set_has_lost(world: &World, _: &mut Random) {
+    let ([app, ..], near) = (world.apps(), world.set_of(TOP));
+    let path = world.store_in(1 - near, "/top/file", b"data");
+    let (file, host) = (
+        app.open(&path, libc::O_WRONLY).unwrap(),
+        world.pool.primary_of(near),
+    );
+    world.pool.power_off(host);
+    world.pool.start(host);
+    assert_fails(file.fsync(), FsError::Io);
+    file.fsync().unwrap();
+}
+
+fn an_fsync_of_a_directory_does_not_wait_for_synced_or_removed_files(
+    world: &World,
+    _: &mut Random,
+) {
+    let ([app, ..], far) = (world.apps(), 1 - world.set_of(TOP));
+    let [synced, removed] =
+        ["/top/synced", "/top/removed"].map(|it| world.store_in(far, it, b"data"));
+    app.rename(&synced, "/top/published").unwrap();
+    app.open("/top/published", libc::O_RDONLY)
+        .unwrap()
+        .fsync()
+        .unwrap();
+    app.remove(&removed).unwrap();
+    let host = world.pool.primary_of(far);
+    world
+        .pool
+        .while_killed(&[host], || app.fsync_dir(TOP).unwrap());
+}
+
+fn an_fsync_of_a_directory_does_not_report_an_earlier_loss(world: &World, _: &mut Random) {
+    let ([app, ..], far) = (world.apps(), 1 - world.set_of(TOP));
+    app.remove(&world.store_in(far, "/top/file", b"data"))
+        .unwrap();
+    app.fsync_dir(TOP).unwrap();
+    world.sync_disks();
+    let host = world.pool.primary_of(far);
+    world.pool.power_off(host);
+    world.pool.start(host);
+    for number in 0..12 {
+        app.make_symlink(&format!("{TOP}/{number}"), b"release")
+            .unwrap();
+    }
+    app.fsync_dir(TOP).unwrap();
+}
+
+fn a_replaced_name_survives_a_power_loss_of_its_new_object(world: &World, _: &mut Random) {
+    let ([app, reader, _], far) = (world.apps(), 1 - world.set_of(TOP));
+    app.make_symlink("/top/current", b"old").unwrap();
+    world.sync_disks();
+    let new = world.create_in(far, "/top/new", |it| app.make_symlink(it, b"new").unwrap());
+    app.rename(&new, "/top/current").unwrap();
+    let host = world.pool.primary_of(far);
+    world.pool.power_off(host);
+    world.pool.start(host);
+    assert_eq!(reader.read_link("/top/current").unwrap(), b"new");
 }

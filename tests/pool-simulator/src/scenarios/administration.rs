@@ -32,6 +32,16 @@ scenarios! {
 
 /// Sends a request of the CSI driver, until it succeeds.
 pub(super) fn send_for_claim(action: QuotaAction, path: &str, project: u32) -> Option<Quota> {
+    eventually(&format!("{action:?} succeeds"), || {
+        try_for_claim(action, path, project)
+    })
+}
+
+pub(super) fn try_for_claim(
+    action: QuotaAction,
+    path: &str,
+    project: u32,
+) -> Result<Option<Quota>, String> {
     let admin = Admin {
         address: BrickdAddress::Host(mortar_admin::host_and_port(
             &address_of(PEERS[0]).to_string(),
@@ -53,9 +63,9 @@ pub(super) fn send_for_claim(action: QuotaAction, path: &str, project: u32) -> O
         .enable_time()
         .build()
         .unwrap();
-    eventually(&format!("{action:?} succeeds"), || {
-        runtime.block_on(admin.quota(request.clone()))
-    })
+    runtime
+        .block_on(admin.quota(request))
+        .map_err(|it| it.to_string())
 }
 
 fn deleting_a_claim_removes_only_its_directory(world: &World, _: &mut Random) {

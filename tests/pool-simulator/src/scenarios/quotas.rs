@@ -3,14 +3,16 @@
 use std::time::Duration;
 
 use mortar_common::FsError;
+use mortar_proto::control::QuotaAction;
 
+use super::administration::{send_for_claim, try_for_claim};
 use super::{SPREAD, assert_fails, scenarios};
 use crate::kernel::{App, Failed};
 use crate::os::scheduler::sleep;
 use crate::plan::{PEERS, Part};
 use crate::quotas;
 use crate::random::Random;
-use crate::world::World;
+use crate::world::{FILLER, World};
 
 const PARTS: &[Part] = &[Part::Quota, SPREAD];
 
@@ -20,6 +22,7 @@ scenarios! {
     a_removed_file_makes_room_at_once { sets: 3, parts: PARTS, seeds: 2 }
     a_file_that_outlives_its_inner_quota_counts_above { parts: PARTS }
     a_migrating_file_counts_once { sets: 2, parts: PARTS }
+    a_claim_that_a_full_volume_refuses_names_the_cure { parts: &[Part::Quota] }
 }
 
 fn resize(app: &App, path: &str, kib: u64) -> Result<(), Failed> {
@@ -136,4 +139,12 @@ fn a_file_that_outlives_its_inner_quota_counts_above(world: &World, _: &mut Rand
     assert_eq!(quotas::list(world)[0]["bytes"], 100 << 10);
     run("rescan /top");
     assert!(!has_heirs());
+}
+
+fn a_claim_that_a_full_volume_refuses_names_the_cure(world: &World, _: &mut Random) {
+    world.fill_volume();
+    let refusal = try_for_claim(QuotaAction::QuotaProvision, "/claim", 0).unwrap_err();
+    assert!(refusal.contains("remove files"), "{refusal}");
+    world.apps()[0].remove(FILLER).unwrap();
+    send_for_claim(QuotaAction::QuotaProvision, "/claim", 0);
 }

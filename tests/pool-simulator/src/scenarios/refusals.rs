@@ -380,7 +380,8 @@ fn a_heal_that_a_disk_refuses_names_the_errno(world: &World, _: &mut Random) {
     backup.refuse(Some(Refusal::Immutable));
     app.store(ORIGINAL, b"data").unwrap();
     let cause = FsError::NotPermitted.to_string();
-    world.pool.wait_for_text(backup.0, "doctor", &cause);
+    let report = world.pool.wait_for_text(backup.0, "doctor", &cause);
+    assert!(report.contains("the attributes of that file"), "{report}");
     backup.refuse(None);
 }
 

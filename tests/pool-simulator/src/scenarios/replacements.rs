@@ -1,8 +1,9 @@
-//! Commands that remove a healthy brick, while another brick of its replica set is down.
+//! Commands that remove a healthy brick, while its partner is down or its successor cannot hold its files.
 
 use std::time::Duration;
 
 use super::scenarios;
+use crate::os::disk::{Disks, Format};
 use crate::os::scheduler::sleep;
 use crate::plan::PEERS;
 use crate::pool::{Replica, eventually};
@@ -13,6 +14,7 @@ scenarios! {
     a_degraded_set_keeps_a_replaced_brick_until_its_partner_returns {}
     a_degraded_set_drops_a_lost_brick_instead_of_the_replaced_one {}
     a_degraded_set_refuses_to_give_up_a_healthy_brick { replicas: 3 }
+    a_disk_with_lower_limits_is_accepted_after_the_cure_of_its_refusal { disks: Disks::Simulated(&[Format::Ext4, Format::Ext4, Format::Xfs]) }
 }
 
 /// Begins to replace one brick, and kills the host of its partner before the new brick is filled. Returns
@@ -73,4 +75,21 @@ fn a_degraded_set_refuses_to_give_up_a_healthy_brick(world: &World, _: &mut Rand
         }
         pool.run(&format!("remove-brick v replica 2 {lost} force"));
     });
+}
+
+fn a_disk_with_lower_limits_is_accepted_after_the_cure_of_its_refusal(
+    world: &World,
+    _: &mut Random,
+) {
+    let ([app, ..], pool) = (world.apps(), &world.pool);
+    app.make_symlink("/top/link", &[b'x'; 2_000]).unwrap();
+    let (replicas, new) = (pool.replicas_of(0), pool.new_brick(PEERS[2]));
+    let replace = format!("replace-brick v {} {new} commit force", replicas[1]);
+    let refusal = pool.volume(&replace).unwrap_err();
+    for text in ["top/link", "remove that file"] {
+        assert!(refusal.contains(text), "{refusal}");
+    }
+    app.remove("/top/link").unwrap();
+    pool.run(&replace);
+    wait_for_bricks(world, [&replicas[0].to_string(), &new]);
 }

@@ -4,16 +4,10 @@
 mod activities;
 mod excuses;
 mod geo;
-mod large_files;
 mod logger;
 mod model;
-mod name_race;
-mod outage;
-mod range_locks;
 mod snapshots;
-mod stalled_write;
 mod strikes;
-mod takeover;
 mod themes;
 mod tree;
 
@@ -26,6 +20,7 @@ use serde_json::Value;
 use crate::checker::Excuse;
 use crate::kernel::App;
 use crate::os::incidents::evictions;
+use crate::os::log::offline_reasons;
 use crate::os::scheduler::{now, sleep};
 use crate::os::steps::{self, Sprung, Step};
 use crate::os::{Host, disk};
@@ -34,7 +29,8 @@ use crate::plan::{CLIENTS, Part};
 use crate::pool::{PATIENCE, Pool};
 use crate::random::Random;
 use crate::world::{TOP, World};
-use activities::{Activity, Kind, Outcome};
+use activities::outage::{self, Meanwhile};
+use activities::{Activity, Faults, Kind, Outcome, name_race};
 use excuses::Excuses;
 use logger::Logger;
 use snapshots::Snapshot;
@@ -42,9 +38,8 @@ use strikes::{Redundancy, Strike, Victim};
 pub use themes::Theme;
 use tree::{ROOT, Tree};
 
-const EPISODES_PER_SEED: usize = 20;
 /// The share of the episodes whose activity is one of their theme.
-const THEME_PERCENT: u64 = 75;
+const THEME_PERCENT: u64 = 85;
 const FIRST_EXPANSIONS: usize = 3;
 /// The number of calls before an activity.
 const SHORT_BURST: u64 = 30;
@@ -53,7 +48,9 @@ const UNSYNCED_CHANGES_MAX: usize = 300;
 /// How long a second strike waits for its step.
 const RECOVERY_TIME: Duration = Duration::from_millis(1_500);
 /// The kinds of step, each with a first guess of how many an activity takes.
-const STEPS: [(Step, u64); 6] = [
+const STEPS: [(Step, u64); 8] = [
+    (Step::DirectoryRemoval, 2),
+    (Step::Refusal, 4),
     (Step::SyncReply, 4),
     (Step::Packet, 400),
     (Step::Lock, 20_000),
@@ -118,13 +115,18 @@ pub fn run(world: &World, theme: Theme, random: &mut Random) -> usize {
         lengths: BTreeMap::new(),
     };
     episodes.tree.settle();
-    for number in 0..EPISODES_PER_SEED {
+    for number in 0..theme.episodes() {
         (episodes.number, episodes.began) = (number, now());
         episodes.run_one();
     }
     episodes.tree.settle();
     match world.secondary.is_some() && disk::is_simulated() && random.percent(70) {
         true => episodes.roll_primary_back(),
+        false if [Theme::Crashes, Theme::Takeovers].contains(&theme) => {
+            let meanwhile = Meanwhile::Replacement(episodes.sets);
+            outage::run(world, &Excuses::default(), meanwhile, random.fork());
+            world.check_leftovers();
+        }
         false => world.check_leftovers(),
     }
     episodes.faults
@@ -135,11 +137,12 @@ impl<'a> Episodes<'a> {
         let (world, excuses) = (self.world, self.last_excuses.carry_over());
         let (kind, strike) = self.draw_pair();
         println!("episode {}: {strike:?} during {kind:?}", self.number);
-        let mut logger = self.draw_logger(kind);
-        let activity = self.prepare(kind, logger.as_ref().map(Logger::set), &excuses);
-        let evictions_before = evictions();
+        let may_log = strike != Strike::KillWithCaller;
+        let mut logger = may_log.then(|| self.draw_logger(kind)).flatten();
+        let activity = self.prepare((kind, strike), logger.as_ref().map(Logger::set), &excuses);
+        let (evictions_before, offline_before) = (evictions(), offline_reasons().len());
         let outcome = self.strike_during((&activity, logger.as_mut()), (kind, strike), &excuses);
-        activity.end_refusals();
+        activity.end_refusals(world, offline_before);
         // A replica that has only just failed still counts as in sync. After a silence, the peers
         // must also reconnect before they can tell that a server is killed.
         sleep(match excuses.pauses.longest() > pauses::OF_KILL {
@@ -149,7 +152,7 @@ impl<'a> Episodes<'a> {
         self.pools().for_each(Pool::wait_healed);
         // A logged change that only some disks refuse cannot be undone.
         let may_evict = strike != Strike::Nothing
-            || matches!(kind, Kind::Heal | Kind::StalledWrite)
+            || kind.may_evict()
             || kind == Kind::Refusals && logger.is_some();
         assert!(
             may_evict || evictions() == evictions_before,
@@ -162,6 +165,10 @@ impl<'a> Episodes<'a> {
             self.logging_mount = logger.conclude(&excuses);
         }
         self.conclude(activity, &outcome, &excuses);
+        if excuses.has_restarted_all() && world.plan.has(&Part::Quota) {
+            // Open files without a name count too.
+            crate::quotas::verify(world, true);
+        }
         self.tree.verify(&excuses);
         if self.random.percent(30) {
             self.verify_a_snapshot();
@@ -174,29 +181,10 @@ impl<'a> Episodes<'a> {
     }
 
     fn draw_logger(&mut self, kind: Kind) -> Option<Logger<'a>> {
-        let is_wanted = match kind {
-            Kind::NewQuota => true,
-            Kind::Calls
-            | Kind::Refusals
-            | Kind::Heal
-            | Kind::Migration
-            | Kind::Expansion
-            | Kind::Snapshot
-            | Kind::SnapshotDeletion => {
-                self.theme == Theme::Logs
-                    || self.world.has_write_behind() && self.random.percent(20)
-            }
-            Kind::NameRace
-            | Kind::RangeLocks
-            | Kind::FullVolume
-            | Kind::LargeFiles
-            | Kind::Takeover
-            | Kind::Outage
-            | Kind::StalledWrite
-            | Kind::Restore
-            | Kind::Round
-            | Kind::Demotion => false,
-        };
+        let is_wanted = kind == Kind::NewQuota
+            || kind.may_have_logger()
+                && (self.theme == Theme::Logs
+                    || self.world.has_write_behind() && self.random.percent(20));
         is_wanted.then(|| {
             Logger::new(
                 self.world,
@@ -210,7 +198,7 @@ impl<'a> Episodes<'a> {
     /// Draws an activity and a fault. Most activities are those of the theme.
     fn draw_pair(&mut self) -> (Kind, Strike) {
         let possible = self.possible_kinds();
-        let preferred = self.theme.kinds().iter().copied();
+        let preferred = self.theme.kinds().iter().flat_map(|it| vec![it.0; it.1]);
         let preferred = self
             .random
             .any(preferred.filter(|it| possible.contains(it)));
@@ -222,16 +210,19 @@ impl<'a> Episodes<'a> {
             {
                 Kind::Expansion
             }
+            _ if self.theme == Theme::Directories && self.number == 0 => Kind::FullDirectories,
+            _ if self.theme == Theme::Failovers && self.snapshots.is_empty() => Kind::Snapshot,
             Some(kind) if self.random.percent(THEME_PERCENT) => kind,
             Some(_) | None => self.random.pick(&possible),
         };
-        match kind == Kind::StalledWrite || kind.is_a_fault() && self.random.percent(30) {
-            true => (kind, Strike::Nothing),
-            false => (
-                kind,
-                Strike::draw(self.world, (self.theme, kind), &mut self.random),
-            ),
-        }
+        let strike = match kind.faults() {
+            Faults::Own(strikes) => self.random.pick(strikes),
+            Faults::OwnAndStruck if self.random.percent(30) => Strike::Nothing,
+            Faults::OwnAndStruck | Faults::Struck => {
+                Strike::draw(self.world, (self.theme, kind), &mut self.random)
+            }
+        };
+        (kind, strike)
     }
 
     fn pools(&self) -> impl Iterator<Item = &'a Pool> + use<'a> {
@@ -251,9 +242,18 @@ impl<'a> Episodes<'a> {
             _ => &world.pool,
         };
         let (theme, has_ended) = (self.theme, AtomicBool::new(false));
-        let (step, guess) = draw_step(theme, &mut self.random);
+        let (step, guess) = match activity {
+            Activity::AlteredBrick(..) => (Step::Refusal, 1),
+            _ if kind == Kind::RefusingBackup => (Step::Refusal, 1),
+            _ => draw_step(theme, &mut self.random),
+        };
         let length = self.lengths.entry((kind, step)).or_insert(guess);
-        let calls = match activity.allows_calls() {
+        if matches!(kind.faults(), Faults::Own(_)) {
+            *length = guess;
+        }
+        let calls = match kind.allows_calls() {
+            // A later change of the refused name would have it healed.
+            true if kind == Kind::RefusingBackup => self.random.within(2..6),
             true => self.random.within(10..40),
             false => 0,
         };
@@ -262,7 +262,13 @@ impl<'a> Episodes<'a> {
         // The first peer of a secondary runs its rounds, which should mostly outlive the fault.
         let spared = usize::from(!std::ptr::eq(pool, &world.pool) && random.percent(70));
         let mut striker = Striker {
-            hosts: &pool.joined()[spared..],
+            hosts: match activity {
+                Activity::AlteredBrick(host, _) => vec![*host],
+                _ => pool.joined()[spared..].to_vec(),
+            },
+            // What a disk has refused is decided there.
+            preferred: (step == Step::Refusal && kind != Kind::AlteredBrick)
+                .then(|| pool.primary_of(world.set_of(ROOT))),
             world,
             pool,
             excuses,
@@ -296,6 +302,7 @@ impl<'a> Episodes<'a> {
                 outcome
             });
             let sprung = striker.wait_for(step, random.within(0..*length), PATIENCE);
+            tracing::info!("the trap for a {step:?} has ended with {sprung:?}");
             *length = match sprung {
                 Sprung::By(_) | Sprung::ByApplication => *length + length.div_ceil(8),
                 Sprung::Never { taken } => taken.max(1),
@@ -307,8 +314,12 @@ impl<'a> Episodes<'a> {
                 );
             }
             striker.strike(strike, sprung, random);
-            self.faults += usize::from(strike != Strike::Nothing || kind.is_a_fault());
-            if strike != Strike::Nothing && random.percent(33) {
+            self.faults +=
+                usize::from(strike != Strike::Nothing || kind.faults() != Faults::Struck);
+            if strike != Strike::Nothing
+                && !matches!(kind.faults(), Faults::Own(_))
+                && random.percent(33)
+            {
                 let (step, guess) = draw_step(theme, random);
                 let sprung = striker.wait_for(step, random.within(0..guess), RECOVERY_TIME);
                 let second = Strike::draw(world, (theme, Kind::Calls), random);
@@ -323,7 +334,10 @@ impl<'a> Episodes<'a> {
 
 /// Most strikes on simulated disks come between two of their calls.
 fn draw_step(theme: Theme, random: &mut Random) -> (Step, u64) {
-    if let Some(step) = theme.step().filter(|_| random.percent(60)) {
+    if let Some(step) = random
+        .any(theme.steps().iter().copied())
+        .filter(|_| random.percent(60))
+    {
         return *STEPS
             .iter()
             .find(|it| it.0 == step)
@@ -331,7 +345,7 @@ fn draw_step(theme: Theme, random: &mut Random) -> (Step, u64) {
     }
     let weight = |step| match step {
         Step::DiskChange => 4 * usize::from(disk::is_simulated()),
-        Step::SyncReply => 0,
+        Step::SyncReply | Step::DirectoryRemoval | Step::Refusal | Step::Replacement => 0,
         Step::Packet | Step::Lock | Step::DiskAccess | Step::Destruction => 1,
     };
     let weighted = STEPS.iter().flat_map(|it| vec![*it; weight(it.0)]);
@@ -343,7 +357,9 @@ struct Striker<'a> {
     world: &'a World,
     pool: &'a Pool,
     /// The possible victims.
-    hosts: &'static [Host],
+    hosts: Vec<Host>,
+    /// The most likely victim, if that is not the server that takes the step.
+    preferred: Option<Host>,
     excuses: &'a Excuses,
     kind: Kind,
     /// The host whose replicas may be out of sync.
@@ -363,9 +379,9 @@ impl Striker<'_> {
             Sprung::By(process) => Some(process),
             Sprung::ByApplication | Sprung::Never { .. } => None,
         };
-        let mut host = match trapped.filter(|_| random.percent(70)) {
-            Some(process) => process.host(),
-            None => random.pick(self.hosts),
+        let mut host = match trapped.filter(|_| self.preferred.is_some() || random.percent(70)) {
+            Some(process) => self.preferred.take().unwrap_or(process.host()),
+            None => random.pick(&self.hosts),
         };
         if strikes::has_logs(self.world) || self.world.plan.peers == 2 {
             host = self.degraded.unwrap_or(host);

@@ -67,13 +67,14 @@ pub const WRITE_BEHIND: &str = "performance.write-behind on";
 pub const FULL: &str = "write-behind=full";
 pub const DIRSYNC: &str = "dirsync";
 pub const SPREAD: &str = "cluster.placement file";
+pub const QUICK_FAILBACK: &str = "cluster.failback-delay 3";
 const SHORT_TIMEOUT: &str = "network.ping-timeout 2";
 const VOLUME_OPTIONS: [&str; 5] = [
     WRITE_BEHIND,
     SPREAD,
     "cluster.rebal-min-file-size 0",
     "cluster.rebal-throttle aggressive",
-    "cluster.failback-delay 3",
+    QUICK_FAILBACK,
 ];
 const MOUNT_OPTIONS: [&str; 7] = [
     DIRSYNC,
@@ -196,12 +197,18 @@ impl Plan {
         let needed = match theme {
             Theme::Logs => vec![buffering.clone(), Part::Quota],
             Theme::Geo if random.percent(70) => vec![Part::Geo, Part::UnreplicatedSecondary],
-            Theme::Geo => vec![Part::Geo],
+            Theme::Geo | Theme::Sites => vec![Part::Geo],
+            Theme::Directories if random.percent(50) => vec![buffering.clone()],
+            Theme::Space => vec![Part::VolumeOption(QUICK_FAILBACK)],
             Theme::Durability
+            | Theme::Crashes
+            | Theme::Failovers
+            | Theme::Directories
+            | Theme::Stalls
             | Theme::Refusals
             | Theme::Takeovers
             | Theme::Snapshots
-            | Theme::Space => Vec::new(),
+            | Theme::Jobs => Vec::new(),
         };
         let mut parts = Vec::from_iter(VOLUME_OPTIONS.map(Part::VolumeOption));
         parts.extend([Part::Quota, Part::SubdirectoryMount]);
@@ -214,12 +221,23 @@ impl Plan {
             theme != Theme::Logs || *it != Part::VolumeOption(SPREAD) || random.percent(30)
         });
         let peers = match theme {
-            Theme::Geo => PEERS.len(),
+            Theme::Geo | Theme::Sites | Theme::Failovers => PEERS.len(),
+            Theme::Stalls
+            | Theme::Takeovers
+            | Theme::Directories
+            | Theme::Refusals
+            | Theme::Jobs
+            | Theme::Space => random.pick(&[3, 3, 3, 3, 4]),
             _ => random.pick(&[1, 2, 3, 3, 3, 3, 3, 3, 4, 5, 6]),
         };
         let replicas = match theme {
             // No failover cuts off the stalled primary of a single replica.
-            Theme::Takeovers => random.pick(&[1, 1, 1, 2, 2, 3]),
+            Theme::Stalls | Theme::Crashes => random.pick(&[1, 1, 1, 1, 2]),
+            Theme::Failovers => 2,
+            Theme::Refusals => random.pick(&[2, 3, 3]),
+            Theme::Directories | Theme::Jobs | Theme::Space => {
+                random.pick(&[1, 2, 2, 2, 2, 2, 2, 3])
+            }
             _ => random.pick(&[1, 2, 2, 2, 2, 3]),
         };
         let replicas = replicas.min(peers);
@@ -231,9 +249,12 @@ impl Plan {
         );
         let (sets, may_log) = match theme {
             Theme::Space => (1, false),
-            Theme::Logs => (random.pick(&[2, 3]), false),
+            Theme::Logs | Theme::Crashes | Theme::Directories | Theme::Stalls => {
+                (random.pick(&[2, 3]), false)
+            }
             // A lock and its data are mostly in different sets.
             Theme::Takeovers => (random.pick(&[1, 2, 2, 2, 2, 3]), false),
+            Theme::Failovers | Theme::Sites | Theme::Jobs => (random.pick(&[1, 1, 2]), false),
             Theme::Durability | Theme::Refusals | Theme::Geo => (random.pick(&[1, 2, 2, 3]), false),
             Theme::Snapshots => (
                 random.pick(&[1, 2, 2, 3]),
@@ -246,7 +267,15 @@ impl Plan {
             _ => random.pick(&MOUNT_OPTIONS),
         });
         let mut disks = draw_disks(random);
-        if theme == Theme::Refusals && disks == Disks::Real {
+        if [
+            Theme::Refusals,
+            Theme::Directories,
+            Theme::Crashes,
+            Theme::Failovers,
+        ]
+        .contains(&theme)
+            && disks == Disks::Real
+        {
             disks = Disks::Simulated(random.pick(&FORMATS));
         }
         Plan {

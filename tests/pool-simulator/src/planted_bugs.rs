@@ -19,7 +19,7 @@ const ALL: &str = "all";
 /// The CPU time after which the search for one bug gives up, unless `MORTAR_SIM_SECONDS` is set.
 const SEARCH_TIME_MAX: Duration = Duration::from_secs(300);
 /// One seed in this many is a long plan, and the others run episodes.
-const PLAN_EVERY: u64 = 8;
+const PLAN_EVERY: u64 = 24;
 const VERDICT_CHARS_MAX: usize = 90;
 const PRODUCT_DIRECTORIES: [&str; 4] = ["brickd", "common", "fuse-client", "proto"];
 

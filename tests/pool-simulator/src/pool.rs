@@ -1,5 +1,6 @@
 //! The simulated peers: starts and kills their servers, and runs CLI commands against them.
 
+use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -336,6 +337,18 @@ impl Pool {
         listings.map(Iterator::count).max().unwrap_or(0)
     }
 
+    /// Waits until the replicas of each set have the same names.
+    pub fn wait_for_equal_names(&self, replicas: usize) {
+        let bricks = self.brick_paths();
+        eventually("the replicas have the same names", || {
+            bricks.chunks(replicas).try_for_each(|set| {
+                let all = Vec::from_iter(set.iter().map(|it| names_below(it)));
+                let mut differences = all.iter().flat_map(|it| it.symmetric_difference(&all[0]));
+                differences.next().map_or(Ok(()), |it| Err(it.clone()))
+            })
+        });
+    }
+
     /// Starts a scrub, and gives it the time that a small volume needs.
     pub fn scrub(&self) {
         self.run("heal v full");
@@ -344,17 +357,44 @@ impl Pool {
 
     /// Blocks until all replicas are in sync.
     pub fn wait_healed(&self) {
-        eventually("all replicas are healed", || {
-            let info = match self.volume("heal v info") {
-                Err(refusal) if refusal.contains("is not of type replicate") => return Ok(()),
-                info => info?,
-            };
-            let count = |is: fn(&str) -> bool| info.lines().filter(|it| is(it)).count();
-            let is_healed =
-                count(|it| it.starts_with("Brick ")) == count(|it| it == "Number of entries: 0");
-            is_healed.then_some(()).ok_or(info)
-        })
+        eventually("all replicas are healed", || self.check_healed())
     }
+
+    /// Returns the output of `heal info` unless all replicas are in sync.
+    pub fn check_healed(&self) -> Result<(), String> {
+        let info = match self.volume("heal v info") {
+            Err(refusal) if refusal.contains("is not of type replicate") => return Ok(()),
+            info => info?,
+        };
+        let count = |is: fn(&str) -> bool| info.lines().filter(|it| is(it)).count();
+        let is_healed =
+            count(|it| it.starts_with("Brick ")) == count(|it| it == "Number of entries: 0");
+        is_healed.then_some(()).ok_or(info)
+    }
+}
+
+/// Returns the paths below `brick`, except for its private ones.
+fn names_below(brick: &Path) -> BTreeSet<PathBuf> {
+    let (mut dirs, mut names) = (vec![PathBuf::new()], BTreeSet::new());
+    while let Some(dir) = dirs.pop() {
+        for entry in std::fs::read_dir(brick.join(&dir))
+            .into_iter()
+            .flatten()
+            .flatten()
+        {
+            let path = dir.join(entry.file_name());
+            if path != Path::new(".mortar") && path != Path::new(HISTORY) {
+                dirs.extend(
+                    entry
+                        .file_type()
+                        .is_ok_and(|it| it.is_dir())
+                        .then(|| path.clone()),
+                );
+                names.insert(path);
+            }
+        }
+    }
+    names
 }
 
 /// Returns the space of the files below `path`.

@@ -46,6 +46,7 @@ mod two_hosts;
 mod write_behind;
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use mortar_common::FsError;
@@ -233,7 +234,7 @@ impl App {
 impl World {
     /// Calls `create` with new paths that begin with `prefix`, until the object is in the replica set `set`.
     /// Returns its path. The entries of the root are spread over all sets, other files only with [`SPREAD`].
-    fn create_in(&self, set: u32, prefix: &str, create: impl Fn(&str)) -> String {
+    pub fn create_in(&self, set: u32, prefix: &str, create: impl Fn(&str)) -> String {
         let [app, ..] = self.apps();
         let is_placed = |path: &String| {
             create(path);
@@ -254,7 +255,7 @@ impl World {
         path
     }
 
-    fn mkdir_in(&self, set: u32, prefix: &str) -> String {
+    pub fn mkdir_in(&self, set: u32, prefix: &str) -> String {
         let [app, ..] = self.apps();
         let (parent, name) = prefix.rsplit_once('/').unwrap();
         let path = self.create_in(set, &format!("/{name}"), |path| app.mkdir(path).unwrap());
@@ -277,6 +278,16 @@ impl World {
         (0..).find(has_it).unwrap()
     }
 
+    /// Returns the path of the object `path` on each of its bricks.
+    pub fn places_of(&self, path: &str) -> Vec<PathBuf> {
+        let value = self.apps()[0].xattr(path, "trusted.glusterfs.pathinfo");
+        let text = String::from_utf8(value.unwrap()).unwrap();
+        let replicas = text.split("<POSIX(").skip(1);
+        Vec::from_iter(
+            replicas.filter_map(|it| Some(it.split_once('>')?.0.rsplit_once(':')?.1.into())),
+        )
+    }
+
     /// Begins to migrate everything out of the replica set `set`.
     fn drain(&self, set: u32) {
         let bricks = self.pool.bricks_of(set);
@@ -297,7 +308,7 @@ impl World {
     }
 
     /// Drains the replica set `set`, and removes it from the volume.
-    fn remove_set(&self, set: u32) {
+    pub fn remove_set(&self, set: u32) {
         self.drain(set);
         self.pool.run(&format!(
             "remove-brick v {} commit",
@@ -307,7 +318,7 @@ impl World {
 
     /// Returns the sorted contents of all files below the directory `path`.
     fn contents(&self, path: &str) -> Result<Vec<String>, Failed> {
-        let ([.., app], mut found) = (self.apps(), Vec::new());
+        let ([_, app, _], mut found) = (self.apps(), Vec::new());
         for path in app.list(path)?.iter().map(|name| format!("{path}/{name}")) {
             match app.stat(&path)?.file_type() {
                 libc::S_IFDIR => found.extend(self.contents(&path)?),
@@ -319,7 +330,7 @@ impl World {
     }
 
     /// Waits until [`World::contents`] returns `expected`.
-    fn wait_for_contents(&self, path: &str, expected: &[&str]) {
+    pub fn wait_for_contents(&self, path: &str, expected: &[&str]) {
         eventually(&format!("{path} holds {expected:?}"), || {
             match self.contents(path) {
                 Ok(seen) if seen == expected => Ok(()),

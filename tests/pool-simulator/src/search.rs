@@ -101,7 +101,7 @@ impl History {
         self.run_with(&[])
     }
 
-    /// Like [`History::run`], with more environment variables.
+    /// Like [`History::run`], with more environment variables, and without the warnings of the CLI.
     pub fn run_with(&self, variables: &[(&str, &str)]) -> Outcome {
         let lane = Lane::take();
         #[expect(clippy::zombie_processes, reason = "wait_with_usage reaps it")]
@@ -114,6 +114,10 @@ impl History {
             ])
             .envs(variables.iter().copied())
             .stdout(Stdio::piped())
+            .stderr(match variables.is_empty() {
+                true => Stdio::inherit(),
+                false => Stdio::null(),
+            })
             .spawn()
             .unwrap();
         let output = std::io::read_to_string(child.stdout.take().unwrap()).unwrap();

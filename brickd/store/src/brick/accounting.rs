@@ -34,7 +34,10 @@ pub(super) struct Accounting {
 }
 
 impl Accounting {
-    pub fn new(saved: Option<UsageTable>) -> Self {
+    pub fn new(mut saved: Option<UsageTable>) -> Self {
+        saved
+            .iter_mut()
+            .for_each(|it| it.is_counting &= !mortar_sys::is_planted("trust-usage-after-crash"));
         Accounting {
             has_projects: AtomicBool::new(saved.is_some()),
             ledger: Mutex::new(Ledger::new(saved.unwrap_or_default())),

@@ -1,11 +1,15 @@
 //! What `docs/promises.md` allows under the faults of one episode, and no more.
 
 use std::collections::BTreeSet;
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Mutex, MutexGuard};
+use std::time::Duration;
 
 use crate::os::Host;
+use crate::os::scheduler::now;
 use crate::pauses::Pauses;
 use crate::plan::CLIENTS;
+use crate::world::World;
 
 #[derive(Default)]
 pub struct Excuses {
@@ -49,6 +53,42 @@ impl Excuses {
 
     fn lock(&self) -> MutexGuard<'_, Granted> {
         self.granted.lock().unwrap()
+    }
+
+    /// Checks that a call of `host` may have waited since `began`.
+    pub fn check_pause(&self, world: &World, host: Host, began: Duration) {
+        // The mounts of other hosts wait as long as the first.
+        let like = if CLIENTS.contains(&host) {
+            host
+        } else {
+            CLIENTS[0]
+        };
+        let (took, limit) = (
+            now() - began,
+            self.pauses.limit(like, began) + world.pause_of_handovers(began),
+        );
+        assert!(
+            took <= limit,
+            "a call on {host:?} took {took:?}, but may take only {limit:?}"
+        );
+    }
+
+    /// Runs a call of `host`, and checks its pause, even if it never returns.
+    pub fn timed<T>(&self, world: &World, host: Host, call: impl FnOnce() -> T) -> T {
+        let (began, (running, has_ended)) = (now(), mpsc::channel::<()>());
+        std::thread::scope(|scope| {
+            scope.spawn(move || {
+                while has_ended.recv_timeout(Duration::from_secs(1))
+                    == Err(RecvTimeoutError::Timeout)
+                {
+                    self.check_pause(world, host, began);
+                }
+            });
+            let result = call();
+            drop(running);
+            self.check_pause(world, host, began);
+            result
+        })
     }
 
     pub fn allow_interruption(&self, clients: &[Host]) {

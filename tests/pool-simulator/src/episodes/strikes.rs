@@ -9,8 +9,10 @@ use crate::checker::Excuse;
 use crate::cures;
 use crate::faults::{ServerFault, black_out, both_ways, cut_power, isolate};
 use crate::os::disk::{Disk, Effect};
-use crate::os::scheduler::{Process, sleep};
-use crate::os::{Host, disk, log, network};
+use crate::os::network::Cut;
+use crate::os::scheduler::{Process, now, sleep};
+use crate::os::steps::{self, Step};
+use crate::os::{Host, applications, disk, log, network};
 use crate::pauses::{self, UNBOUNDED};
 use crate::plan::{CLIENTS, FULL, Part};
 use crate::pool::Pool;
@@ -19,6 +21,8 @@ use crate::world::World;
 
 /// With this much free space, a disk has used the part of its reserve that removals and snapshots may take.
 const EXHAUSTED_BYTES: u64 = 112 << 20;
+/// A call that waits for the whole of an [`Strike::IsolateAndOverload`] exceeds its limit by this much.
+const OVERLOAD_MARGIN: Duration = Duration::from_secs(4);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Strike {
@@ -26,6 +30,8 @@ pub enum Strike {
     Nothing,
     Stop,
     Kill,
+    /// The application that is making a call is killed too, so nobody repeats that.
+    KillWithCaller,
     PowerLoss,
     Freeze,
     Isolate,
@@ -34,6 +40,12 @@ pub enum Strike {
     CutThenKill,
     /// The connections on which the server has packets in flight are reset.
     Reset,
+    /// The server's packets to its peers are lost for a moment, and those connections are then reset.
+    LostReplies,
+    /// The server is cut off for long, while another gets no CPU for much of the time.
+    IsolateAndOverload,
+    /// The server is killed, and the others lose power while they give it up.
+    KillThenBlackout,
     /// The server's next write of file data stalls.
     SlowDisk,
     /// One call of the server on its disk fails with EIO. The administrator then reboots the host.
@@ -71,7 +83,7 @@ pub enum Redundancy {
 
 impl Strike {
     /// The strikes on one server. The frequent ones recover fastest.
-    const ON_ONE_SERVER: [Strike; 13] = [
+    const ON_ONE_SERVER: [Strike; 14] = [
         Strike::Kill,
         Strike::Kill,
         Strike::Kill,
@@ -84,6 +96,7 @@ impl Strike {
         Strike::CutFromPeers,
         Strike::CutThenKill,
         Strike::Reset,
+        Strike::LostReplies,
         Strike::SlowDisk,
     ];
     const OTHERS: [Strike; 9] = [
@@ -119,6 +132,7 @@ impl Strike {
             | Strike::Kill
             | Strike::PowerLoss
             | Strike::Reset
+            | Strike::LostReplies
             | Strike::SlowDisk => true,
             Strike::Freeze | Strike::Isolate | Strike::CutFromPeers | Strike::CutThenKill => {
                 !may_split
@@ -132,8 +146,19 @@ impl Strike {
             Strike::KillAll | Strike::Blackout | Strike::FreezeClient | Strike::CutClient => {
                 !has_logs(world)
             }
-            Strike::BlackoutOfOthers => !has_logs(world) && world.plan.peers > 2,
+            Strike::IsolateAndOverload => {
+                world.plan.peers > 2
+                    && world.plan.replicas > 1
+                    && !has_logs(world)
+                    && kind == Kind::Calls
+            }
+            Strike::BlackoutOfOthers | Strike::KillThenBlackout => {
+                !has_logs(world) && world.plan.peers > 2
+            }
             Strike::KillClient => !has_logs(world) && world.mounts[0].is_killable(),
+            Strike::KillWithCaller => {
+                !has_logs(world) && [Kind::Calls, Kind::Restart].contains(&kind)
+            }
             Strike::Exhaustion => matches!(kind, Kind::Restore | Kind::Demotion),
         }
     }
@@ -141,7 +166,10 @@ impl Strike {
     pub fn hits_several_servers(self) -> bool {
         matches!(
             self,
-            Strike::KillAll | Strike::Blackout | Strike::BlackoutOfOthers
+            Strike::KillAll
+                | Strike::Blackout
+                | Strike::BlackoutOfOthers
+                | Strike::KillThenBlackout
         )
     }
 
@@ -160,7 +188,13 @@ impl Strike {
         };
         let dies_in_place = matches!(
             self,
-            Strike::Kill | Strike::PowerLoss | Strike::Freeze | Strike::KillAll | Strike::Blackout
+            Strike::Kill
+                | Strike::KillWithCaller
+                | Strike::PowerLoss
+                | Strike::Freeze
+                | Strike::KillAll
+                | Strike::Blackout
+                | Strike::KillThenBlackout
         );
         let is_victim = |process: &Process| dies_in_place && process.host() == host;
         if let Some(process) = victim.trapped.filter(|it| !is_victim(it)) {
@@ -179,6 +213,11 @@ impl Strike {
             }
             Strike::Stop => on_server(ServerFault::Stop),
             Strike::Kill => on_server(ServerFault::Kill),
+            Strike::KillWithCaller => {
+                excuses.allow_interruption(&CLIENTS);
+                applications::kill_youngest();
+                on_server(ServerFault::Kill);
+            }
             Strike::PowerLoss => on_server(ServerFault::PowerLoss),
             Strike::Freeze => on_server(ServerFault::Freeze),
             Strike::Isolate => on_server(ServerFault::Isolate),
@@ -194,6 +233,47 @@ impl Strike {
                 for other in pool.joined().iter().chain(&CLIENTS) {
                     network::reset_busy_connections(host, *other);
                 }
+            }
+            Strike::LostReplies => {
+                victim.excuse(of_pool, ServerFault::CutFromPeers, pauses::OF_KILL);
+                let _cut = Cut::new(pool.joined().iter().map(|it| (host, *it)));
+                sleep(random.millis(10..200));
+                for other in pool.joined() {
+                    network::reset_busy_connections(host, *other);
+                }
+            }
+            Strike::IsolateAndOverload => {
+                // The overloaded host runs for more than half of the time.
+                victim.excuse(
+                    of_pool,
+                    ServerFault::Isolate,
+                    2 * pauses::OF_SILENCE - OVERLOAD_MARGIN,
+                );
+                let other = random.any(pool.brick_hosts.iter().copied().filter(|it| *it != host));
+                let (_cut, end) = (isolate(host), now() + 2 * pauses::OF_SILENCE);
+                while now() < end {
+                    sleep(random.millis(1_400..1_800));
+                    ServerFault::Freeze.run(
+                        pool,
+                        other.unwrap_or(host),
+                        random.millis(1_100..1_300),
+                    );
+                }
+            }
+            Strike::KillThenBlackout => {
+                of_pool.pauses.allow(&CLIENTS, UNBOUNDED);
+                of_pool.allow_loss_of_unsynced();
+                let others = Vec::from_iter(pool.joined().iter().copied().filter(|it| *it != host));
+                let servers = Vec::from_iter(others.iter().map(|it| pool.process(*it)));
+                pool.while_killed(&[host], || {
+                    steps::wait_for(
+                        Step::Replacement,
+                        random.within(1..4),
+                        servers,
+                        pauses::OF_KILL,
+                    );
+                    cut_power(pool, &others, lasts);
+                });
             }
             Strike::SlowDisk => {
                 of_pool.pauses.allow(&CLIENTS, lasts + lasts);

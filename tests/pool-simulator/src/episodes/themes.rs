@@ -8,24 +8,42 @@ use crate::os::steps::Step;
 pub enum Theme {
     /// Power losses right after a sync.
     Durability,
+    /// Servers die between two calls on their disks.
+    Crashes,
+    /// A second fault strikes a failover.
+    Failovers,
     Refusals,
+    /// Names move between replica sets.
+    Directories,
     Takeovers,
+    /// A write is held up while its lock changes hands.
+    Stalls,
     /// A mount logs its changes while the layout changes.
     Logs,
     Snapshots,
+    /// Restores and clones.
+    Jobs,
     Space,
     Geo,
+    /// The sites of geo-replication change their roles.
+    Sites,
 }
 
 impl Theme {
-    pub const ALL: [Theme; 7] = [
+    pub const ALL: [Theme; 13] = [
         Theme::Durability,
+        Theme::Crashes,
+        Theme::Failovers,
         Theme::Refusals,
+        Theme::Directories,
         Theme::Takeovers,
+        Theme::Stalls,
         Theme::Logs,
         Theme::Snapshots,
+        Theme::Jobs,
         Theme::Space,
         Theme::Geo,
+        Theme::Sites,
     ];
 
     /// Consecutive seeds take the themes in turn.
@@ -33,60 +51,113 @@ impl Theme {
         Theme::ALL[seed as usize % Theme::ALL.len()]
     }
 
-    pub(super) fn kinds(self) -> &'static [Kind] {
+    /// Returns the number of episodes of one seed. Expensive themes have fewer.
+    pub(super) fn episodes(self) -> usize {
         match self {
-            Theme::Durability => &[
-                Kind::Calls,
-                Kind::Calls,
-                Kind::Heal,
-                Kind::NameRace,
-                Kind::RangeLocks,
-            ],
-            Theme::Refusals => &[Kind::Refusals],
-            Theme::Takeovers => &[
-                Kind::Takeover,
-                Kind::Takeover,
-                Kind::Takeover,
-                Kind::Outage,
-                Kind::StalledWrite,
-                Kind::StalledWrite,
-            ],
-            Theme::Logs => &[
-                Kind::Migration,
-                Kind::Migration,
-                Kind::NewQuota,
-                Kind::Refusals,
-            ],
-            Theme::Snapshots => &[Kind::Snapshot, Kind::SnapshotDeletion, Kind::Restore],
-            Theme::Space => &[Kind::LargeFiles, Kind::LargeFiles, Kind::FullVolume],
-            Theme::Geo => &[
-                Kind::Round,
-                Kind::Round,
-                Kind::Round,
-                Kind::Round,
-                Kind::Round,
-                Kind::Demotion,
-            ],
+            Theme::Jobs => 10,
+            Theme::Sites => 4,
+            Theme::Space | Theme::Stalls | Theme::Failovers => 14,
+            Theme::Durability
+            | Theme::Crashes
+            | Theme::Refusals
+            | Theme::Directories
+            | Theme::Takeovers
+            | Theme::Logs
+            | Theme::Snapshots
+            | Theme::Geo => 20,
         }
     }
 
-    /// Returns the kind of step at which most faults strike.
-    pub(super) fn step(self) -> Option<Step> {
+    /// Returns the activities, each with its weight.
+    pub(super) fn kinds(self) -> &'static [(Kind, usize)] {
         match self {
-            Theme::Durability => Some(Step::SyncReply),
-            Theme::Geo => Some(Step::DiskAccess),
-            Theme::Refusals | Theme::Takeovers | Theme::Logs | Theme::Snapshots | Theme::Space => {
-                None
-            }
+            Theme::Durability => &[
+                (Kind::Calls, 2),
+                (Kind::Heal, 1),
+                (Kind::NameRace, 1),
+                (Kind::RangeLocks, 1),
+            ],
+            Theme::Crashes => &[(Kind::Calls, 3), (Kind::Migration, 6), (Kind::Restart, 1)],
+            Theme::Failovers => &[(Kind::Calls, 4), (Kind::Snapshot, 1)],
+            Theme::Refusals => &[
+                (Kind::Refusals, 9),
+                (Kind::RefusingBackup, 6),
+                (Kind::AlteredBrick, 4),
+                (Kind::OwnerQuota, 2),
+            ],
+            Theme::Directories => &[
+                (Kind::FullDirectories, 7),
+                (Kind::FullLoggedDirectories, 2),
+                (Kind::DirectoryRace, 4),
+            ],
+            Theme::Takeovers => &[(Kind::Takeover, 1), (Kind::Outage, 1)],
+            Theme::Stalls => &[(Kind::StalledWrite, 1)],
+            Theme::Logs => &[
+                (Kind::Migration, 6),
+                (Kind::NewQuota, 3),
+                (Kind::Refusals, 4),
+                (Kind::StalledLog, 1),
+            ],
+            Theme::Snapshots => &[
+                (Kind::Snapshot, 6),
+                (Kind::SnapshotDeletion, 4),
+                (Kind::Restore, 6),
+                (Kind::ManyFiles, 2),
+            ],
+            Theme::Jobs => &[(Kind::BusyRestore, 7), (Kind::Clone, 2)],
+            Theme::Space => &[
+                (Kind::LargeFiles, 4),
+                (Kind::FullVolume, 1),
+                (Kind::Failback, 1),
+                (Kind::LongTruncation, 4),
+            ],
+            Theme::Geo => &[
+                (Kind::Round, 12),
+                (Kind::RoundWithoutRoom, 1),
+                (Kind::Demotion, 1),
+            ],
+            Theme::Sites => &[(Kind::SiteSwitch, 1)],
+        }
+    }
+
+    /// Returns the kinds of step at which most faults strike.
+    pub(super) fn steps(self) -> &'static [Step] {
+        match self {
+            Theme::Durability => &[Step::SyncReply],
+            Theme::Crashes => &[
+                Step::DiskChange,
+                Step::DirectoryRemoval,
+                Step::DirectoryRemoval,
+            ],
+            Theme::Refusals => &[Step::Refusal],
+            Theme::Geo => &[Step::DiskAccess],
+            Theme::Failovers
+            | Theme::Directories
+            | Theme::Takeovers
+            | Theme::Stalls
+            | Theme::Logs
+            | Theme::Snapshots
+            | Theme::Jobs
+            | Theme::Space
+            | Theme::Sites => &[],
         }
     }
 
     pub(super) fn strikes(self) -> &'static [Strike] {
         match self {
             Theme::Durability => &[Strike::Blackout],
+            Theme::Crashes => &[Strike::Kill, Strike::KillWithCaller],
             Theme::Refusals => &[Strike::Kill],
-            Theme::Takeovers => &[Strike::Nothing, Strike::KillAll],
-            Theme::Logs | Theme::Space => &[Strike::Nothing],
+            Theme::Failovers => &[
+                Strike::KillThenBlackout,
+                Strike::KillThenBlackout,
+                Strike::IsolateAndOverload,
+            ],
+            Theme::Directories => &[Strike::Kill, Strike::CutFromPeers],
+            Theme::Takeovers => &[Strike::Nothing, Strike::Nothing, Strike::KillAll],
+            Theme::Stalls | Theme::Logs | Theme::Jobs | Theme::Space | Theme::Sites => {
+                &[Strike::Nothing]
+            }
             Theme::Snapshots => &[Strike::Kill, Strike::Blackout, Strike::Exhaustion],
             Theme::Geo => &[
                 Strike::PowerLoss,

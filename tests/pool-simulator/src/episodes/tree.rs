@@ -46,6 +46,8 @@ pub struct Tree<'a> {
 pub enum Focus {
     Any,
     NewNames,
+    /// Directories are created and removed.
+    Directories,
     Attributes,
     Data,
 }
@@ -146,12 +148,8 @@ impl<'a> Tree<'a> {
         }
         let began = now();
         let outcome = call();
-        let (took, losses) = (now() - began, excuses.losses());
-        let limit = excuses.pauses.limit(host, began) + self.world.pause_of_handovers(began);
-        assert!(
-            took <= limit,
-            "a call on {host:?} took {took:?}, but may take only {limit:?}"
-        );
+        excuses.check_pause(self.world, host, began);
+        let losses = excuses.losses();
         outcome.map_err(|failed| {
             // With `dirsync`, a link or a rename syncs its file.
             let syncs = ["fsync", "link", "rename"]
@@ -162,7 +160,9 @@ impl<'a> Tree<'a> {
                     excuses.allow_interruption(&[host]);
                     true
                 }
-                FsError::Io | FsError::Stale => losses.interrupted.contains(&host),
+                FsError::Io | FsError::Stale | FsError::Interrupted => {
+                    losses.interrupted.contains(&host)
+                }
                 FsError::NoSpace | FsError::Quota if excuses.lacks_space() => {
                     return Setback::NoSpace;
                 }

@@ -48,6 +48,15 @@ pub fn kill(pid: u32) {
     ALL.lock().unwrap().entry(pid).or_default().is_killed = true;
 }
 
+/// Sends SIGKILL to the application that has started last.
+pub fn kill_youngest() {
+    let mut all = ALL.lock().unwrap();
+    all.values_mut()
+        .rev()
+        .take(1)
+        .for_each(|it| it.is_killed = true);
+}
+
 impl Application {
     /// Returns the content of `/proc/PID/status`.
     pub(super) fn status(&self, pid: u32) -> String {

@@ -18,7 +18,7 @@ use super::scheduler::{self, observe};
 use super::{Host, Process};
 use crate::random::Random;
 pub use backup::Backup;
-pub use simulated::{Effect, file_clock};
+pub use simulated::{Effect, enlarge_directory, file_clock, fill_directory};
 
 /// Holds all files of the simulation. The real directory is hidden.
 const TOP: &str = "/run";
@@ -47,6 +47,8 @@ pub enum Refusal {
     Names,
     /// The same, with EPERM, as if their directories were immutable.
     Immutable,
+    /// One such name, with ENOENT, as if somebody had moved its directory away for an instant.
+    OneName,
     /// Longer `user.` xattrs, with ENOSPC.
     Xattrs,
     /// Another owner than root, with EDQUOT.
@@ -192,7 +194,7 @@ impl Disk {
         simulated::fail_next(&self.path(), effect);
     }
 
-    /// The disk must be simulated.
+    /// With `None`, also undoes [`fill_directory`]. The disk must be simulated.
     pub fn refuse(self, refusal: Option<Refusal>) {
         simulated::refuse(&self.path(), refusal);
     }

@@ -15,6 +15,12 @@ pub enum Step {
     DiskAccess,
     /// It changes or syncs a simulated disk.
     DiskChange,
+    /// It has synced a file of a brick's own state on a simulated disk, and will put that in the place of the old one.
+    Replacement,
+    /// It has removed a directory from a simulated disk.
+    DirectoryRemoval,
+    /// A simulated disk has refused it a name.
+    Refusal,
     /// It frees or overwrites data on its own.
     Destruction,
     /// An application is told that a change is durable.
@@ -47,6 +53,15 @@ static IS_SET: AtomicBool = AtomicBool::new(false);
 
 fn sprung_event() -> Event {
     Event::Futex(std::ptr::from_ref(&TRAP) as usize)
+}
+
+pub(super) fn is_counting(step: Step) -> bool {
+    IS_SET.load(Ordering::Relaxed)
+        && TRAP
+            .lock()
+            .unwrap()
+            .as_ref()
+            .is_some_and(|it| it.step == step)
 }
 
 /// Counts a step of the calling thread. If that springs the trap, its process stops at the next lock.

@@ -76,6 +76,7 @@ impl Tree<'_> {
             _ if self.random.percent(50) => self.random.below(24),
             Focus::Any => self.random.below(24),
             Focus::NewNames => self.random.below(7),
+            Focus::Directories => self.random.pick(&[0, 7]),
             Focus::Attributes => 8,
             Focus::Data => return self.rewrite(excuses, &app, &existing, &any),
         };
@@ -197,7 +198,11 @@ impl Tree<'_> {
             }
         };
         let on = (app, &[entry][..]);
-        match self.random.below(10) {
+        match self.random.below(if self.focus == Focus::Directories {
+            4
+        } else {
+            10
+        }) {
             0..3 => {
                 let effect = add(Inode::new(libc::S_IFDIR | 0o755));
                 self.change_entries(excuses, on, effect, || app.mkdir(&path))

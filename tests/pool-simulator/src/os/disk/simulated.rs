@@ -7,6 +7,7 @@ mod file_system;
 mod image;
 mod journal;
 mod ranges;
+mod replacements;
 mod syscall;
 mod trap;
 mod vfs;
@@ -32,10 +33,12 @@ use vfs::{Last, Location, Node, Vfs};
 
 /// Reserved for experiments, so no real disk has it.
 const DEVICE_MAJOR: u32 = 240;
+const LARGE_DIRECTORY_BYTES: u64 = 5 << 20;
 
 struct State {
     vfs: Vfs,
     random: Random,
+    replacements: replacements::Replacements,
     /// By mount, the kind of call that fails next.
     failures: BTreeMap<usize, Effect>,
 }
@@ -45,6 +48,7 @@ static STATE: LazyLock<Mutex<State>> = LazyLock::new(|| {
     Mutex::new(State {
         vfs: Vfs::default(),
         random: Random::new(0),
+        replacements: Default::default(),
         failures: BTreeMap::new(),
     })
 });
@@ -143,7 +147,27 @@ pub fn limit_directories(path: &Path, bytes: u64) {
 
 pub fn refuse(path: &Path, refusal: Option<Refusal>) {
     let mount = node_at(path).mount;
-    lock().vfs.mounts[mount].refusal = refusal;
+    let file_system = &mut lock().vfs.mounts[mount];
+    file_system.refusal = refusal;
+    file_system
+        .full_directories
+        .retain(|_, _| refusal.is_some());
+}
+
+/// Gives the directory `path` the size that it would keep after it has had very many names.
+pub fn enlarge_directory(path: &Path) {
+    let node = node_at(path);
+    let change = (node.id, image::Change::Size(LARGE_DIRECTORY_BYTES));
+    lock().vfs.mounts[node.mount].commit(vec![change]);
+}
+
+/// Leaves the directory `path` only the room that its present names take.
+pub fn fill_directory(path: &Path) {
+    let node = node_at(path);
+    let file_system = &mut lock().vfs.mounts[node.mount];
+    let names = file_system.inode(node.id).entries.values();
+    let names = names.map(|it| it.0.clone()).collect();
+    file_system.full_directories.insert(node.id, names);
 }
 
 /// Makes the next call with this effect on the file system at `path` fail with EIO, or none.
@@ -168,7 +192,32 @@ fn run(call: &Call) -> Result<usize, Errno> {
         steps::record(Step::DiskChange);
     }
     scheduler::preempt();
-    let State { vfs, failures, .. } = &mut *lock();
+    let outcome = run_or_fail(call);
+    if call.effect == Effect::Change && std::mem::take(&mut lock().vfs.has_refused) {
+        steps::record(Step::Refusal);
+    }
+    if steps::is_counting(Step::Replacement) && replacements::syncs_new_state(call, &lock().vfs) {
+        steps::record(Step::Replacement);
+    }
+    if outcome.is_ok() && call.removes_directory() {
+        steps::record(Step::DirectoryRemoval);
+    }
+    if outcome.is_err() && call.effect != Effect::Read {
+        lock().replacements.forget();
+    }
+    outcome
+}
+
+fn run_or_fail(call: &Call) -> Result<usize, Errno> {
+    let State {
+        vfs,
+        failures,
+        replacements,
+        ..
+    } = &mut *lock();
+    if call.effect != Effect::Read {
+        replacements.check(call, vfs);
+    }
     if !failures.is_empty()
         && let Ok(node) = vfs.resolve(Location(call.subject().0, b""), Last::Follow)
         && failures.get(&node.mount) == Some(&call.effect)

@@ -28,6 +28,8 @@ pub struct FileSystem {
     /// A directory does not grow beyond this size.
     pub directory_bytes_max: u64,
     pub refusal: Option<Refusal>,
+    /// The directories that have room only for these names.
+    pub full_directories: BTreeMap<InodeId, BTreeSet<Vec<u8>>>,
     /// The number of open files of each inode.
     opens: BTreeMap<InodeId, usize>,
     next_id: u64,
@@ -93,6 +95,7 @@ impl FileSystem {
             journal: Journal::default(),
             directory_bytes_max: u64::MAX,
             refusal: None,
+            full_directories: BTreeMap::new(),
             opens: BTreeMap::new(),
             next_id: ROOT.0,
             free_numbers: BTreeSet::new(),

@@ -206,6 +206,19 @@ impl Call {
         }
     }
 
+    pub fn is_fsync(&self) -> bool {
+        self.number == libc::SYS_fsync
+    }
+
+    /// Returns whether it renames an entry within the directory of one descriptor.
+    pub fn is_rename_in_place(&self) -> bool {
+        self.number == libc::SYS_renameat2 && self.int(0) == self.int(2)
+    }
+
+    pub fn removes_directory(&self) -> bool {
+        self.number == libc::SYS_unlinkat && self.int(2) & libc::AT_REMOVEDIR != 0
+    }
+
     fn int(&self, at: usize) -> i32 {
         self.arguments[at] as i32
     }

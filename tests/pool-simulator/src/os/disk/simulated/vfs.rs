@@ -47,6 +47,8 @@ pub struct OpenFile {
 
 #[derive(Default)]
 pub struct Vfs {
+    /// Whether the running call has been refused a name.
+    pub has_refused: bool,
     /// The first is the root.
     pub mounts: Vec<FileSystem>,
     /// The index of the file system that is mounted on each directory.
@@ -71,6 +73,11 @@ fn root_of(mount: usize) -> Node {
 }
 
 impl Vfs {
+    /// Returns the files and directories that are open.
+    pub fn open_nodes(&self) -> impl Iterator<Item = Node> {
+        self.files.values().map(|it| it.node)
+    }
+
     pub fn mount(&mut self, point: Node, file_system: FileSystem) {
         self.mount_points.insert(point, self.mounts.len());
         self.mounts.push(file_system);

@@ -72,7 +72,13 @@ impl Vfs {
             Some(Refusal::Owners) if ![0, old.uid].contains(&attributes.uid) => {
                 return Err(Errno::DQUOT);
             }
-            Some(Refusal::Names | Refusal::Immutable | Refusal::Xattrs | Refusal::Owners)
+            Some(
+                Refusal::Names
+                | Refusal::Immutable
+                | Refusal::OneName
+                | Refusal::Xattrs
+                | Refusal::Owners,
+            )
             | None => {}
         }
         if !file_system.format.holds(&attributes.xattrs) {

@@ -91,22 +91,28 @@ impl<'a> Edit<'a> {
 }
 
 impl Vfs {
-    fn check_new_name(&self, directory: Node, name: &[u8]) -> Result<()> {
-        let is_own = |path: Vec<u8>| {
-            [&path, &b"/"[..], name]
-                .concat()
-                .windows(8)
-                .any(|it| it == b"/.mortar")
+    fn check_new_name(&mut self, directory: Node, name: &[u8]) -> Result<()> {
+        let is_own = || {
+            let path = self
+                .path_of(directory)
+                .map(|it| [&it, &b"/"[..], name].concat());
+            path.is_ok_and(|it| it.windows(8).any(|it| it == b"/.mortar"))
         };
-        let error = match self.mounts[directory.mount].refusal {
+        let file_system = &self.mounts[directory.mount];
+        let room = file_system.full_directories.get(&directory.id);
+        let error = match file_system.refusal {
+            _ if room.is_some_and(|it| !it.contains(name)) => Errno::NOSPC,
+            Some(Refusal::Xattrs | Refusal::Owners) | None => return Ok(()),
+            Some(_) if is_own() => return Ok(()),
             Some(Refusal::Names) => Errno::NOSPC,
             Some(Refusal::Immutable) => Errno::PERM,
-            Some(Refusal::Xattrs | Refusal::Owners) | None => return Ok(()),
+            Some(Refusal::OneName) => Errno::NOENT,
         };
-        self.path_of(directory)
-            .is_ok_and(is_own)
-            .then_some(())
-            .ok_or(error)
+        self.mounts[directory.mount]
+            .refusal
+            .take_if(|it| *it == Refusal::OneName);
+        self.has_refused = true;
+        Err(error)
     }
 
     /// Implements mkdir, mknod and symlink.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use libc::{FALLOC_FL_ZERO_RANGE, O_CREAT, O_RDWR};
 use mortar_common::FsError;
 
-use super::excuses::Excuses;
+use crate::episodes::excuses::Excuses;
 use crate::kernel::{App, Failed};
 use crate::os::disk::Disk;
 use crate::os::incidents::has_handed_over_since;

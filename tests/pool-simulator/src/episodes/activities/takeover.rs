@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use mortar_proto::data::{LockKind, LockType};
 
-use super::excuses::Excuses;
 use super::name_race::DIRECTORIES;
+use crate::episodes::excuses::Excuses;
 use crate::faults::{both_ways, isolate};
 use crate::kernel::{App, Failed, File};
 use crate::os::scheduler::sleep;

@@ -3,8 +3,8 @@
 use mortar_common::FsError;
 use mortar_proto::data::LockType;
 
-use super::excuses::Excuses;
 use super::name_race::DIRECTORIES;
+use crate::episodes::excuses::Excuses;
 use crate::kernel::Failed;
 use crate::os::scheduler::sleep;
 use crate::random::Random;

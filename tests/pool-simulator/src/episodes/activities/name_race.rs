@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mortar_common::FsError;
 
-use super::excuses::Excuses;
+use crate::episodes::excuses::Excuses;
 use crate::kernel::{App, Failed};
 use crate::os::scheduler::{now, sleep};
 use crate::random::Random;

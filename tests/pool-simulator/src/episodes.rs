@@ -216,6 +216,7 @@ impl<'a> Episodes<'a> {
             Some(_) | None => self.random.pick(&possible),
         };
         let strike = match kind.faults() {
+            Faults::None => Strike::Nothing,
             Faults::Own(strikes) => self.random.pick(strikes),
             Faults::OwnAndStruck if self.random.percent(30) => Strike::Nothing,
             Faults::OwnAndStruck | Faults::Struck => {
@@ -314,8 +315,10 @@ impl<'a> Episodes<'a> {
                 );
             }
             striker.strike(strike, sprung, random);
-            self.faults +=
-                usize::from(strike != Strike::Nothing || kind.faults() != Faults::Struck);
+            self.faults += usize::from(
+                strike != Strike::Nothing
+                    || ![Faults::Struck, Faults::None].contains(&kind.faults()),
+            );
             if strike != Strike::Nothing
                 && !matches!(kind.faults(), Faults::Own(_))
                 && random.percent(33)

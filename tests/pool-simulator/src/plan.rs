@@ -196,9 +196,9 @@ impl Plan {
         let buffering = Part::VolumeOption(WRITE_BEHIND);
         let needed = match theme {
             Theme::Logs => vec![buffering.clone(), Part::Quota],
-            Theme::Geo if random.percent(70) => vec![Part::Geo, Part::UnreplicatedSecondary],
+            Theme::Geo if random.percent(85) => vec![Part::Geo, Part::UnreplicatedSecondary],
             Theme::Geo | Theme::Sites => vec![Part::Geo],
-            Theme::Directories if random.percent(50) => vec![buffering.clone()],
+            Theme::Directories | Theme::Stalls if random.percent(50) => vec![buffering.clone()],
             Theme::Space => vec![Part::VolumeOption(QUICK_FAILBACK)],
             Theme::Durability
             | Theme::Crashes
@@ -232,7 +232,7 @@ impl Plan {
         };
         let replicas = match theme {
             // No failover cuts off the stalled primary of a single replica.
-            Theme::Stalls | Theme::Crashes => random.pick(&[1, 1, 1, 1, 2]),
+            Theme::Stalls | Theme::Crashes => random.pick(&[1, 1, 1, 1, 1, 2]),
             Theme::Failovers => 2,
             Theme::Refusals => random.pick(&[2, 3, 3]),
             Theme::Directories | Theme::Jobs | Theme::Space => {

@@ -12,6 +12,7 @@ pub mod name_race;
 pub mod outage;
 mod owner_quota;
 mod range_locks;
+mod removed_links;
 mod site_switch;
 mod stalled_log;
 mod stalled_write;
@@ -93,6 +94,7 @@ pub enum Kind {
     Expansion,
     Snapshot,
     SnapshotDeletion,
+    RemovedLinks,
     ManyFiles,
     Restore,
     BusyRestore,
@@ -123,8 +125,9 @@ pub enum Activity {
     Takeover(Random),
     Outage(Meanwhile, Random),
     StalledWrite(Random),
-    /// Each of the next three has the number of its episode.
+    /// Each of the next four has the number of its episode.
     StalledLog(usize, Random),
+    RemovedLinks(usize, Random),
     BusyRestore(usize, Random),
     Clone(usize, Image, Random),
     ManyFiles(ManyFiles),
@@ -155,6 +158,8 @@ pub enum Outcome {
 pub enum Faults {
     /// It has none, and takes any strike.
     Struck,
+    /// It has none, and takes none.
+    None,
     /// It is a fault by itself, and takes any strike.
     OwnAndStruck,
     /// It is a fault by itself, and takes only these strikes.
@@ -191,6 +196,7 @@ impl Kind {
                 Strike::Nothing,
                 Strike::Kill,
             ]),
+            Kind::RemovedLinks => Faults::None,
             Kind::AlteredBrick => Faults::Own(&[Strike::LostReplies]),
             Kind::RefusingBackup => Faults::Own(&[Strike::Kill, Strike::Kill, Strike::PowerLoss]),
             Kind::Failback
@@ -293,6 +299,9 @@ impl Activity {
             }
             Activity::Clone(episode, tree, random) => {
                 clone::run(world, (*episode, tree), random.clone())
+            }
+            Activity::RemovedLinks(episode, random) => {
+                removed_links::run(world, *episode, random.clone())
             }
             Activity::ManyFiles(files) => files.run(world),
             Activity::SiteSwitch(random) => site_switch::run(world, random.clone()),
@@ -398,6 +407,7 @@ impl Episodes<'_> {
                 Kind::ManyFiles,
                 !has_secondary && (self.sets == 1 || !plan.has(&Part::VolumeOption(SPREAD))),
             ),
+            (Kind::RemovedLinks, self.sets > 1),
             (Kind::BusyRestore, true),
             (Kind::Clone, !has_secondary && plan.peers != 2),
             (Kind::Round, has_secondary),
@@ -500,6 +510,7 @@ impl Episodes<'_> {
                 excuses.pauses.allow(&CLIENTS, pauses::UNBOUNDED);
                 Activity::LongTruncation(self.random.fork())
             }
+            Kind::RemovedLinks => Activity::RemovedLinks(self.number, self.random.fork()),
             Kind::StalledLog => Activity::StalledLog(self.number, self.random.fork()),
             Kind::BusyRestore => {
                 excuses.pauses.allow(&CLIENTS, pauses::UNBOUNDED);
@@ -636,6 +647,8 @@ impl Episodes<'_> {
                 Class::Users,
                 Class::Users,
                 Class::Pointers,
+                Class::Pointers,
+                Class::Pointers,
                 Class::PointerList,
                 Class::Links,
                 Class::Links,
@@ -670,9 +683,10 @@ impl Episodes<'_> {
             }
             Activity::DirectoryRace(race) => race.conclude(world),
             Activity::ManyFiles(files) => files.conclude(world),
-            Activity::StalledLog(..) | Activity::BusyRestore(..) | Activity::Clone(..) => {
-                self.delete_unknown_snapshots()
-            }
+            Activity::StalledLog(..)
+            | Activity::RemovedLinks(..)
+            | Activity::BusyRestore(..)
+            | Activity::Clone(..) => self.delete_unknown_snapshots(),
             Activity::RoundWithoutRoom => {
                 excuses.pauses.allow(&CLIENTS, pauses::OF_FULL_VOLUME);
                 world

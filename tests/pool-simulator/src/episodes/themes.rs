@@ -102,6 +102,7 @@ impl Theme {
                 (Kind::Snapshot, 6),
                 (Kind::SnapshotDeletion, 4),
                 (Kind::Restore, 6),
+                (Kind::RemovedLinks, 2),
                 (Kind::ManyFiles, 2),
             ],
             Theme::Jobs => &[(Kind::BusyRestore, 7), (Kind::Clone, 2)],

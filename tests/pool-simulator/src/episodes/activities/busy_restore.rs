@@ -40,9 +40,9 @@ pub fn run(world: &World, episode: usize, mut random: Random) {
     let ([app, user, _], pool, name) = (world.apps(), &world.pool, format!("s{episode}"));
     let taken = random.pick(&[OUTER, INNER]);
     let may_lose_peer = world.plan.replicas > 1 && world.plan.peers > 2;
-    let interference = match random.below(5) {
+    let interference = match random.below(7) {
         0 => Interference::ForcedAbort,
-        1 | 2 if may_lose_peer => Interference::Recreate(taken),
+        1..5 if may_lose_peer => Interference::Recreate(taken),
         _ => Interference::Move(taken),
     };
     let is_overwritten = interference == Interference::ForcedAbort || random.percent(50);

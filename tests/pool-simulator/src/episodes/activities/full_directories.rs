@@ -192,13 +192,14 @@ impl FullDirectories {
         world.wait_until_current(app);
         // After a recall, only a listing tells a logging mount which names are free.
         app.list(parent_of(&to))?;
-        let is_dir = app.stat(&from)?.file_type() == libc::S_IFDIR;
+        let before = app.stat(&from)?;
+        let is_dir = before.file_type() == libc::S_IFDIR;
         let (choice, whiteout) = (random.below(12), libc::RENAME_WHITEOUT);
         let outcome = excuses.timed(world, app.host(), || match choice {
             0 => app.remove(&from),
             1 | 2 => app.store(&to, b""),
             3 => app.mkdir(&to),
-            4 if !is_dir => app.link(&from, &to),
+            4..7 if !is_dir => app.link(&from, &to),
             4..9 => app.rename(&from, &to),
             _ => app.rename_with(&from, &to, whiteout),
         });
@@ -216,6 +217,13 @@ impl FullDirectories {
             other => other.map(|it| Some(it.ino)),
         };
         let (old, new) = (find(&from)?, find(&to)?);
+        if is_refused && !is_dir && old.is_some() && !excuses.has_pauses() {
+            let links = self.observer.stat(&from)?.nlink;
+            assert!(
+                links <= before.nlink,
+                "a refused call has added a link to {from}"
+            );
+        }
         let is_between_sets = self.set_of(&from) != self.set_of(&to);
         let is_expected = match choice {
             // docs/promises.md: a rename into another set creates its whiteout last.
@@ -223,7 +231,7 @@ impl FullDirectories {
             _ if is_refused => (old, new) == (Some(ino), None),
             0 => (old, new) == (None, None),
             1..4 => old == Some(ino) && new.is_some(),
-            4 if !is_dir => (old, new) == (Some(ino), Some(ino)),
+            4..7 if !is_dir => (old, new) == (Some(ino), Some(ino)),
             4..9 => (old, new) == (None, Some(ino)),
             _ => old.is_some_and(|it| it != ino) && new == Some(ino),
         };

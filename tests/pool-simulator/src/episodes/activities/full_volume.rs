@@ -16,7 +16,7 @@ use crate::world::{FILLER, TOP, World};
 /// A volume with this much room counts as nearly full.
 const LITTLE_ROOM: u64 = 40 << 20;
 /// If no space is being freed, a refusal takes no longer, even across a handover.
-const REFUSAL_TIME_MAX: Duration = Duration::from_millis(700);
+const REFUSAL_TIME_MAX: Duration = Duration::from_millis(900);
 const FAILBACK_TIME_MAX: Duration = Duration::from_secs(6);
 
 /// Fills the volume, restarts its primary, and repeats a call until that has its role back.

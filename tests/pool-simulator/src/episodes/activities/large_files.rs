@@ -35,6 +35,8 @@ pub struct LargeFiles {
     /// The oldest first.
     snapshots: Vec<(String, Files)>,
     live: Files,
+    /// What is left of the volume's space, in bytes.
+    room: u64,
     began: Duration,
     random: Random,
 }
@@ -79,12 +81,13 @@ impl LargeFiles {
         unnamed.close().unwrap();
         world.fill_volume();
         let filler = app.open(FILLER, O_RDWR).unwrap();
-        let room = random.pick(&[0, 2 * MIB, 5 * MIB]) as u64;
+        let room = random.pick(&[0, 2 * MIB, 2 * MIB, 5 * MIB]) as u64;
         filler.truncate(filler.stat().unwrap().size - room).unwrap();
         world.sync_disks();
         LargeFiles {
             snapshots,
             live: files,
+            room,
             began,
             random,
         }
@@ -93,12 +96,27 @@ impl LargeFiles {
     /// Changes and removes the files, until a fault may have lost a change.
     pub fn run(&self, world: &World, excuses: &Excuses) {
         let (mut files, mut random) = (self.live.clone(), self.random.clone());
-        let outcome = [overwrite, remove].iter().try_for_each(|change| {
-            let mut all = files
-                .iter_mut()
-                .map(|(path, data)| (*path, Arc::make_mut(data)));
-            all.try_for_each(|file| change(world, excuses, file, &mut random))
-        });
+        let mut change_all = || {
+            for (path, data) in &mut files {
+                // The old data of the second may fit, and so may its new data, but not both.
+                let lens = [
+                    random.within(1..8 * MIB as u64),
+                    1 + self.room * random.within(55..95) / 100,
+                ];
+                let len = random.pick(&lens);
+                overwrite(
+                    world,
+                    excuses,
+                    (path, Arc::make_mut(data)),
+                    len,
+                    &mut random,
+                )?;
+            }
+            files.iter_mut().try_for_each(|(path, data)| {
+                remove(world, excuses, (path, Arc::make_mut(data)), &mut random)
+            })
+        };
+        let outcome: Result<(), Failed> = change_all();
         if let Err(failed) = outcome {
             let is_excused = failed.error != FsError::NoSpace && !excuses.losses().is_empty();
             assert!(is_excused, "on a full volume: {failed:?}");
@@ -141,16 +159,17 @@ impl LargeFiles {
     }
 }
 
-/// Overwrites a part of one file, which may be refused.
+/// Overwrites the first `len` bytes of one file, which may be refused.
 fn overwrite(
     world: &World,
     excuses: &Excuses,
     (path, data): (&str, &mut Vec<u8>),
+    len: u64,
     random: &mut Random,
 ) -> Result<(), Failed> {
     let app = world.any_app(random);
     let file = app.open(path, O_RDWR)?;
-    let (before, len) = (world.pool.history_bytes(), random.within(1..8 * MIB as u64));
+    let before = world.pool.history_bytes();
     match file.fallocate(FALLOC_FL_ZERO_RANGE, 0, len) {
         Ok(()) => {
             data.resize(data.len().max(len as usize), 0);

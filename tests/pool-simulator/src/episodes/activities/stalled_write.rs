@@ -46,10 +46,14 @@ enum Ending {
 }
 
 fn draw(random: &mut Random) -> (Stall, Ending) {
-    let kind = random.pick(&[LockKind::LockPosix, LockKind::LockFlock]);
+    let kind = random.pick(&[
+        LockKind::LockPosix,
+        LockKind::LockFlock,
+        LockKind::LockFlock,
+    ]);
     let stalls = [Stall::FrozenPrimary, Stall::SlowLink, Stall::SilentReader];
-    match random.below(12) {
-        0..3 => (Stall::FrozenPrimary, Ending::Close(kind)),
+    match random.below(14) {
+        0..3 | 12.. => (Stall::FrozenPrimary, Ending::Close(kind)),
         3 => (random.pick(&stalls), Ending::Kill(kind)),
         4 | 5 => (Stall::FrozenPrimary, Ending::Partition(kind)),
         6 | 7 => (Stall::LostReplies, Ending::Partition(kind)),
@@ -97,6 +101,8 @@ pub fn run(world: &World, mut random: Random) {
     let ([rival, ..], peers) = (world.apps(), world.pool.joined());
     let options = match stall {
         Stall::LostReplies => "",
+        // Without a timeout, a close just waits.
+        _ if matches!(ending, Ending::Close(_)) => random.pick(&MOUNT_OPTIONS[1..]),
         Stall::FrozenPrimary | Stall::SlowLink | Stall::SilentReader => random.pick(&MOUNT_OPTIONS),
     };
     let mut holder = App::new(&world.mount_other(options));
@@ -128,8 +134,11 @@ pub fn run(world: &World, mut random: Random) {
     (0..3).for_each(|_| data.write(0, OLD).and_then(|()| data.fsync()).unwrap());
 
     let end_stall = stall.begin(world, (holder.host(), hosts[0]), path);
-    if stall == Stall::FrozenPrimary {
-        sleep(random.pick(&[0, 0, 1_500, 3_000]) * Duration::from_millis(1));
+    // Only a write that comes at once is buffered.
+    if stall == Stall::FrozenPrimary
+        && random.percent(if world.has_write_behind() { 20 } else { 60 })
+    {
+        sleep(random.pick(&[1_500, 3_000]) * Duration::from_millis(1));
     }
     let peer = random.any(peers.iter().copied().filter(|it| *it != hosts[0]));
     let (mut held, has_lock) = (Some(held), AtomicBool::new(false));

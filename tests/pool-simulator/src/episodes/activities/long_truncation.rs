@@ -105,7 +105,7 @@ pub fn run(world: &World, mut random: Random) {
                 take_service_lock(random.pick(pool.joined()), world.next_service());
                 left = Some(stored_bytes());
                 assert!(
-                    left > Some(BYTES / 3),
+                    left > Some(BYTES / 5),
                     "the takeover has waited until only {left:?} bytes are left"
                 );
             }

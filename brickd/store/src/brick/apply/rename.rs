@@ -335,6 +335,11 @@ impl Inner {
         };
         match self.create_node_at_handle(&new) {
             Ok(inode) => Ok(Some(inode)),
+            // An interrupted attempt may have left the handle without its attributes.
+            Err(Errno::EXIST) if self.stat_handle(&HandleName::of(gfid))?.st_nlink == 1 => {
+                self.drop_handle(gfid)?;
+                self.create_node_at_handle(&new).map(Some)
+            }
             Err(Errno::EXIST) => Ok(None),
             Err(error) => Err(error),
         }

@@ -388,6 +388,24 @@ fn exchange_and_whiteout() {
 #[test_macros::needs_root]
 #[test]
 fn interrupted_whiteout_rename_is_completed() {
+    complete_whiteout_rename(|root, _| std::fs::rename(root.join("f"), root.join("g")).unwrap());
+}
+
+#[test_macros::needs_root]
+#[test]
+fn whiteout_without_its_attributes_is_created_again() {
+    complete_whiteout_rename(|root, white| {
+        let name = super::super::disk_format::HandleName::of(white);
+        let handle = root
+            .join(".mortar/handle")
+            .join(name.c_str().to_str().unwrap());
+        std::fs::create_dir_all(handle.parent().unwrap()).unwrap();
+        std::fs::write(handle, "").unwrap();
+    });
+}
+
+/// Recovers from a crash in a rename with a whiteout. `interrupt` leaves what it has done in the brick.
+fn complete_whiteout_rename(interrupt: impl FnOnce(&std::path::Path, Gfid)) {
     let mut fix = Fixture::new();
     let file = fix.file(Gfid::ROOT, "f");
     let white = fix.gfid();
@@ -402,7 +420,7 @@ fn interrupted_whiteout_rename_is_completed() {
     let root = fix.root();
     fix.crash_then(|| {
         std::os::unix::fs::symlink(text, root.join(".mortar/txn/change-9")).unwrap();
-        std::fs::rename(root.join("f"), root.join("g")).unwrap();
+        interrupt(&root, white);
     });
     assert_eq!(fix.lookup(Gfid::ROOT, "g").unwrap().gfid, Some(file));
     assert_eq!(fix.lookup(Gfid::ROOT, "f").unwrap().gfid, Some(white));

@@ -28,7 +28,8 @@ impl Core {
         // Without another brick, the files that remain on an emptied one are the best state.
         let lost_files = self.emptied_at_start && view.bricks.len() > 1;
         let is_behind = |mine| lost_files || mine < view.synced;
-        self.rolled_back |= self.synced_at_start.is_some_and(is_behind);
+        self.rolled_back |=
+            self.synced_at_start.is_some_and(is_behind) || self.has_yielded_in(&view);
         if view.linearizable {
             self.quorum_ms.get_or_insert(now_ms);
         }

@@ -9,12 +9,15 @@
 //! epoch without it: the eviction proves nothing about a disk from before it.
 
 use mortar_common::{BrickId, Incarnation};
-use mortar_proto::data::CopySynced;
+use mortar_proto::data::{CopySynced, EpochRef};
 use mortar_proto::registry::{Copy, Epoch};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::history::{self, Relation};
 use super::{Awaited, Command, Core, PartnerState, RegistryView, Role};
+
+/// The bits of a yielded epoch's id that follow from the previous epoch alone.
+const YIELD_MARK_BITS: u64 = u64::MAX << 32;
 
 /// What a restarted member of the epoch does after ranking itself against the other replicas.
 pub(super) enum Ranking {
@@ -147,6 +150,17 @@ impl Core {
         self.propose_epoch(yielded_epoch(&self.epoch, better), now_ms, out);
     }
 
+    /// Returns whether an earlier process of this brick has yielded its epoch, and has died before it stored the next.
+    pub(super) fn has_yielded_in(&self, view: &RegistryView) -> bool {
+        let is_yielded = |it: &EpochRef| {
+            it.number == self.epoch.number + 1 && it.id & YIELD_MARK_BITS == yield_mark(&self.epoch)
+        };
+        let current = history::epoch_ref(&view.epoch);
+        self.epoch.lists(self.me.0)
+            && self.entered.number < self.epoch.number
+            && view.history.iter().chain([&current]).any(is_yielded)
+    }
+
     /// Returns whether this disk was rolled back to an ancestor of the epoch in `view`. It then has no
     /// change of the epochs that a forced start has abandoned, although they list this brick.
     pub(super) fn is_rolled_back_to_ancestor_of(&self, view: &RegistryView) -> bool {
@@ -163,12 +177,17 @@ impl Core {
 /// than a power loss may lose, and its snapshots are intact.
 pub fn yielded_epoch(previous: &Epoch, better: Copy) -> Epoch {
     let content = [previous.id, better.brick, better.incarnation];
+    let rest = xxh3_64(content.map(u64::to_le_bytes).as_flattened()) & !YIELD_MARK_BITS;
     Epoch {
         number: previous.number + 1,
-        id: xxh3_64(content.map(u64::to_le_bytes).as_flattened()).max(1),
+        id: yield_mark(previous) | rest.max(1),
         in_sync: vec![better],
         primary: better.brick,
     }
+}
+
+fn yield_mark(previous: &Epoch) -> u64 {
+    xxh3_64(&previous.id.to_le_bytes()) & YIELD_MARK_BITS
 }
 
 /// An original brick beats one restored by copying its files; among equals, the newest change wins.

@@ -373,6 +373,17 @@ fn forced_start_does_not_fence_a_disk_that_lacks_the_abandoned_epoch() {
 }
 
 #[test]
+fn disk_that_has_yielded_before_another_restart_is_not_fenced() {
+    let forced = epoch(3, 3, &[2], 2);
+    let yielded = crate::core::yielded_epoch(&epoch(2, 2, &[1], 1), forced.in_sync[0]);
+    for (next, is_fenced) in [(yielded, false), (forced, true)] {
+        let mut a = restarted_from_before_an_eviction(2);
+        a.view(&epoch(4, 4, &[2], 2), &[FIRST, ref_of(&next)], true);
+        assert_eq!(a.core.role() == &Role::Split, is_fenced);
+    }
+}
+
+#[test]
 fn emptied_brick_takes_over_only_if_its_set_has_no_other_brick() {
     let cases = [(&[1, 2][..], 2, false), (&[1], 2, false), (&[1], 1, true)];
     for (in_sync, bricks, takes_over) in cases {

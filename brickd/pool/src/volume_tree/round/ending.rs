@@ -75,11 +75,17 @@ impl Pass<'_> {
         )?;
         self.target.sync()?;
         // A replica set may have quarantined what an earlier attempt has left without a name.
-        self.lookups(root, &quarantines)?
-            .iter()
-            .all(|it| copied.get(it.0) == Some(it.1))
-            .then_some(())
-            .ok_or(FsError::Again)
+        let mut found = self.lookups(root, &quarantines)?;
+        found.retain(|name, gfid| copied.get(name) != Some(gfid));
+        if found.is_empty() {
+            return Ok(());
+        }
+        // If that happened just before the snapshot of the base, no attempt would see it as a change.
+        self.remove(
+            Vec::from_iter(found.into_keys().map(|it| (root, it))),
+            |_| true,
+        )
+        .and(Err(FsError::Again))
     }
 
     /// Links the files, and moves each directory once that forms no cycle. The highest in the source's tree always can move.

@@ -64,6 +64,11 @@ impl Span {
 }
 
 impl Generations {
+    fn get(&self, gfid: Gfid, set: SetIndex) -> Option<&Span> {
+        let key = (gfid.ino(), set);
+        self.young.get(&key).or(self.old.get(&key))
+    }
+
     fn take(&mut self, key: Key) -> Option<Span> {
         self.young.remove(&key).or_else(|| self.old.remove(&key))
     }
@@ -128,13 +133,7 @@ impl UnsyncedChanges {
 
     /// Returns the partners of `gfid` in `set`, unless it has other changes there, or too many.
     pub fn partners(&self, gfid: Gfid, set: SetIndex) -> Option<Vec<Gfid>> {
-        let (table, key) = (self.lock(), (gfid.ino(), set));
-        table
-            .young
-            .get(&key)
-            .or(table.old.get(&key))?
-            .partners
-            .clone()
+        self.lock().get(gfid, set)?.partners.clone()
     }
 
     /// Records that `gfid` no longer depends on its `partner` in `set`.
@@ -154,9 +153,9 @@ impl UnsyncedChanges {
     /// Returns whether the set of `session` is known to have lost changes since those of `gfid`.
     pub fn is_hit(&self, gfid: Gfid, session: &Session) -> bool {
         let losses = session.loss_count();
-        let (table, key) = (self.lock(), (gfid.ino(), losses.set));
-        let span = table.young.get(&key).or(table.old.get(&key));
-        span.is_some_and(|it| it.is_hit_by(losses))
+        self.lock()
+            .get(gfid, losses.set)
+            .is_some_and(|it| it.is_hit_by(losses))
     }
 
     /// Records that buffered writes to `gfid`, which is stored in `set`, have been dropped.
@@ -166,16 +165,15 @@ impl UnsyncedChanges {
 
     /// Returns whether `set` has acknowledged changes to `gfid` that may not be synced.
     pub fn contains(&self, gfid: Gfid, set: SetIndex) -> bool {
-        let (table, key) = (self.lock(), (gfid.ino(), set));
-        table.young.contains_key(&key) || table.old.contains_key(&key)
+        self.lock().get(gfid, set).is_some()
     }
 
     /// Returns whether the set of `session` may have lost changes to `gfid`, and the mount would not know yet.
     pub fn may_miss_loss(&self, gfid: Gfid, session: &Session) -> bool {
         let (known_until, set) = (session.losses_known_until(), session.loss_count().set);
-        let (table, key) = (self.lock(), (gfid.ino(), set));
-        let span = table.young.get(&key).or(table.old.get(&key));
-        span.is_some_and(|it| known_until < Some(it.last_replied + pointer::SYNCED_AFTER))
+        self.lock()
+            .get(gfid, set)
+            .is_some_and(|it| known_until < Some(it.last_replied + pointer::SYNCED_AFTER))
     }
 
     /// Forgets the changes to `gfid` that the set of `session` acknowledged before `synced_from`, when a

@@ -4,6 +4,7 @@
 //! - [`operation`] executes a client's change, with the help of other sets if the planner needs it.
 //! - [`pending_links`] keeps recovery from undoing the link of an unnamed file too early.
 //! - [`invalidation`] tells a file's home set that its remote directory entry has changed.
+//! - [`remote_rmdir`] removes the entry of a directory in another set, also after a crash.
 //! - [`migration`] moves objects to another set, and [`selection`] chooses them.
 //! - [`location`] tells clients where objects are.
 //! - [`root_aliases`] keeps the names in the root visible on every brick.
@@ -22,6 +23,7 @@ pub mod pending_links;
 pub mod quarantine;
 pub(crate) mod reconcile;
 pub mod recovery;
+mod remote_rmdir;
 pub mod root_aliases;
 pub mod selection;
 mod versions_dir;

@@ -34,7 +34,11 @@ impl Distributor {
                 let changes = sessions.pending_unlink_count(gfid, now_ms()) > 0
                     || sessions.unlink_completed_since(gfid, unlink_count);
                 drop(sessions);
-                if changes && let Some(links) = self.effective_link_count(gfid) {
+                // The description of a pointer has the pointer's own link count.
+                if changes
+                    && !object.elsewhere
+                    && let Some(links) = self.effective_link_count(gfid)
+                {
                     object.nlink = links;
                 }
                 if self.has_unreliable_link_count(layout, object) {

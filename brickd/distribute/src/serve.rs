@@ -15,7 +15,7 @@ use mortar_proto::data::{self, Hello, Request, Role};
 use mortar_proto::wire::{LEVEL_MIGRATIONS, LEVEL_SETS};
 
 use super::Distributor;
-use super::core::{generation, invalidation, location, migration, operation, other_sets};
+use super::core::{generation, invalidation, location, migration, operation, other_sets, recovery};
 
 /// Maximum number of directory entries read to find the name of a file for `PATHINFO_XATTR`.
 const PATHINFO_ENTRIES_MAX: usize = 20_000;
@@ -198,6 +198,13 @@ impl Distributor {
         }
         invalidation::receive(self, operation.op)?;
         let layout = self.layout.get();
+        if let Some(OpKind::Getattr(get)) = &operation.op.op
+            && let Some((file, session)) = get.gfid.zip(operation.requester())
+            && layout.is_some()
+            && !operation.request.for_set
+        {
+            recovery::check_pending_unlinks(self, file, session)?;
+        }
         let others = other_sets(self, layout.as_deref(), operation, &[]);
         let mut result = self.replica.execute_read(operation, others, output)?;
         if let Some(OpKind::ListUsage(request)) = &operation.op.op

@@ -31,6 +31,7 @@ use mortar_sys::Mutex;
 
 use super::lease_table::LeaseTable;
 
+pub use deferred_unlinks::PendingUnlink;
 pub(crate) use locks::normalize_lock;
 pub use locks::{Deadlock, LOCKS_PER_OBJECT_MAX, LockOwner, LockScope};
 pub use opens::OPENS_PER_SESSION_MAX;
@@ -425,6 +426,21 @@ impl SessionTable {
     /// Returns whether the deferred unlink of the link `name` of `object` is pending.
     pub fn has_pending_unlink(&self, object: Gfid, name: &[u8]) -> bool {
         self.unlinks.has_pending_unlink(object, name)
+    }
+
+    /// Returns the deferred unlinks that are pending for `object`.
+    pub fn pending_unlinks_of(&self, object: Gfid) -> Vec<PendingUnlink> {
+        self.unlinks.of(object)
+    }
+
+    /// Returns some deferred unlinks that have been pending for so long that their directory entry may be back.
+    pub fn overdue_unlinks(&self, now_ms: u64) -> Vec<PendingUnlink> {
+        self.unlinks.overdue(now_ms)
+    }
+
+    /// Records that the directory entry of `unlink` was not back at `now_ms`.
+    pub fn record_check_of(&mut self, unlink: &PendingUnlink, now_ms: u64) {
+        self.unlinks.record_check(unlink, now_ms);
     }
 
     /// Returns how many deferred unlinks have completed in this replica set. A deferred unlink

@@ -23,6 +23,7 @@ mod open_files;
 mod overwrites;
 mod quotas;
 mod refusals;
+mod removed_directories;
 mod removed_sets;
 mod renames;
 mod repairs;
@@ -150,6 +151,7 @@ pub fn all() -> impl Iterator<Item = &'static Scenario> {
         overwrites::ALL,
         quotas::ALL,
         refusals::ALL,
+        removed_directories::ALL,
         removed_sets::ALL,
         renames::ALL,
         repairs::ALL,

@@ -44,13 +44,15 @@ pub(super) fn extend_sync(
 /// that set would leave the name with neither.
 pub(super) fn sync_replacement(
     set: &Distributor,
-    layout: Option<&Layout>,
+    layout: &Layout,
     rename: &Rename,
 ) -> Result<Result<(), FsError>, NotServed> {
     let (Some(from), Some(to)) = (rename.from_parent, rename.to_parent) else {
         return Ok(Ok(()));
     };
-    if !set.sessions(|it| it.has_pointers_to_unsynced(from)) {
+    if !set.sessions(|it| it.has_pointers_to_unsynced(from))
+        && unknown_sets(set, layout, from).is_empty()
+    {
         return Ok(Ok(()));
     }
     let store = set.store();
@@ -61,11 +63,11 @@ pub(super) fn sync_replacement(
     };
     // The rename reports a failure of this lookup.
     let moved = store.lookup(from.pointer_dir(), &rename.from_name).ok();
-    let moved = moved
-        .and_then(|it| it.gfid)
-        .filter(|it| set.sessions(|table| table.is_unsynced(*it)));
+    let moved = moved.and_then(|it| it.gfid).filter(|entry| {
+        set.sessions(|it| it.is_unsynced(*entry)) || !unknown_sets(set, layout, *entry).is_empty()
+    });
     match moved.filter(|_| may_exist(to) || may_exist(to.pointer_dir())) {
-        Some(entry) => sync_halves(set, layout, &[], vec![entry]),
+        Some(entry) => sync_halves(set, Some(layout), &[], vec![entry]),
         None => Ok(Ok(())),
     }
 }
@@ -102,16 +104,21 @@ fn sync_halves(
     Ok(Ok(()))
 }
 
+/// Returns the other sets in which `object` may have an unsynced half that a restart has made this set forget.
+fn unknown_sets(set: &Distributor, layout: &Layout, object: Gfid) -> Vec<SetIndex> {
+    let is_unknown = |other: &SetIndex| {
+        *other != set.index() && set.sessions(|it| it.may_have_forgotten_pointers(object, *other))
+    };
+    Vec::from_iter(layout.sets().filter(is_unknown))
+}
+
 /// Has the other sets sync all their changes once, if a restart may have made this one forget a half of `synced`.
 fn sync_forgotten(
     set: &Distributor,
     layout: &Layout,
     synced: Gfid,
 ) -> Result<Result<(), FsError>, NotServed> {
-    let is_unknown = |other: &SetIndex| {
-        *other != set.index() && set.sessions(|it| it.may_have_forgotten_pointers(synced, *other))
-    };
-    let unknown = Vec::from_iter(layout.sets().filter(is_unknown));
+    let unknown = unknown_sets(set, layout, synced);
     let is_absent = |gfid| {
         set.store()
             .object(gfid)

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use brickd_namespace::keys::keys_of;
 use brickd_namespace::plan::{Planned, RemoteObject, pointer_dir_of, read_pointer};
+use brickd_namespace::session_state::PendingUnlink;
 use brickd_replica::NotServed;
 use brickd_replica::clients::invalidated_dentries::DENTRY_TTL_MS;
 use bytes::Bytes;
@@ -185,21 +186,14 @@ pub fn receive(set: &Distributor, op: &Op) -> Result<(), NotServed> {
     let session_of = |mount| set.sessions(|sessions| sessions.session_of(mount));
     let by = notice.by.as_ref().map(session_of);
     let step = |away: Bytes| {
-        Step::Settled(SettledStep {
-            lost_name: Some(LostName {
-                gfid: Some(gfid),
-                away,
-                by: by.map(|session| session.map_or(0, |session| session.0)),
-            }),
-            ..SettledStep::default()
+        notice_step(LostName {
+            gfid: Some(gfid),
+            away,
+            by: by.map(|session| session.map_or(0, |session| session.0)),
+            ..LostName::default()
         })
     };
-    let keys = keys_of(&step(notice.name.clone()));
-    let touch = Step::Setattr(SetAttrStep {
-        gfid: Some(gfid),
-        ..SetAttrStep::default()
-    });
-    let keys = keys.union(&keys_of(&touch));
+    let keys = keys_of(&step(notice.name.clone())).union(&keys_of(&touch(gfid)));
     let guard = set.lock_keys(keys);
     if set.migrations.record_of(gfid).is_some() {
         // The read that follows waits for the cutover, or names the new home.
@@ -215,11 +209,49 @@ pub fn receive(set: &Distributor, op: &Op) -> Result<(), NotServed> {
     let keeps_a_name = |file: data::Object| notice.name.is_empty() || (is_linked && file.nlink > 1);
     let is_repeated = set.sessions(|sessions| sessions.has_pending_unlink(gfid, &notice.name));
     if !is_repeated && set.store().object(gfid).is_ok_and(keeps_a_name) {
-        set.order(touch, None)?;
+        set.order(touch(gfid), None)?;
     }
     match (is_linked, by) {
         (true, _) => set.order(step(notice.name.clone()), Some(guard)),
         (false, Some(_)) => set.order(step(Bytes::new()), Some(guard)),
         (false, None) => Ok(()),
     }
+}
+
+/// Counts the link of `unlink` again, because its directory entry is back. Does nothing if the entry has been removed
+/// once more since `unlink` was listed.
+pub(super) fn cancel_pending_unlink(
+    set: &Distributor,
+    unlink: &PendingUnlink,
+) -> Result<(), NotServed> {
+    let file = unlink.object;
+    let step = notice_step(LostName {
+        gfid: Some(file),
+        returned: unlink.name.clone().into(),
+        ..LostName::default()
+    });
+    set.save_link_count(file);
+    let guard = set.lock_keys(keys_of(&step).union(&keys_of(&touch(file))));
+    if !set.sessions(|it| it.pending_unlinks_of(file).contains(unlink)) {
+        return Ok(());
+    }
+    if set.store().object(file).is_ok() {
+        set.order(touch(file), None)?;
+    }
+    set.order(step, Some(guard))
+}
+
+fn notice_step(notice: LostName) -> Step {
+    Step::Settled(SettledStep {
+        lost_name: Some(notice),
+        ..SettledStep::default()
+    })
+}
+
+/// Returns the step that updates the ctime of `file`.
+fn touch(file: Gfid) -> Step {
+    Step::Setattr(SetAttrStep {
+        gfid: Some(file),
+        ..SetAttrStep::default()
+    })
 }

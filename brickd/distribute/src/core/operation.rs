@@ -23,6 +23,7 @@ use super::extended_sync::{extend_sync, is_gone, sync_replacement};
 use super::recovery::IntentKind;
 use super::{
     has_migrated, inspect, invalidation, make_durable, migration, op, order_if, other_sets,
+    remote_rmdir,
 };
 use crate::Distributor;
 
@@ -51,7 +52,7 @@ pub fn execute(
         return Ok(Executed::unconfirmed(result));
     }
     if let Some(OpKind::Rename(rename)) = &operation.op.op
-        && layout.is_some()
+        && let Some(layout) = layout
         && let Err(error) = sync_replacement(set, layout, rename)?
     {
         return Ok(Executed::unconfirmed(plan::error_reply(error)));
@@ -170,9 +171,20 @@ fn resolve_and_apply(
             }
             Attempt::NeedsReply(request) => {
                 if let (RemoteRequest::Link { .. }, Some(intent)) = (&request, link_intent) {
-                    sync_link_intent(set, intent.pointer_id)?;
+                    // No power loss may leave the link without an undo.
+                    sync_pointer(set, intent.pointer_id)?;
                 }
-                let reply = ask_other_set(set, layout, &request)?;
+                let ask = || ask_other_set(set, layout, &request);
+                let reply = match &request {
+                    RemoteRequest::RemoveDirectory(pointer) => {
+                        remote_rmdir::with_intent(set, pointer, ask)?
+                    }
+                    RemoteRequest::Create(_)
+                    | RemoteRequest::Stat(..)
+                    | RemoteRequest::Link { .. }
+                    | RemoteRequest::Rename(..)
+                    | RemoteRequest::Unlink(_) => ask()?,
+                };
                 replies.push((request, reply));
             }
             Attempt::Cached(recorded) => return replay(set, layout, operation, &recorded),
@@ -234,8 +246,8 @@ fn resolve_and_apply(
     }
 }
 
-/// Makes the nameless pointer `id` durable, so that no power loss leaves its link without an undo.
-fn sync_link_intent(set: &Distributor, id: Gfid) -> Result<(), NotServed> {
+/// Makes the pointer `id` durable, if it exists.
+pub(super) fn sync_pointer(set: &Distributor, id: Gfid) -> Result<(), NotServed> {
     // A full fsync of a symlink would flush the whole disk.
     let fsync = Step::Fsync(FsyncStep {
         gfid: Some(id),

@@ -16,10 +16,11 @@ use brickd_namespace::plan::{INTERNAL_DIR_MODE, unseen_rename};
 use brickd_namespace::session_state::Reclaim;
 use brickd_replica::NotServed;
 use bytes::Bytes;
-use mortar_common::Gfid;
 use mortar_common::placement::SetIndex;
+use mortar_common::{Gfid, SessionId};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{self, SetAttrStep};
+use mortar_sys::now_ms;
 use tracing::debug;
 
 use self::intent::{Intent, Notice, Progress};
@@ -50,6 +51,11 @@ pub fn begin_if_due(set: &Distributor, kind: IntentKind) -> bool {
         IntentKind::Rename | IntentKind::Decision | IntentKind::Pointer => {}
         IntentKind::Forward | IntentKind::UnlinkTarget if is_reclaiming => return false,
         IntentKind::Forward => {}
+        IntentKind::PendingUnlink => {
+            if !set.sessions(|it| it.overdue_unlinks(now_ms()).is_empty()) {
+                set.recovery.request(kind);
+            }
+        }
         IntentKind::UnlinkTarget => {
             if !set.sessions(|sessions| sessions.deferred_unlinks().is_empty()) {
                 set.recovery.request(kind);
@@ -77,8 +83,6 @@ pub fn recover(set: &Distributor, kind: IntentKind) {
 
 /// Runs one pass over the intents of `kind`. Returns the number that remain.
 fn settle_all(set: &Distributor, kind: IntentKind) -> Result<usize, NotServed> {
-    let mut unsettled = 0;
-    let mut outbox: BTreeMap<SetIndex, Vec<Notice>> = BTreeMap::new();
     migration::load_table(set)?;
     let began = set.now();
     let intents = Intent::list(set, kind)?;
@@ -87,6 +91,34 @@ fn settle_all(set: &Distributor, kind: IntentKind) -> Result<usize, NotServed> {
         let pause = (set.now() - began) * RESCAN_PAUSE_FACTOR;
         set.recovery.pause(kind, set.now() + pause);
     }
+    settle(set, intents)
+}
+
+/// Checks the pending unlinks of `file` at once if they are all its links, and `session` does not have it open.
+/// Whoever asks for such a file may have just looked up an entry that a power loss has brought back.
+pub fn check_pending_unlinks(
+    set: &Distributor,
+    file: Gfid,
+    session: SessionId,
+) -> Result<(), NotServed> {
+    let pending = set.sessions(|it| match it.has_open(session, file) {
+        true => Vec::new(),
+        false => it.pending_unlinks_of(file),
+    });
+    let has_no_name = |it: data::Object| it.nlink as usize <= pending.len();
+    if !pending.is_empty() && set.store().object(file).is_ok_and(has_no_name) {
+        settle(
+            set,
+            pending.into_iter().map(Intent::PendingUnlink).collect(),
+        )?;
+    }
+    Ok(())
+}
+
+/// Returns the number of `intents` that remain.
+fn settle(set: &Distributor, intents: Vec<Intent>) -> Result<usize, NotServed> {
+    let mut unsettled = 0;
+    let mut outbox: BTreeMap<SetIndex, Vec<Notice>> = BTreeMap::new();
     for intent in intents {
         match or_postponed(set, intent.advance(set))? {
             Progress::Settled => {}

@@ -1,25 +1,63 @@
 //! Tracks deferred unlinks: local links whose pointer, their directory entry in another replica set, has been removed.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 use brickd_store::steps::{Effect, step_info};
 use mortar_common::Gfid;
+use mortar_proto::data::change::Step;
 use mortar_proto::data::{Change, LostName};
 
 /// A link whose deferred unlink has not completed after this time is counted again: the set that
-/// removed the pointer may have lost power and got the pointer back.
+/// removed the pointer may be lost.
 const PENDING_UNLINK_TTL_MS: u64 = 120_000;
+/// After this time, and whenever its age has doubled, a pending unlink is checked with the set that announced it.
+const FIRST_CHECK_MS: u64 = 2_000;
+/// Maximum number of pending unlinks that are checked in one pass.
+const CHECKS_MAX: usize = 256;
 
 /// Number of completed deferred unlinks remembered. A reply that predates all of them has its link
 /// counts recomputed.
 const COMPLETED_UNLINKS_MAX: usize = 256;
 
+/// One announcement that the pointer of a local link is removed.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct PendingUnlink {
+    /// The local object.
+    pub object: Gfid,
+    /// The name of the link.
+    pub name: Vec<u8>,
+    /// Tells this announcement from a later one for the same link.
+    number: u64,
+}
+
+#[derive(Debug)]
+struct Announcement {
+    number: u64,
+    /// When this replica learned of it.
+    since_ms: u64,
+    next_check_ms: u64,
+}
+
+impl Announcement {
+    fn is_current(&self, now_ms: u64) -> bool {
+        now_ms < self.since_ms + PENDING_UNLINK_TTL_MS
+    }
+
+    fn of(&self, object: Gfid, name: &[u8]) -> PendingUnlink {
+        PendingUnlink {
+            object,
+            name: name.to_vec(),
+            number: self.number,
+        }
+    }
+}
+
 /// Pending and completed deferred unlinks.
 #[derive(Debug, Default)]
 pub(super) struct DeferredUnlinks {
-    /// For each file, the local entries whose pointer was removed, with the time at which this
-    /// replica learned of it.
-    pending_unlinks: HashMap<Gfid, HashMap<Vec<u8>, u64>>,
+    /// For each file, the local entries whose pointer was removed.
+    pending_unlinks: BTreeMap<Gfid, BTreeMap<Vec<u8>, Announcement>>,
+    announced_count: u64,
     /// The objects of the most recently completed deferred unlinks, oldest first.
     completed: VecDeque<Gfid>,
     /// The total number of completed deferred unlinks.
@@ -27,9 +65,14 @@ pub(super) struct DeferredUnlinks {
 }
 
 impl DeferredUnlinks {
-    /// Completes the deferred unlink that `change` performs, if any.
+    /// Ends the deferred unlink that `change` performs or cancels, if any.
     pub fn apply(&mut self, change: &Change) {
         let Some(step) = &change.step else { return };
+        if let Step::Settled(step) = step
+            && let Some(notice) = &step.lost_name
+        {
+            self.end(notice.gfid.unwrap_or_default(), &notice.returned);
+        }
         for effect in step_info(step).effects() {
             if let Effect::Name {
                 parent,
@@ -38,26 +81,61 @@ impl DeferredUnlinks {
                 ..
             } = effect
                 && parent.is_link_dir()
-                && let Some(pending) = self.pending_unlinks.get_mut(object)
             {
-                let was_pending = pending.remove(*name).is_some();
-                if pending.is_empty() {
-                    self.pending_unlinks.remove(object);
-                }
-                if was_pending {
-                    self.completed_count += 1;
-                    self.completed.push_back(*object);
-                    if self.completed.len() > COMPLETED_UNLINKS_MAX {
-                        self.completed.pop_front();
-                    }
-                }
+                self.end(*object, name);
+            }
+        }
+    }
+
+    fn end(&mut self, object: Gfid, name: &[u8]) {
+        let Some(pending) = self.pending_unlinks.get_mut(&object) else {
+            return;
+        };
+        let was_pending = pending.remove(name).is_some();
+        if pending.is_empty() {
+            self.pending_unlinks.remove(&object);
+        }
+        if was_pending {
+            self.completed_count += 1;
+            self.completed.push_back(object);
+            if self.completed.len() > COMPLETED_UNLINKS_MAX {
+                self.completed.pop_front();
             }
         }
     }
 
     pub fn add_pending_unlink(&mut self, object: Gfid, name: &[u8], now_ms: u64) {
+        self.announced_count += 1;
+        let announcement = Announcement {
+            number: self.announced_count,
+            since_ms: now_ms,
+            next_check_ms: now_ms + FIRST_CHECK_MS,
+        };
         let pending = self.pending_unlinks.entry(object).or_default();
-        pending.insert(name.to_vec(), now_ms);
+        pending.insert(name.to_vec(), announcement);
+    }
+
+    /// Returns the pending unlinks of `object`.
+    pub fn of(&self, object: Gfid) -> Vec<PendingUnlink> {
+        let names = self.pending_unlinks.get(&object).into_iter().flatten();
+        Vec::from_iter(names.map(|(name, it)| it.of(object, name)))
+    }
+
+    /// Returns up to [`CHECKS_MAX`] pending unlinks whose check is due.
+    pub fn overdue(&self, now_ms: u64) -> Vec<PendingUnlink> {
+        let overdue = self.pending_unlinks.iter().flat_map(|(object, names)| {
+            let due = names.iter().filter(|it| it.1.next_check_ms <= now_ms);
+            due.map(|(name, it)| it.of(*object, name))
+        });
+        Vec::from_iter(overdue.take(CHECKS_MAX))
+    }
+
+    /// Records that the pointer of `unlink` was not back at `now_ms`.
+    pub fn record_check(&mut self, unlink: &PendingUnlink, now_ms: u64) {
+        let names = self.pending_unlinks.get_mut(&unlink.object);
+        if let Some(it) = names.and_then(|it| it.get_mut(&unlink.name)) {
+            it.next_check_ms = now_ms + now_ms.saturating_sub(it.since_ms).max(FIRST_CHECK_MS);
+        }
     }
 
     /// Returns the objects that have [`Self::pending_unlinks`].
@@ -70,13 +148,11 @@ impl DeferredUnlinks {
     pub fn lost_names(&self, now_ms: u64) -> Vec<LostName> {
         let mut lost = Vec::new();
         for (object, names) in &self.pending_unlinks {
-            let current = names
-                .iter()
-                .filter(|it| now_ms < *it.1 + PENDING_UNLINK_TTL_MS);
+            let current = names.iter().filter(|it| it.1.is_current(now_ms));
             lost.extend(current.map(|(name, _)| LostName {
                 gfid: Some(*object),
                 away: name.clone().into(),
-                by: None,
+                ..LostName::default()
             }));
         }
         lost
@@ -93,7 +169,7 @@ impl DeferredUnlinks {
     /// already removed. A link stops being subtracted after `PENDING_UNLINK_TTL_MS`.
     pub fn pending_unlinks(&self, object: Gfid, now_ms: u64) -> u32 {
         let pending = self.pending_unlinks.get(&object);
-        let leaves = |since_ms: &&u64| now_ms < *since_ms + PENDING_UNLINK_TTL_MS;
+        let leaves = |it: &&Announcement| it.is_current(now_ms);
         pending.map_or(0, |names| names.values().filter(leaves).count() as u32)
     }
 
@@ -129,7 +205,6 @@ impl DeferredUnlinks {
 mod tests {
     use super::*;
     use mortar_proto::data::UnlinkStep;
-    use mortar_proto::data::change::Step;
 
     #[test]
     fn link_with_a_pending_unlink_is_not_counted_until_the_ttl_expires() {

@@ -111,7 +111,9 @@ impl UnsyncedPointers {
                     self.add(record(*object, pointer, set));
                 }
             } else if parent.is_pointer()
-                && (matches!(step, Step::Create(_)) || self.all.contains_key(object))
+                && (matches!(step, Step::Create(_))
+                    || self.all.contains_key(object)
+                    || self.is_older_than(*object, *parent))
             {
                 self.add(record(*parent, *object, 0));
             }
@@ -119,6 +121,16 @@ impl UnsyncedPointers {
         // The other set syncs a pointer when it has synced the object.
         if let Step::Fsync(step) = step {
             self.forget(step.gfid.unwrap_or_default());
+        }
+    }
+
+    /// Returns whether this table may lack `pointer`, although it would lack no other one in `directory`.
+    fn is_older_than(&self, pointer: Gfid, directory: Gfid) -> bool {
+        match &self.coverage {
+            Coverage::Partial(gap) => {
+                gap.created.contains(&directory) && !gap.created.contains(&pointer)
+            }
+            Coverage::Complete => false,
         }
     }
 

@@ -18,7 +18,7 @@ use super::scheduler::{self, observe};
 use super::{Host, Process};
 use crate::random::Random;
 pub use backup::Backup;
-pub use simulated::{Effect, enlarge_directory, file_clock, fill_directory};
+pub use simulated::{Effect, enlarge_directory, file_clock, fill_directory, while_denied};
 
 /// Holds all files of the simulation. The real directory is hidden.
 const TOP: &str = "/run";

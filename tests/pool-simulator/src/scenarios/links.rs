@@ -1,11 +1,12 @@
 //! A name is removed in one replica set, and the link in the file's own set only later. The link count
-//! drops at once, and stays down whatever happens in between.
+//! drops at once, and rises again only if a power loss brings the name back.
 
 use std::time::Duration;
 
 use mortar_common::destruction::Site;
 
 use super::{SPREAD, scenarios};
+use crate::kernel::App;
 use crate::os::scheduler::sleep;
 use crate::pool::eventually;
 use crate::random::Random;
@@ -19,6 +20,7 @@ scenarios! {
         reaches: &[Site::PointerTarget, Site::MigratedOriginals],
     }
     a_pending_unlink_reaches_a_joining_replica { sets: 2, parts: &[SPREAD] }
+    a_name_that_a_power_loss_brings_back_is_counted { sets: 2, replicas: 1, parts: &[SPREAD], seeds: 3 }
 }
 
 /// Creates a file in a replica set other than its directory's, with the second name `/top/removed`.
@@ -56,4 +58,34 @@ fn a_pending_unlink_reaches_a_joining_replica(world: &World, _: &mut Random) {
         assert_eq!(observer.stat(&path).unwrap().nlink, 1);
         world.pool.wait_healed();
     }
+}
+
+fn a_name_that_a_power_loss_brings_back_is_counted(world: &World, _: &mut Random) {
+    let ([app, observer, _], pool) = (world.apps(), &world.pool);
+    let (kept, far) = store_with_two_names(world, b"data");
+    let host = pool.primary_of(1 - far);
+    let mut only = String::new();
+    eventually("a power loss has undone both removals", || {
+        let _ = app.link(&kept, "/top/removed");
+        let prefix = format!("/top/only{}", only.len());
+        only = world.create_in(far, &prefix, |it| app.make_symlink(it, b"target").unwrap());
+        world.sync_disks();
+        app.remove("/top/removed")
+            .and_then(|()| app.remove(&only))
+            .unwrap();
+        assert_eq!(observer.stat(&kept).unwrap().nlink, 1);
+        pool.power_off(host);
+        pool.start(host);
+        let names = App::new(&world.mount_other("")).list(TOP).unwrap();
+        names
+            .iter()
+            .any(|it| it == "removed")
+            .then_some(())
+            .ok_or(names)
+    });
+    let reader = App::new(&world.mount_other(""));
+    assert_eq!(reader.stat(&only).unwrap().nlink, 1);
+    assert_eq!(reader.read_link(&only).unwrap(), b"target");
+    sleep(Duration::from_secs(4));
+    assert_eq!(observer.stat(&kept).unwrap().nlink, 2);
 }

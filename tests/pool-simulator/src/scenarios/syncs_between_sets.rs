@@ -3,17 +3,25 @@
 use std::time::Duration;
 
 use mortar_common::FsError;
+use mortar_common::name::POINTERS_DIR;
 
 use super::sessions::during;
 use super::synced_mounts::after_blackout;
 use super::{Ending, SPREAD, assert_fails, scenarios};
 use crate::kernel::App;
+use crate::os::disk::{Disk, Effect, while_denied};
 use crate::os::scheduler::{set_clock_error, sleep};
 use crate::random::Random;
 use crate::world::{TOP, World};
 
 scenarios! {
     a_replaced_name_survives_a_power_loss_of_its_new_object { sets: 2, replicas: 1, parts: &[SPREAD], seeds: 3 }
+    a_replaced_name_survives_a_restart_and_a_power_loss { sets: 2, replicas: 1, parts: &[SPREAD], seeds: 3 }
+    an_fsync_of_a_new_directory_keeps_entries_from_before_a_restart { sets: 2, replicas: 1, parts: &[SPREAD], seeds: 4 }
+    an_fsync_fails_while_the_entry_is_unreadable { sets: 2, replicas: 1, parts: &[SPREAD] }
+    an_fsync_fails_with_the_disk_of_the_other_set { sets: 2, replicas: 1, parts: &[SPREAD], ending: Ending::Damaged, seeds: 4 }
+    an_fsync_reaches_a_set_whose_disk_is_full { sets: 2, replicas: 1, parts: &[SPREAD] }
+    an_fsync_keeps_objects_that_are_migrating { sets: 2, replicas: 1, parts: &[SPREAD], seeds: 2 }
     an_fsync_reaches_other_sets_after_a_restart { sets: 2, replicas: 1, parts: &[SPREAD], seeds: 3 }
     an_fsync_of_a_file_reports_a_name_that_another_set_has_lost { sets: 2, replicas: 1, parts: &[SPREAD], ending: Ending::Damaged }
     an_fsync_of_a_directory_does_not_wait_for_synced_or_removed_files { sets: 2, replicas: 1, parts: &[SPREAD] }
@@ -200,14 +208,101 @@ fn an_fsync_of_a_directory_does_not_report_an_earlier_loss(world: &World, _: &mu
     app.fsync_dir(TOP).unwrap();
 }
 
-fn a_replaced_name_survives_a_power_loss_of_its_new_object(world: &World, _: &mut Random) {
+/// Returns when the mounts have new sessions.
+fn restart_set_of_top(world: &World) {
+    let host = world.pool.primary_of(world.set_of(TOP));
+    world.pool.kill_and_restart(host);
+    sleep(Duration::from_secs(2));
+}
+
+/// Calls `before_rename` when the new object exists.
+fn replace_and_lose_power(world: &World, before_rename: impl FnOnce()) {
     let ([app, reader, _], far) = (world.apps(), 1 - world.set_of(TOP));
     app.make_symlink("/top/current", b"old").unwrap();
     world.sync_disks();
     let new = world.create_in(far, "/top/new", |it| app.make_symlink(it, b"new").unwrap());
+    before_rename();
     app.rename(&new, "/top/current").unwrap();
     let host = world.pool.primary_of(far);
     world.pool.power_off(host);
     world.pool.start(host);
     assert_eq!(reader.read_link("/top/current").unwrap(), b"new");
+}
+
+fn a_replaced_name_survives_a_power_loss_of_its_new_object(world: &World, _: &mut Random) {
+    replace_and_lose_power(world, || ());
+}
+
+fn a_replaced_name_survives_a_restart_and_a_power_loss(world: &World, _: &mut Random) {
+    replace_and_lose_power(world, || restart_set_of_top(world));
+}
+
+fn an_fsync_of_a_new_directory_keeps_entries_from_before_a_restart(world: &World, _: &mut Random) {
+    let ([app, ..], near) = (world.apps(), world.set_of(TOP));
+    // A mkdir in the other set would sync it, so the name is chosen first.
+    let published = world.create_in(near, "/top/published", |it| app.mkdir(it).unwrap());
+    app.remove(&published).unwrap();
+    let links = make_symlinks(&app, TOP);
+    restart_set_of_top(world);
+    app.mkdir(&published).unwrap();
+    let moved = Vec::from_iter(links.iter().map(|it| it.replace(TOP, &published)));
+    for (from, to) in links.iter().zip(&moved) {
+        app.rename(from, to).unwrap();
+    }
+    app.fsync_dir(&published).unwrap();
+    assert_survive_a_blackout(world, &moved);
+}
+
+fn an_fsync_fails_while_the_entry_is_unreadable(world: &World, _: &mut Random) {
+    let ([app, ..], near) = (world.apps(), world.set_of(TOP));
+    let path = world.store_in(1 - near, "/top/file", b"data");
+    let (file, name) = (
+        app.open(&path, libc::O_RDONLY).unwrap(),
+        &path[TOP.len() + 1..],
+    );
+    let pointers = world.pool.replicas_of(near)[0].path.join(POINTERS_DIR);
+    let pointer = std::fs::read_dir(pointers)
+        .unwrap()
+        .map(|it| it.unwrap().path().join(name))
+        .find(|it| it.is_symlink())
+        .unwrap();
+    let synced = while_denied(&pointer, || {
+        [app.fsync_dir(TOP).is_ok(), file.fsync().is_ok()]
+    });
+    assert_eq!(synced, [false, false], "the directory, and the file");
+    file.fsync().unwrap();
+    assert_survive_a_blackout(world, &[path]);
+}
+
+fn an_fsync_fails_with_the_disk_of_the_other_set(world: &World, _: &mut Random) {
+    let ([app, ..], pool) = (world.apps(), &world.pool);
+    let host = pool.primary_of(1 - world.set_of(TOP));
+    let links = make_symlinks(&app, TOP);
+    Disk(host).fail_next(Some(Effect::Sync));
+    let reboot = || {
+        pool.power_off(host);
+        pool.start(host);
+    };
+    match during(|| app.fsync_dir(TOP), reboot) {
+        Ok(()) => assert_survive_a_blackout(world, &links),
+        failed => assert_fails(failed, FsError::Io),
+    }
+}
+
+fn an_fsync_reaches_a_set_whose_disk_is_full(world: &World, _: &mut Random) {
+    let [app, ..] = world.apps();
+    let disk = Disk(world.pool.primary_of(1 - world.set_of(TOP)));
+    let links = make_symlinks(&app, TOP);
+    disk.fill(0);
+    app.fsync_dir(TOP).unwrap();
+    assert_survive_a_blackout(world, &links);
+    disk.free();
+}
+
+fn an_fsync_keeps_objects_that_are_migrating(world: &World, _: &mut Random) {
+    let ([app, ..], far) = (world.apps(), 1 - world.set_of(TOP));
+    world.store_in(far, "/top/large", &[1; 1 << 20]);
+    let links = make_symlinks(&app, TOP);
+    world.drain_and_interrupt(far, || app.fsync_dir(TOP).unwrap());
+    assert_survive_a_blackout(world, &links);
 }

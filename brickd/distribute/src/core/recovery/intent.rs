@@ -6,9 +6,11 @@
 //! | decision | a symlink in [`Gfid::DECISIONS`] | removing it once its rename intent is gone |
 //! | hidden pointer | a pointer behind a local object | deleting the pointer |
 //! | local pointer | a pointer to an object of this set | collapsing the pointer |
+//! | rmdir | the mtime of a pointer | removing the pointer if its directory is gone |
 //! | migration | a directory in [`Gfid::MIGRATIONS`] | finishing or aborting the migration |
 //! | forward | a pointer in [`Gfid::FORWARDING`] | redirecting the file's directory entry |
 //! | unlink target | a deleted pointer or a link intent, kept as an orphan | unlinking its target |
+//! | pending unlink | the session state | the other set's unlink, or finding that its entry is back |
 //! | generation | an xattr of [`Gfid::POINTERS`] | reconciling the set, or raising the generation |
 
 use brickd_namespace::keys::{Keys, keys_of};
@@ -16,6 +18,7 @@ use brickd_namespace::plan::{
     Decision, ForwardingAction, PlanError, Redirect, RemoteObject, hidden_pointer_removal,
     pointer_dir_of,
 };
+use brickd_namespace::session_state::PendingUnlink;
 use brickd_replica::NotServed;
 use brickd_store::brick::BrickError;
 use brickd_store::steps::step_info;
@@ -23,18 +26,19 @@ use bytes::Bytes;
 use mortar_common::destruction::Site;
 use mortar_common::migration::Record;
 use mortar_common::placement::SetIndex;
-use mortar_common::{FsError, Gfid, Pointer};
+use mortar_common::{FsError, Gfid, Pointer, pointer};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, FreeStep, Object, Op, Unlink};
 use mortar_proto::wire::LEVEL_MIGRATIONS;
+use mortar_sys::now_ms;
 use tracing::{debug, warn};
 
-use super::super::invalidation::load_pointer;
+use super::super::invalidation::{cancel_pending_unlink, load_pointer};
 use super::super::operation::complete_rename;
 use super::super::{
     confirm, generation, has_migrated, inspect, key_of, list_entries, make_durable, migration, op,
-    order_if, order_planned, reconcile, request_one,
+    order_if, order_planned, reconcile, remote_rmdir, request_one,
 };
 use super::{IntentKind, REMOTE_TIMEOUT};
 use crate::Distributor;
@@ -54,12 +58,20 @@ pub enum Intent {
         name: Bytes,
         object: Gfid,
     },
+    /// The other set may have removed the directory to which the pointer of this name leads.
+    Rmdir {
+        directory: Gfid,
+        name: Bytes,
+        pointer: Pointer,
+    },
     /// Objects are migrating into or out of this set.
     Migration(Record),
     /// This file, whose directory entry is in another set, has migrated or has failed to.
     Forward(Gfid),
     /// The pointer with this gfid is deleted, but its target is not unlinked yet.
     UnlinkTarget(Gfid),
+    /// Another set has announced this unlink, and has not sent it. A power loss may have brought the entry back.
+    PendingUnlink(PendingUnlink),
     /// The set's generation is behind the registry's, or older than a handover.
     Generation,
 }
@@ -86,6 +98,8 @@ enum RemoteChange {
     Redirect(Box<Redirect>),
     /// Checks that the rename intent of this decision is gone.
     EndRename(Decision),
+    /// Checks that the pointer with this gfid, which belongs to the unlink, is still deleted.
+    DeletePointer(Gfid, PendingUnlink),
 }
 
 impl Intent {
@@ -107,6 +121,10 @@ impl Intent {
                 .map(|all| all.into_iter().map(Intent::Migration).collect()),
             IntentKind::Generation => Ok(vec![Intent::Generation]),
             IntentKind::Pointer => needless_pointers(set),
+            IntentKind::PendingUnlink => {
+                let overdue = set.sessions(|it| it.overdue_unlinks(now_ms()));
+                Ok(overdue.into_iter().map(Intent::PendingUnlink).collect())
+            }
             IntentKind::UnlinkTarget => {
                 let mut deleted = set.sessions(|sessions| sessions.deferred_unlinks());
                 // This must precede the fsync, which proves that no successor has committed such a link.
@@ -151,6 +169,15 @@ impl Intent {
             } => {
                 return Ok(progress_of(collapse(set, (*directory, name), *object)));
             }
+            Intent::Rmdir {
+                directory,
+                name,
+                pointer,
+            } => {
+                let removal = remote_rmdir::complete(set, (*directory, name), pointer)?;
+                return Ok(progress_of(removal.map_err(PlanError::from)));
+            }
+            Intent::PendingUnlink(unlink) => return Ok(advance_pending_unlink(set, unlink)),
             Intent::Migration(record) => match migration::recover(set, *record) {
                 Ok(true) => {}
                 Ok(false) => return Ok(Progress::Postponed),
@@ -181,6 +208,7 @@ impl Notice {
             }),
             RemoteChange::Redirect(redirect) => OpKind::Repoint(redirect.repoint.clone()),
             RemoteChange::EndRename(decision) => return OpKind::getattr(decision.intent).into(),
+            RemoteChange::DeletePointer(id, _) => return OpKind::getattr(*id).into(),
         })
     }
 
@@ -192,7 +220,10 @@ impl Notice {
             (RemoteChange::Redirect(redirect), 0) => redirect.repoint.pointer,
             (RemoteChange::EndRename(_), libc::ESTALE) => Some(Gfid::RENAME_INTENTS),
             (
-                RemoteChange::Unlink(..) | RemoteChange::Redirect(_) | RemoteChange::EndRename(_),
+                RemoteChange::Unlink(..)
+                | RemoteChange::Redirect(_)
+                | RemoteChange::EndRename(_)
+                | RemoteChange::DeletePointer(..),
                 _,
             ) => None,
         }
@@ -203,7 +234,9 @@ impl Notice {
     pub(super) fn must_be_confirmed(&self, result: &data::Result) -> bool {
         match self.change {
             RemoteChange::Redirect(_) => result.errno == 0,
-            RemoteChange::Unlink(..) | RemoteChange::EndRename(_) => false,
+            RemoteChange::Unlink(..)
+            | RemoteChange::EndRename(_)
+            | RemoteChange::DeletePointer(..) => false,
         }
     }
 
@@ -218,6 +251,13 @@ impl Notice {
                 return forget_decision(set, *decision);
             }
             (RemoteChange::EndRename(_), _) => return Ok(Progress::Postponed),
+            (RemoteChange::DeletePointer(_, unlink), errno) => {
+                match errno == 0 && result.objects.first().is_some_and(|it| it.nlink > 0) {
+                    true => cancel_pending_unlink(set, unlink)?,
+                    false => set.sessions(|it| it.record_check_of(unlink, now_ms())),
+                }
+                return Ok(Progress::Settled);
+            }
             // The target has migrated again. This set will soon learn its new home.
             (RemoteChange::Unlink(..), _) if has_migrated(result) => {
                 return Ok(Progress::Postponed);
@@ -267,7 +307,7 @@ pub fn gfids_named_in(
     Ok(entries.filter_map(|entry| std::str::from_utf8(&entry.name).ok()?.parse().ok()))
 }
 
-/// Finds every pointer that is behind a local object, or leads to one.
+/// Finds every pointer that is behind a local object, leads to one, or is marked by an rmdir.
 fn needless_pointers(set: &Distributor) -> Result<Vec<Intent>, BrickError> {
     let (mut found, store, layout) = (Vec::new(), set.store(), set.layout());
     let is_local = |it: &Pointer| {
@@ -278,14 +318,28 @@ fn needless_pointers(set: &Distributor) -> Result<Vec<Intent>, BrickError> {
     for directory in gfids_named_in(set, Gfid::POINTERS)? {
         for entry in list_entries(set, pointer_dir_of(directory), directory)? {
             let (name, pointer) = (entry.name, entry.gfid.and_then(|id| load_pointer(set, id)));
+            let is_marked = |pointer: &Pointer| {
+                let id = entry.gfid.filter(|_| pointer.file_type == libc::S_IFDIR);
+                id.is_some_and(|id| {
+                    store
+                        .object(id)
+                        .is_ok_and(|it| remote_rmdir::is_marked(&it))
+                })
+            };
             if store.lookup(directory, &name).is_ok() {
                 found.push(Intent::HiddenPointer { directory, name });
-            } else if let Some(pointer) = pointer.filter(is_local) {
+            } else if let Some(pointer) = pointer.as_ref().filter(|it| is_local(it)) {
                 let object = pointer.object;
                 found.push(Intent::LocalPointer {
                     directory,
                     name,
                     object,
+                });
+            } else if let Some(pointer) = pointer.filter(is_marked) {
+                found.push(Intent::Rmdir {
+                    directory,
+                    name,
+                    pointer,
                 });
             }
         }
@@ -343,6 +397,24 @@ fn forget_decision(set: &Distributor, decision: Decision) -> Result<Progress, No
         Ok(Vec::from_iter(decision.removal(it)?))
     });
     Ok(progress_of(removal))
+}
+
+fn advance_pending_unlink(set: &Distributor, unlink: &PendingUnlink) -> Progress {
+    let entry = pointer::pointer_to(unlink.object, &unlink.name);
+    let is_listed = |index| {
+        set.layout()
+            .is_some_and(|it| it.sets().any(|it| it.0 == index))
+    };
+    match entry.filter(|it| is_listed(it.1)) {
+        Some((id, index)) => Progress::Notify(Notice {
+            to: SetIndex(index),
+            change: RemoteChange::DeletePointer(id, unlink.clone()),
+        }),
+        None => {
+            set.sessions(|it| it.record_check_of(unlink, now_ms()));
+            Progress::Settled
+        }
+    }
 }
 
 fn advance_forward(set: &Distributor, file: Gfid) -> Result<Progress, NotServed> {

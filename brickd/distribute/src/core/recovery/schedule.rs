@@ -11,7 +11,7 @@ pub enum IntentKind {
     Rename,
     /// A decision on another set's rename.
     Decision,
-    /// A pointer behind a local object of the same name, or to an object of this set.
+    /// A pointer behind a local object of the same name, to an object of this set, or marked by an rmdir.
     Pointer,
     /// A migration into or out of this set.
     Migration,
@@ -19,19 +19,22 @@ pub enum IntentKind {
     Forward,
     /// A deleted pointer whose target is still linked in its home set.
     UnlinkTarget,
+    /// An unlink that another set has announced some time ago, and has not sent.
+    PendingUnlink,
     /// A generation on the bricks that is behind the registry's, or older than a handover.
     Generation,
 }
 
 impl IntentKind {
     /// All kinds.
-    pub const ALL: [IntentKind; 7] = [
+    pub const ALL: [IntentKind; 8] = [
         IntentKind::Rename,
         IntentKind::Decision,
         IntentKind::Pointer,
         IntentKind::Migration,
         IntentKind::Forward,
         IntentKind::UnlinkTarget,
+        IntentKind::PendingUnlink,
         IntentKind::Generation,
     ];
 }

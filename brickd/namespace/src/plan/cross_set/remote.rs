@@ -18,7 +18,7 @@
 //! - A directory and its pointer are durable before `mkdir` returns. Otherwise files synced in it
 //!   could be unreachable after a power loss.
 //! - A directory is removed in its home set first. Otherwise entries could be created in it
-//!   meanwhile.
+//!   meanwhile. Its pointer is marked before that, so that recovery can complete the removal.
 //! - A file that a pointer replaces is first detached. Otherwise the name would briefly not exist, or
 //!   the pointer would briefly have two.
 //! - A pointer keeps its id when it changes sets, and every set is queried for it before its object

@@ -170,6 +170,16 @@ pub fn fill_directory(path: &Path) {
     file_system.full_directories.insert(node.id, names);
 }
 
+/// Makes each stat of `path` fail with EACCES during `work`, as a wrong security label would.
+pub fn while_denied<T>(path: &Path, work: impl FnOnce() -> T) -> T {
+    let location = Location(libc::AT_FDCWD, path.as_os_str().as_bytes());
+    let node = lock().vfs.resolve(location, Last::NoFollow).unwrap();
+    lock().vfs.mounts[node.mount].denied = Some(node.id);
+    let outcome = work();
+    lock().vfs.mounts[node.mount].denied = None;
+    outcome
+}
+
 /// Makes the next call with this effect on the file system at `path` fail with EIO, or none.
 pub fn fail_next(path: &Path, effect: Option<Effect>) {
     let (mount, mut state) = (node_at(path).mount, lock());

@@ -30,6 +30,8 @@ pub struct FileSystem {
     pub refusal: Option<Refusal>,
     /// The directories that have room only for these names.
     pub full_directories: BTreeMap<InodeId, BTreeSet<Vec<u8>>>,
+    /// The inode whose stat fails with EACCES.
+    pub denied: Option<InodeId>,
     /// The number of open files of each inode.
     opens: BTreeMap<InodeId, usize>,
     next_id: u64,
@@ -96,6 +98,7 @@ impl FileSystem {
             directory_bytes_max: u64::MAX,
             refusal: None,
             full_directories: BTreeMap::new(),
+            denied: None,
             opens: BTreeMap::new(),
             next_id: ROOT.0,
             free_numbers: BTreeSet::new(),

@@ -378,6 +378,11 @@ impl Call {
             | libc::SYS_sync_file_range
             | libc::SYS_faccessat
             | libc::SYS_faccessat2 => Ok(()),
+            libc::SYS_fstat | libc::SYS_newfstatat | libc::SYS_statx
+                if vfs.mounts[node.mount].denied == Some(node.id) =>
+            {
+                Err(Errno::ACCESS)
+            }
             libc::SYS_fstat => self.store(1, structs::stat(vfs, node)),
             libc::SYS_newfstatat => self.store(2, structs::stat(vfs, node)),
             libc::SYS_statx => self.store(4, structs::statx(vfs, node)),

@@ -1,0 +1,72 @@
+//! An rmdir between replica sets removes the directory first, and then its entry. No fault leaves only the entry.
+
+use std::time::Duration;
+
+use mortar_common::FsError;
+
+use super::{SPREAD, assert_fails, scenarios};
+use crate::kernel::App;
+use crate::os::scheduler::sleep;
+use crate::os::steps::{self, Sprung, Step};
+use crate::pool::{PATIENCE, eventually};
+use crate::random::Random;
+use crate::world::{TOP, World};
+
+scenarios! {
+    an_interrupted_rmdir_leaves_no_dangling_entry { sets: 2, replicas: 1, parts: &[SPREAD], seeds: 2 }
+    a_power_loss_after_an_rmdir_leaves_no_dangling_entry { sets: 2, replicas: 1, parts: &[SPREAD], seeds: 2 }
+    a_refused_rmdir_is_not_completed_later { sets: 2, replicas: 1, parts: &[SPREAD] }
+}
+
+/// Durably creates a directory in another set than its entry.
+fn far_directory(world: &World) -> String {
+    let path = world.mkdir_in(1 - world.set_of(TOP), "/top/far");
+    world.sync_disks();
+    path
+}
+
+fn wait_until_top_is_empty(world: &World) {
+    let reader = App::new(&world.mount_other(""));
+    eventually("the entry is gone", || match reader.list(TOP) {
+        Ok(names) if names.is_empty() => Ok(()),
+        listed => Err(listed),
+    });
+}
+
+fn an_interrupted_rmdir_leaves_no_dangling_entry(world: &World, _: &mut Random) {
+    let ([app, ..], pool, path) = (world.apps(), &world.pool, far_directory(world));
+    let [near, far] = [TOP, &path].map(|it| pool.primary_of(world.set_of(it)));
+    let server = pool.process(far);
+    std::thread::scope(|scope| {
+        // The outcome is unknown to the caller.
+        scope.spawn(|| drop(app.remove(&path)));
+        let sprung = steps::wait_for(Step::DirectoryRemoval, 1, vec![server], PATIENCE);
+        assert!(matches!(sprung, Sprung::By(_)));
+        app.kill();
+        pool.power_off(near);
+        server.resume();
+        pool.start(near);
+    });
+    wait_until_top_is_empty(world);
+}
+
+fn a_power_loss_after_an_rmdir_leaves_no_dangling_entry(world: &World, _: &mut Random) {
+    let ([app, ..], pool, path) = (world.apps(), &world.pool, far_directory(world));
+    let near = pool.primary_of(world.set_of(TOP));
+    app.remove(&path).unwrap();
+    pool.power_off(near);
+    pool.start(near);
+    wait_until_top_is_empty(world);
+}
+
+fn a_refused_rmdir_is_not_completed_later(world: &World, _: &mut Random) {
+    let ([app, ..], pool, path) = (world.apps(), &world.pool, far_directory(world));
+    let (near, file) = (pool.primary_of(world.set_of(TOP)), format!("{path}/file"));
+    app.store(&file, b"data").unwrap();
+    assert_fails(app.remove(&path), FsError::NotEmpty);
+    app.remove(&file).unwrap();
+    pool.power_off(near);
+    pool.start(near);
+    sleep(Duration::from_secs(10));
+    App::new(&world.mount_other("")).stat(&path).unwrap();
+}

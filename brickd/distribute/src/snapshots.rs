@@ -22,7 +22,7 @@ use prost::Message;
 
 pub use self::copying::Verifiers;
 use crate::Distributor;
-use crate::core::recovery::IntentKind;
+use crate::core::recovery::{self, IntentKind};
 use crate::core::{list_entries, migration, other_sets};
 
 const TICK: Duration = Duration::from_millis(500);
@@ -251,7 +251,10 @@ impl Distributor {
                 replica.flush_write_leases();
                 replica.flush_change_logs()?;
             }
-            SnapshotAction::SnapshotQuiesce => replica.quiesce(snapshot?.number)?,
+            SnapshotAction::SnapshotQuiesce => {
+                recovery::check_oldest_unlinks(self)?;
+                replica.quiesce(snapshot?.number)?
+            }
             SnapshotAction::SnapshotHold => {
                 replica.hold(snapshot?.number)?;
                 if self.must_finish_renames()? {

@@ -7,7 +7,7 @@ use brickd_replica::{NotServed, error_result};
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{Fsync, Rename, SyncBricks};
+use mortar_proto::data::{Fsync, Op, RenameMode, SyncBricks};
 
 use super::operation::OTHER_SET_TIMEOUT;
 use super::{op, request_one};
@@ -40,35 +40,55 @@ pub(super) fn extend_sync(
     sync_halves(set, layout, &names, entries)
 }
 
-/// Syncs the new object in another set that `rename` puts in the place of an existing one. Otherwise a power loss of
-/// that set would leave the name with neither.
-pub(super) fn sync_replacement(
+/// Syncs the new objects in other sets that `op` puts in the place of existing ones. Otherwise a power loss of such a
+/// set would leave the name with neither.
+pub(super) fn sync_replacements(
     set: &Distributor,
     layout: &Layout,
-    rename: &Rename,
+    op: &Op,
 ) -> Result<Result<(), FsError>, NotServed> {
-    let (Some(from), Some(to)) = (rename.from_parent, rename.to_parent) else {
-        return Ok(Ok(()));
-    };
-    if !set.sessions(|it| it.has_pointers_to_unsynced(from))
-        && unknown_sets(set, layout, from).is_empty()
-    {
-        return Ok(Ok(()));
-    }
     let store = set.store();
-    let may_exist = |dir| {
-        !store
-            .lookup(dir, &rename.to_name)
-            .is_err_and(|it| is_gone(it.fs_error()))
+    // The operation reports a failure of these lookups.
+    let unsynced = |directory: Option<Gfid>, name: &[u8]| {
+        let is_unknown = |object| !unknown_sets(set, layout, object).is_empty();
+        let directory = directory.filter(|dir| {
+            set.sessions(|it| it.has_pointers_to_unsynced(*dir)) || is_unknown(*dir)
+        })?;
+        let entry = store.lookup(directory.pointer_dir(), name).ok()?.gfid?;
+        (set.sessions(|it| it.is_unsynced(entry)) || is_unknown(entry)).then_some(entry)
     };
-    // The rename reports a failure of this lookup.
-    let moved = store.lookup(from.pointer_dir(), &rename.from_name).ok();
-    let moved = moved.and_then(|it| it.gfid).filter(|entry| {
-        set.sessions(|it| it.is_unsynced(*entry)) || !unknown_sets(set, layout, *entry).is_empty()
-    });
-    match moved.filter(|_| may_exist(to) || may_exist(to.pointer_dir())) {
-        Some(entry) => sync_halves(set, Some(layout), &[], vec![entry]),
-        None => Ok(Ok(())),
+    let may_exist = |directory: Gfid, name: &[u8]| {
+        let is_absent = |dir| {
+            store
+                .lookup(dir, name)
+                .is_err_and(|it| is_gone(it.fs_error()))
+        };
+        !is_absent(directory) || !is_absent(directory.pointer_dir())
+    };
+    let entries = match &op.op {
+        Some(OpKind::Rename(rename)) if rename.how() == RenameMode::RenameExchange => [
+            unsynced(rename.from_parent, &rename.from_name),
+            unsynced(rename.to_parent, &rename.to_name),
+        ],
+        Some(OpKind::Rename(rename)) => {
+            let replaces = |_: &Gfid| {
+                rename
+                    .to_parent
+                    .is_some_and(|it| may_exist(it, &rename.to_name))
+            };
+            [
+                unsynced(rename.from_parent, &rename.from_name).filter(replaces),
+                None,
+            ]
+        }
+        Some(OpKind::Arrive(arrive)) if arrive.how() == RenameMode::RenameExchange => {
+            [unsynced(arrive.parent, &arrive.name), None]
+        }
+        _ => [None, None],
+    };
+    match Vec::from_iter(entries.into_iter().flatten()) {
+        none if none.is_empty() => Ok(Ok(())),
+        entries => sync_halves(set, Some(layout), &[], entries),
     }
 }
 

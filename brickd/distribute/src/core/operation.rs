@@ -19,7 +19,7 @@ use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{EndMove, FsyncStep, Object, Op, Recorded, Rename, RenameMode, Request};
 
 use super::declined::{must_complete, remove_remote_part};
-use super::extended_sync::{extend_sync, is_gone, sync_replacement};
+use super::extended_sync::{extend_sync, is_gone, sync_replacements};
 use super::recovery::IntentKind;
 use super::{
     has_migrated, inspect, invalidation, make_durable, migration, op, order_if, other_sets,
@@ -51,11 +51,14 @@ pub fn execute(
         let result = migration::receive(set, message, operation.payload.clone());
         return Ok(Executed::unconfirmed(result));
     }
-    if let Some(OpKind::Rename(rename)) = &operation.op.op
-        && let Some(layout) = layout
-        && let Err(error) = sync_replacement(set, layout, rename)?
+    if let Some(layout) = layout
+        && let Err(error) = sync_replacements(set, layout, operation.op)?
     {
-        return Ok(Executed::unconfirmed(plan::error_reply(error)));
+        // The source of an exchange would take an errno for a decision.
+        return match operation.request.for_set {
+            true => Err(back_off(set)),
+            false => Ok(Executed::unconfirmed(plan::error_reply(error))),
+        };
     }
     let is_exchange = is_exchange_between_sets(set, operation.op);
     let is_decided = matches!(&operation.op.op, Some(OpKind::Arrive(it)) if it.intent.is_some());
@@ -144,7 +147,11 @@ fn resolve_and_apply(
             link_intent,
             ..it
         });
-        match set.attempt(operation, others)? {
+        let attempted = set.attempt(operation, others);
+        if !matches!(attempted, Ok(Attempt::Applied(..))) {
+            remote_rmdir::complete_later(set, &replies);
+        }
+        match attempted? {
             Attempt::NeedsRename(object) => {
                 // The other rename may involve an object that this operation has locked.
                 drop(object_locks.take());

@@ -115,6 +115,16 @@ pub fn check_pending_unlinks(
     Ok(())
 }
 
+/// Checks the oldest pending unlinks at once, whether they are due or not. A snapshot keeps its link counts for good.
+pub fn check_oldest_unlinks(set: &Distributor) -> Result<(), NotServed> {
+    let pending = set.sessions(|it| it.overdue_unlinks(u64::MAX));
+    settle(
+        set,
+        pending.into_iter().map(Intent::PendingUnlink).collect(),
+    )
+    .map(drop)
+}
+
 /// Returns the number of `intents` that remain.
 fn settle(set: &Distributor, intents: Vec<Intent>) -> Result<usize, NotServed> {
     let mut unsettled = 0;

@@ -121,13 +121,16 @@ impl DeferredUnlinks {
         Vec::from_iter(names.map(|(name, it)| it.of(object, name)))
     }
 
-    /// Returns up to [`CHECKS_MAX`] pending unlinks whose check is due.
+    /// Returns the oldest [`CHECKS_MAX`] pending unlinks whose check is due.
     pub fn overdue(&self, now_ms: u64) -> Vec<PendingUnlink> {
         let overdue = self.pending_unlinks.iter().flat_map(|(object, names)| {
             let due = names.iter().filter(|it| it.1.next_check_ms <= now_ms);
-            due.map(|(name, it)| it.of(*object, name))
+            due.map(|(name, it)| (*object, name, it))
         });
-        Vec::from_iter(overdue.take(CHECKS_MAX))
+        let mut overdue = Vec::from_iter(overdue);
+        overdue.sort_by_key(|it| it.2.number);
+        let oldest = overdue.into_iter().take(CHECKS_MAX);
+        Vec::from_iter(oldest.map(|(object, name, it)| it.of(object, name)))
     }
 
     /// Records that the pointer of `unlink` was not back at `now_ms`.

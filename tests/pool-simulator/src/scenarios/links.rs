@@ -20,6 +20,7 @@ scenarios! {
         reaches: &[Site::PointerTarget, Site::MigratedOriginals],
     }
     a_pending_unlink_reaches_a_joining_replica { sets: 2, parts: &[SPREAD] }
+    a_snapshot_counts_a_name_that_a_power_loss_brings_back { sets: 2, replicas: 1, parts: &[SPREAD], seeds: 2 }
     a_name_that_a_power_loss_brings_back_is_counted { sets: 2, replicas: 1, parts: &[SPREAD], seeds: 3 }
 }
 
@@ -60,7 +61,9 @@ fn a_pending_unlink_reaches_a_joining_replica(world: &World, _: &mut Random) {
     }
 }
 
-fn a_name_that_a_power_loss_brings_back_is_counted(world: &World, _: &mut Random) {
+/// Removes the second name of a file and the only one of a symlink, until a power loss brings both back. Returns the
+/// first name of the file, and the symlink.
+fn revive_names(world: &World) -> (String, String) {
     let ([app, observer, _], pool) = (world.apps(), &world.pool);
     let (kept, far) = store_with_two_names(world, b"data");
     let host = pool.primary_of(1 - far);
@@ -83,6 +86,23 @@ fn a_name_that_a_power_loss_brings_back_is_counted(world: &World, _: &mut Random
             .then_some(())
             .ok_or(names)
     });
+    (kept, only)
+}
+
+fn a_snapshot_counts_a_name_that_a_power_loss_brings_back(world: &World, _: &mut Random) {
+    let (kept, _) = revive_names(world);
+    world
+        .pool
+        .run_on(world.pool.hosts[0], "snapshot create s v no-timestamp");
+    let reader = App::new(&world.mount_other(""));
+    let shown = eventually("the snapshot is read", || {
+        reader.stat(&format!("/.snaps/s{kept}"))
+    });
+    assert_eq!(shown.nlink, 2);
+}
+
+fn a_name_that_a_power_loss_brings_back_is_counted(world: &World, _: &mut Random) {
+    let ((kept, only), [_, observer, _]) = (revive_names(world), world.apps());
     let reader = App::new(&world.mount_other(""));
     assert_eq!(reader.stat(&only).unwrap().nlink, 1);
     assert_eq!(reader.read_link(&only).unwrap(), b"target");

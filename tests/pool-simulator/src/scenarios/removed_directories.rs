@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use mortar_common::FsError;
 
-use super::{SPREAD, assert_fails, scenarios};
+use super::restores::roll_back;
+use super::{Ending, SPREAD, assert_fails, scenarios};
 use crate::kernel::App;
+use crate::os::disk::Disk;
 use crate::os::scheduler::sleep;
 use crate::os::steps::{self, Sprung, Step};
 use crate::pool::{PATIENCE, eventually};
@@ -15,6 +17,8 @@ use crate::world::{TOP, World};
 scenarios! {
     an_interrupted_rmdir_leaves_no_dangling_entry { sets: 2, replicas: 1, parts: &[SPREAD], seeds: 2 }
     a_power_loss_after_an_rmdir_leaves_no_dangling_entry { sets: 2, replicas: 1, parts: &[SPREAD], seeds: 2 }
+    an_rmdir_without_room_for_a_snapshot_removes_nothing { sets: 2, replicas: 1, parts: &[SPREAD] }
+    an_rmdir_that_was_given_up_hides_no_later_loss { sets: 2, replicas: 1, parts: &[SPREAD], ending: Ending::Damaged }
     a_refused_rmdir_is_not_completed_later { sets: 2, replicas: 1, parts: &[SPREAD] }
 }
 
@@ -69,4 +73,42 @@ fn a_refused_rmdir_is_not_completed_later(world: &World, _: &mut Random) {
     pool.start(near);
     sleep(Duration::from_secs(10));
     App::new(&world.mount_other("")).stat(&path).unwrap();
+}
+
+fn an_rmdir_without_room_for_a_snapshot_removes_nothing(world: &World, _: &mut Random) {
+    let ([app, ..], pool, path) = (world.apps(), &world.pool, far_directory(world));
+    let near = pool.primary_of(world.set_of(TOP));
+    pool.run_on(near, "snapshot create s v no-timestamp");
+    Disk(near).fill(1 << 20);
+    sleep(Duration::from_secs(3));
+    assert_fails(app.remove(&path), FsError::NoSpace);
+    Disk(near).free();
+    App::new(&world.mount_other("")).stat(&path).unwrap();
+}
+
+fn an_rmdir_that_was_given_up_hides_no_later_loss(world: &World, _: &mut Random) {
+    let ([app, caller, _], pool, near) = (world.apps(), &world.pool, world.set_of("/"));
+    let mut path = String::new();
+    roll_back(world, 1 - near, || {
+        path = world.create_in(1 - near, "/far", |it| app.mkdir(it).unwrap());
+        app.store(&format!("{path}/file"), b"data").unwrap();
+        let far = pool.primary_of(1 - near);
+        caller.stat(&path).unwrap();
+        pool.while_killed(&[far], || {
+            std::thread::scope(|scope| {
+                scope.spawn(|| caller.remove(&path).unwrap_err());
+                sleep(Duration::from_millis(100));
+                caller.kill();
+            });
+            sleep(Duration::from_secs(5));
+        });
+    });
+    pool.kill_and_restart(pool.primary_of(near));
+    pool.wait_healed();
+    sleep(Duration::from_secs(5));
+    pool.wait_for_text(
+        pool.hosts[0],
+        "volume check v",
+        &format!("{path} - dangling"),
+    );
 }

@@ -25,7 +25,7 @@ scenarios! {
 const QUARANTINE: &str = "/.mortar-quarantine-1";
 
 /// Copies the only brick of the replica set `set`, calls `work`, and restores the copy.
-fn roll_back(world: &World, set: u32, work: impl FnOnce()) {
+pub(super) fn roll_back(world: &World, set: u32, work: impl FnOnce()) {
     let brick = world.pool.replicas_of(set).remove(0);
     let backup = world
         .pool

@@ -16,6 +16,7 @@ use crate::world::{TOP, World};
 
 scenarios! {
     a_replaced_name_survives_a_power_loss_of_its_new_object { sets: 2, replicas: 1, parts: &[SPREAD], seeds: 3 }
+    an_exchanged_name_survives_a_power_loss_of_its_new_object { sets: 3, replicas: 1, parts: &[SPREAD], seeds: 2 }
     a_replaced_name_survives_a_restart_and_a_power_loss { sets: 2, replicas: 1, parts: &[SPREAD], seeds: 3 }
     an_fsync_of_a_new_directory_keeps_entries_from_before_a_restart { sets: 2, replicas: 1, parts: &[SPREAD], seeds: 4 }
     an_fsync_fails_while_the_entry_is_unreadable { sets: 2, replicas: 1, parts: &[SPREAD] }
@@ -231,6 +232,35 @@ fn replace_and_lose_power(world: &World, before_rename: impl FnOnce()) {
 
 fn a_replaced_name_survives_a_power_loss_of_its_new_object(world: &World, _: &mut Random) {
     replace_and_lose_power(world, || ());
+}
+
+fn an_exchanged_name_survives_a_power_loss_of_its_new_object(world: &World, _: &mut Random) {
+    let ([app, ..], near) = (world.apps(), world.set_of(TOP));
+    let (other, far) = (world.mkdir_in((near + 1) % 3, "/top/other"), (near + 2) % 3);
+    let host = world.pool.primary_of(far);
+    for (round, (directory, is_reversed)) in [(TOP, false), (&other, false), (&other, true)]
+        .into_iter()
+        .enumerate()
+    {
+        let current = world.create_in(near, &format!("/top/current{round}-"), |it| {
+            app.make_symlink(it, b"old").unwrap()
+        });
+        world.sync_disks();
+        let new = world.create_in(far, &format!("{directory}/new{round}-"), |it| {
+            app.make_symlink(it, b"new").unwrap()
+        });
+        let (from, to) = if is_reversed {
+            (&new, &current)
+        } else {
+            (&current, &new)
+        };
+        app.rename_with(from, to, libc::RENAME_EXCHANGE).unwrap();
+        world.pool.power_off(host);
+        world.pool.start(host);
+        sleep(Duration::from_secs(2));
+        let reader = App::new(&world.mount_other(""));
+        assert_eq!(reader.read_link(&current).unwrap(), b"new", "round {round}");
+    }
 }
 
 fn a_replaced_name_survives_a_restart_and_a_power_loss(world: &World, _: &mut Random) {

@@ -233,7 +233,8 @@ impl<'a> CrossSetCheck<'a> {
             let home = name.home.0;
             let what = if !self.target_exists(name).await? {
                 format!(
-                    "dangling directory entry: it points to replica set {home}, which does not have the object"
+                    "dangling directory entry: it points to replica set {home}, which does not have the object. \
+                     To clear it, create a file of that name and remove that"
                 )
             } else if self.may_be_in_transit(name, member).await? {
                 continue;

@@ -54,6 +54,12 @@ fn awaits_first_round(session: &GeoSession) -> bool {
 
 /// Refuses a demotion whose last changes the other site could not take. Neither site would then accept writes.
 fn check_successor(session: &GeoSession) -> Result<(), Refusal> {
+    let cure = match session.settings().state() {
+        GeoState::GeoStarted => "",
+        GeoState::GeoPaused => ": run 'resume'",
+        GeoState::GeoCreated | GeoState::GeoStopped => ": run 'start'",
+    };
+    let failure = session.report().failure;
     let stall = match session.other_role() {
         GeoPrimary | GeoPromoting | GeoOpening => return Ok(()),
         GeoDemoting | GeoDemoted | GeoSecondary if !session.link_failure.is_empty() => {
@@ -61,20 +67,17 @@ fn check_successor(session: &GeoSession) -> Result<(), Refusal> {
         }
         // Two demoted volumes would each keep a state that the other lacks.
         GeoDemoting | GeoDemoted
-            if session.report().failure.is_empty()
-                && !mortar_sys::is_planted("demote-before-first-round") =>
+            if failure.is_empty() && !mortar_sys::is_planted("demote-before-first-round") =>
         {
-            let cure = match session.settings().state() {
-                GeoState::GeoStarted => "",
-                GeoState::GeoPaused => ": run 'resume'",
-                GeoState::GeoCreated | GeoState::GeoStopped => ": run 'start'",
-            };
             format!(
                 "{} has had no round since its own demotion{cure}",
                 session.other()
             )
         }
-        GeoDemoting | GeoDemoted | GeoSecondary => session.report().failure,
+        GeoDemoting | GeoDemoted | GeoSecondary if failure.is_empty() || cure.is_empty() => failure,
+        GeoDemoting | GeoDemoted | GeoSecondary => {
+            format!("the last round has failed ({failure}), and the session is not running{cure}")
+        }
     };
     require(
         stall.is_empty() || mortar_sys::is_planted("demote-despite-stall"),

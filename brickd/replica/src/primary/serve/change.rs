@@ -176,7 +176,10 @@ impl Replica {
                 next = Next::Piece(Box::new(piece));
                 recalled.push(self.recall_for(&next, operation));
             }
-            let pass = match self.admit_next(&mut next, &context) {
+            let admitted = self
+                .admit_ahead(&next, operation, &context)
+                .and_then(|()| self.admit_next(&mut next, &context));
+            let pass = match admitted {
                 Ok(pass) => pass,
                 Err(delay) => {
                     drop((recalled, guard));
@@ -330,6 +333,38 @@ impl Replica {
         };
         steps.extend(keeps);
         Ok(pass)
+    }
+
+    /// If `next` removes a directory in another set, which cannot be undone, admits the steps that will follow. A lack
+    /// of space for the snapshots then refuses the whole operation.
+    fn admit_ahead(
+        &self,
+        next: &Next,
+        operation: &Operation<'_>,
+        context: &Context<'_>,
+    ) -> Result<(), Delay> {
+        let (
+            Next::Return(Attempt::NeedsReply(request @ RemoteRequest::RemoveDirectory(_))),
+            Some(others),
+        ) = (next, context.others)
+        else {
+            return Ok(());
+        };
+        let replies = [others.replies, &[(request.clone(), Ok(Default::default()))]].concat();
+        let context = Context {
+            others: Some(OtherSets {
+                replies: &replies,
+                ..others
+            }),
+            ..context.clone()
+        };
+        match plan::plan(operation.op, &context) {
+            Ok(Plan::MoreKeys(keys)) => Err(Delay::Keys(keys)),
+            Ok(Plan::Ready(mut planned)) => {
+                self.admit_steps(planned.steps_mut(), &context).map(drop)
+            }
+            Ok(Plan::Prerequisite(_)) | Err(_) => Ok(()),
+        }
     }
 
     fn check_quota(

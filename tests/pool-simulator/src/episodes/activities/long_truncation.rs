@@ -102,10 +102,12 @@ pub fn run(world: &World, mut random: Random) {
                 hosts.iter().for_each(|it| Disk(*it).free());
             }
             Interference::Takeover => {
+                // If the whole copy has fitted after all, the file is cut off in one step.
+                let before = stored_bytes();
                 take_service_lock(random.pick(pool.joined()), world.next_service());
                 left = Some(stored_bytes());
                 assert!(
-                    left > Some(BYTES / 5),
+                    left >= Some(before / 5),
                     "the takeover has waited until only {left:?} bytes are left"
                 );
             }

@@ -36,6 +36,16 @@ enum Call {
     Found(usize, u64),
     Removed(usize),
     Renamed(usize, usize),
+    /// The second half of a rename between replica sets.
+    Left(usize, u64),
+}
+
+/// How a rename between the two directories takes effect.
+#[derive(Clone, Copy, PartialEq)]
+enum Renames {
+    Atomic,
+    /// As docs/two-mounts.md allows between replica sets, the new name appears before the old one goes.
+    Overlapping,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -75,6 +85,8 @@ impl Call {
             Call::Missed(at) => names[at].is_none(),
             Call::Found(at, ino) => names[at] == Some(ino),
             Call::Removed(at) => names[at].take().is_some(),
+            Call::Left(at, ino) => names[at].take() == Some(ino),
+            Call::Renamed(from, to) if names[from] == names[to] => names[to].is_some(),
             Call::Renamed(from, to) => {
                 names[to] = names[from].take();
                 names[to].is_some()
@@ -82,10 +94,21 @@ impl Call {
         };
         is_possible.then_some(names)
     }
+
+    /// For a rename between the two directories, returns the names after its first half, and its second half.
+    fn begin_crossing(self, mut names: Names) -> Option<(Names, Call)> {
+        let Call::Renamed(from, to) = self else {
+            return None;
+        };
+        let [from_left, to_left] = [from, to].map(|it| PATHS[it].starts_with(DIRECTORIES[0]));
+        let ino = names[from].filter(|_| from_left != to_left)?;
+        names[to] = Some(ino);
+        Some((names, Call::Left(from, ino)))
+    }
 }
 
 /// Returns whether the calls that are `left` have an order that explains their results.
-fn has_order(names: Names, left: &[Timed], all: &[Timed]) -> bool {
+fn has_order(names: Names, left: &[Timed], all: &[Timed], renames: Renames) -> bool {
     let Some(first_return) = left.iter().map(|it| it.returned).min() else {
         return true;
     };
@@ -98,7 +121,13 @@ fn has_order(names: Names, left: &[Timed], all: &[Timed]) -> bool {
         });
         let is_repeated = matches!(next.call, Call::Renamed(..)) && twins.count() > 1;
         let after = next.call.apply(names).or(is_repeated.then_some(names));
-        after.is_some_and(|it| has_order(it, &rest, all))
+        let overlaps = |(names, call)| {
+            let rest = [&rest[..], &[Timed { call, ..next }]].concat();
+            has_order(names, &rest, all, renames)
+        };
+        after.is_some_and(|it| has_order(it, &rest, all, renames))
+            || renames == Renames::Overlapping
+                && next.call.begin_crossing(names).is_some_and(overlaps)
     })
 }
 
@@ -132,8 +161,12 @@ pub fn run(world: &World, excuses: &Excuses, mut random: Random) {
         racers.map(|it| it.join().unwrap()).concat()
     });
     calls.sort_by_key(|it| it.began);
+    let is_explained = |renames| has_order(Names::default(), &calls, &calls, renames);
+    let spans_sets = || world.set_of(DIRECTORIES[0]) != world.set_of(DIRECTORIES[1]);
     assert!(
-        !excuses.losses().is_empty() || has_order(Names::default(), &calls, &calls),
+        !excuses.losses().is_empty()
+            || is_explained(Renames::Atomic)
+            || spans_sets() && is_explained(Renames::Overlapping),
         "no order explains {calls:?}"
     );
 }

@@ -87,7 +87,7 @@ fn an_rmdir_without_room_for_a_snapshot_removes_nothing(world: &World, _: &mut R
 }
 
 fn an_rmdir_that_was_given_up_hides_no_later_loss(world: &World, _: &mut Random) {
-    let ([app, caller, _], pool, near) = (world.apps(), &world.pool, world.set_of("/"));
+    let ([app, caller, _], pool, near) = (world.apps(), &world.pool, world.set_of(""));
     let mut path = String::new();
     roll_back(world, 1 - near, || {
         path = world.create_in(1 - near, "/far", |it| app.mkdir(it).unwrap());

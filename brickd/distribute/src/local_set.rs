@@ -61,6 +61,11 @@ impl Distributor {
         mortar_sys::since_boot()
     }
 
+    /// Returns [`Self::now`] in milliseconds.
+    pub(crate) fn uptime_ms(&self) -> u64 {
+        self.now().as_millis() as u64
+    }
+
     /// Returns the local brick, for reading.
     pub(crate) fn store(&self) -> &dyn HealSource {
         &**self.replica.store()

@@ -20,7 +20,6 @@ use mortar_common::placement::SetIndex;
 use mortar_common::{Gfid, SessionId};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{self, SetAttrStep};
-use mortar_sys::now_ms;
 use tracing::debug;
 
 use self::intent::{Intent, Notice, Progress};
@@ -52,7 +51,7 @@ pub fn begin_if_due(set: &Distributor, kind: IntentKind) -> bool {
         IntentKind::Forward | IntentKind::UnlinkTarget if is_reclaiming => return false,
         IntentKind::Forward => {}
         IntentKind::PendingUnlink => {
-            if !set.sessions(|it| it.overdue_unlinks(now_ms()).is_empty()) {
+            if !set.sessions(|it| it.overdue_unlinks(set.uptime_ms()).is_empty()) {
                 set.recovery.request(kind);
             }
         }

@@ -177,7 +177,7 @@ impl<'a> Run<'a> {
         let has_grown =
             !root.is_precopied && !object.is_dir() && object.size > 4 * SMALL_FILE_BYTES;
         // The target would count the link until its deferred unlink.
-        let now_ms = self.set.now().as_millis() as u64;
+        let now_ms = self.set.uptime_ms();
         let has_lost_name = self
             .set
             .sessions(|it| it.pending_unlink_count(root.gfid, now_ms))

@@ -31,7 +31,6 @@ use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, FreeStep, Object, Op, Unlink};
 use mortar_proto::wire::LEVEL_MIGRATIONS;
-use mortar_sys::now_ms;
 use tracing::{debug, warn};
 
 use super::super::invalidation::{cancel_pending_unlink, load_pointer};
@@ -122,7 +121,7 @@ impl Intent {
             IntentKind::Generation => Ok(vec![Intent::Generation]),
             IntentKind::Pointer => needless_pointers(set),
             IntentKind::PendingUnlink => {
-                let overdue = set.sessions(|it| it.overdue_unlinks(now_ms()));
+                let overdue = set.sessions(|it| it.overdue_unlinks(set.uptime_ms()));
                 Ok(overdue.into_iter().map(Intent::PendingUnlink).collect())
             }
             IntentKind::UnlinkTarget => {
@@ -254,7 +253,7 @@ impl Notice {
             (RemoteChange::DeletePointer(_, unlink), errno) => {
                 match errno == 0 && result.objects.first().is_some_and(|it| it.nlink > 0) {
                     true => cancel_pending_unlink(set, unlink)?,
-                    false => set.sessions(|it| it.record_check_of(unlink, now_ms())),
+                    false => set.sessions(|it| it.record_check_of(unlink, set.uptime_ms())),
                 }
                 return Ok(Progress::Settled);
             }
@@ -411,7 +410,7 @@ fn advance_pending_unlink(set: &Distributor, unlink: &PendingUnlink) -> Progress
             change: RemoteChange::DeletePointer(id, unlink.clone()),
         }),
         None => {
-            set.sessions(|it| it.record_check_of(unlink, now_ms()));
+            set.sessions(|it| it.record_check_of(unlink, set.uptime_ms()));
             Progress::Settled
         }
     }

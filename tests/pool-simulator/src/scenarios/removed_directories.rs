@@ -106,9 +106,21 @@ fn an_rmdir_that_was_given_up_hides_no_later_loss(world: &World, _: &mut Random)
     pool.kill_and_restart(pool.primary_of(near));
     pool.wait_healed();
     sleep(Duration::from_secs(5));
-    pool.wait_for_text(
+    let report = pool.wait_for_text(
         pool.hosts[0],
         "volume check v",
         &format!("{path} - dangling"),
+    );
+    assert!(
+        report.contains("create a file of that name and remove that"),
+        "{report}"
+    );
+    let curer = App::new(&world.mount_other(""));
+    curer.store(&path, b"").unwrap();
+    curer.remove(&path).unwrap();
+    assert!(
+        !pool
+            .text_on(pool.hosts[0], "volume check v")
+            .contains(&path)
     );
 }

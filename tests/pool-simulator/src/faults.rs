@@ -236,12 +236,11 @@ pub fn wear_out(pool: &Pool, host: Host, lasts: Duration, mut random: Random) {
     sleep(Duration::from_secs(1));
     pool.wait_healed();
     for path in pool.stored_files() {
-        if path.starts_with(Disk(host).path()) && random.percent(50) {
-            bad_blocks::add(
-                host,
-                &path,
-                random.within(0..path.metadata().unwrap().len()),
-            );
+        if path.starts_with(Disk(host).path())
+            && random.percent(50)
+            && let Ok(size @ 1..) = path.metadata().map(|it| it.len())
+        {
+            bad_blocks::add(host, &path, random.within(0..size));
         }
     }
     sleep(lasts);

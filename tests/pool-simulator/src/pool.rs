@@ -300,9 +300,12 @@ impl Pool {
         let (mut dirs, mut files) = (self.brick_paths(), Vec::new());
         while let Some(dir) = dirs.pop() {
             for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
-                match entry.metadata().unwrap() {
-                    it if it.is_dir() && entry.file_name() != ".mortar" => dirs.push(entry.path()),
-                    it if it.is_file() && it.len() > 0 => files.push(entry.path()),
+                // A server may have removed the entry since it was listed.
+                match entry.metadata() {
+                    Ok(it) if it.is_dir() && entry.file_name() != ".mortar" => {
+                        dirs.push(entry.path())
+                    }
+                    Ok(it) if it.is_file() && it.len() > 0 => files.push(entry.path()),
                     _ => {}
                 }
             }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use brickd::daemon::{Config, Server};
 use clap::Parser;
+use mortar_common::name::POINTERS_DIR;
 use serde_json::Value;
 
 use crate::os::Host;
@@ -293,6 +294,16 @@ impl Pool {
                 .iter()
                 .map(|it| it.split_once(':').unwrap().1.into()),
         )
+    }
+
+    /// Returns the symlink in the first brick of `set` that is the directory entry of `path`.
+    pub fn pointer_in(&self, set: u32, path: &str) -> PathBuf {
+        let name = Path::new(path).file_name().unwrap();
+        std::fs::read_dir(self.replicas_of(set)[0].path.join(POINTERS_DIR))
+            .unwrap()
+            .map(|it| it.unwrap().path().join(name))
+            .find(|it| it.is_symlink())
+            .unwrap()
     }
 
     /// Returns the regular files of all bricks that have a name and are not empty.

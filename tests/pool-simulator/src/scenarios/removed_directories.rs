@@ -1,8 +1,12 @@
 //! An rmdir between replica sets removes the directory first, and then its entry. No fault leaves only the entry.
 
+use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
-use mortar_common::FsError;
+use mortar_common::placement::SetIndex;
+use mortar_common::pointer::HOME_XATTR;
+use mortar_common::{FsError, Pointer};
+use rustix::fs::XattrFlags;
 
 use super::restores::roll_back;
 use super::{Ending, SPREAD, assert_fails, scenarios};
@@ -19,6 +23,8 @@ scenarios! {
     a_power_loss_after_an_rmdir_leaves_no_dangling_entry { sets: 2, replicas: 1, parts: &[SPREAD], seeds: 2 }
     an_rmdir_without_room_for_a_snapshot_removes_nothing { sets: 2, replicas: 1, parts: &[SPREAD] }
     an_rmdir_that_was_given_up_hides_no_later_loss { sets: 2, replicas: 1, parts: &[SPREAD], ending: Ending::Damaged }
+    a_drain_waits_for_an_interrupted_rmdir { sets: 2, replicas: 1, parts: &[SPREAD], seeds: 4 }
+    an_interrupted_rmdir_ends_beside_its_directory { sets: 2, replicas: 1, parts: &[SPREAD] }
     a_refused_rmdir_is_not_completed_later { sets: 2, replicas: 1, parts: &[SPREAD] }
 }
 
@@ -37,19 +43,65 @@ fn wait_until_top_is_empty(world: &World) {
     });
 }
 
+/// Stops the server of the directory `path` once it has removed that. Then kills the caller, and runs `fault`.
+fn interrupt_rmdir(world: &World, caller: &App, path: &str, fault: impl FnOnce()) {
+    let server = world
+        .pool
+        .process(world.pool.primary_of(world.set_of(path)));
+    std::thread::scope(|scope| {
+        // The outcome is unknown to the caller.
+        scope.spawn(|| drop(caller.remove(path)));
+        let sprung = steps::wait_for(Step::DirectoryRemoval, 1, vec![server], PATIENCE);
+        assert!(matches!(sprung, Sprung::By(_)));
+        caller.kill();
+        fault();
+    });
+}
+
 fn an_interrupted_rmdir_leaves_no_dangling_entry(world: &World, _: &mut Random) {
     let ([app, ..], pool, path) = (world.apps(), &world.pool, far_directory(world));
     let [near, far] = [TOP, &path].map(|it| pool.primary_of(world.set_of(it)));
-    let server = pool.process(far);
-    std::thread::scope(|scope| {
-        // The outcome is unknown to the caller.
-        scope.spawn(|| drop(app.remove(&path)));
-        let sprung = steps::wait_for(Step::DirectoryRemoval, 1, vec![server], PATIENCE);
-        assert!(matches!(sprung, Sprung::By(_)));
-        app.kill();
+    interrupt_rmdir(world, &app, &path, || {
         pool.power_off(near);
-        server.resume();
+        pool.process(far).resume();
         pool.start(near);
+    });
+    wait_until_top_is_empty(world);
+}
+
+fn a_drain_waits_for_an_interrupted_rmdir(world: &World, random: &mut Random) {
+    let ([app, ..], pool, path) = (world.apps(), &world.pool, far_directory(world));
+    let (near, far) = (world.set_of(TOP), pool.primary_of(world.set_of(&path)));
+    let drain = format!("remove-brick v {}", pool.bricks_of(near));
+    pool.run(&format!("{drain} start"));
+    interrupt_rmdir(world, &app, &path, || {
+        // The mount gives the call up, and the migration of the parent begins.
+        sleep(random.millis(600..900));
+        pool.kill_and_restart(far);
+    });
+    pool.wait_for_text(
+        pool.hosts[0],
+        &format!("volume {drain} status"),
+        "completed",
+    );
+    wait_until_top_is_empty(world);
+}
+
+/// A migration can leave a pointer in the set of its own directory for a moment.
+fn an_interrupted_rmdir_ends_beside_its_directory(world: &World, _: &mut Random) {
+    let ([app, ..], pool, path) = (world.apps(), &world.pool, far_directory(world));
+    let (near, far) = (
+        world.set_of(TOP),
+        pool.process(pool.primary_of(world.set_of(&path))),
+    );
+    let (host, symlink) = (pool.primary_of(near), pool.pointer_in(near, &path));
+    let pointer = Pointer::from_text(std::fs::read_link(&symlink).unwrap().as_os_str().as_bytes());
+    let home = Pointer::home_xattr_value(SetIndex(near), &pointer.unwrap().remote_name);
+    interrupt_rmdir(world, &app, &path, || {
+        pool.while_killed(&[host], || {
+            far.resume();
+            rustix::fs::lsetxattr(&symlink, HOME_XATTR, &home, XattrFlags::empty()).unwrap();
+        });
     });
     wait_until_top_is_empty(world);
 }

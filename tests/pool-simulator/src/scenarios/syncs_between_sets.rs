@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use mortar_common::FsError;
-use mortar_common::name::POINTERS_DIR;
 
 use super::sessions::during;
 use super::synced_mounts::after_blackout;
@@ -286,16 +285,8 @@ fn an_fsync_of_a_new_directory_keeps_entries_from_before_a_restart(world: &World
 fn an_fsync_fails_while_the_entry_is_unreadable(world: &World, _: &mut Random) {
     let ([app, ..], near) = (world.apps(), world.set_of(TOP));
     let path = world.store_in(1 - near, "/top/file", b"data");
-    let (file, name) = (
-        app.open(&path, libc::O_RDONLY).unwrap(),
-        &path[TOP.len() + 1..],
-    );
-    let pointers = world.pool.replicas_of(near)[0].path.join(POINTERS_DIR);
-    let pointer = std::fs::read_dir(pointers)
-        .unwrap()
-        .map(|it| it.unwrap().path().join(name))
-        .find(|it| it.is_symlink())
-        .unwrap();
+    let file = app.open(&path, libc::O_RDONLY).unwrap();
+    let pointer = world.pool.pointer_in(near, &path);
     let synced = while_denied(&pointer, || {
         [app.fsync_dir(TOP).is_ok(), file.fsync().is_ok()]
     });

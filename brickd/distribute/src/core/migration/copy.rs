@@ -19,8 +19,8 @@ use mortar_proto::data::{
 };
 use prost::Message;
 
-use super::super::list_entries;
 use super::super::recovery::IntentKind;
+use super::super::{list_entries, remote_rmdir};
 use super::{Batch, REMOTE_TIMEOUT, Root, SkipReason, messages, record};
 use crate::Distributor;
 
@@ -276,8 +276,8 @@ impl<'a> Copier<'a> {
                 other => other?,
             };
             let id = found.gfid.unwrap_or_default();
-            if found.nlink > 1 {
-                // Removing the other link would later unlink the pointer's target.
+            // Removing the other link would later unlink the pointer's target. A copy would lack the mark.
+            if found.nlink > 1 || remote_rmdir::is_marked(&found) {
                 self.set.recovery.request(IntentKind::Pointer);
                 return Err(FsError::Again.into());
             }

@@ -327,18 +327,20 @@ fn needless_pointers(set: &Distributor) -> Result<Vec<Intent>, BrickError> {
             };
             if store.lookup(directory, &name).is_ok() {
                 found.push(Intent::HiddenPointer { directory, name });
-            } else if let Some(pointer) = pointer.as_ref().filter(|it| is_local(it)) {
-                let object = pointer.object;
+                continue;
+            }
+            if let Some(pointer) = pointer.clone().filter(is_marked) {
+                found.push(Intent::Rmdir {
+                    directory,
+                    name: name.clone(),
+                    pointer,
+                });
+            }
+            if let Some(Pointer { object, .. }) = pointer.filter(is_local) {
                 found.push(Intent::LocalPointer {
                     directory,
                     name,
                     object,
-                });
-            } else if let Some(pointer) = pointer.filter(is_marked) {
-                found.push(Intent::Rmdir {
-                    directory,
-                    name,
-                    pointer,
                 });
             }
         }

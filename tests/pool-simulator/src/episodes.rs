@@ -69,6 +69,8 @@ struct Episodes<'a> {
     /// That of the running episode.
     number: usize,
     began: Duration,
+    /// When an episode last began while no brick had a removed file left to free.
+    all_freed_at: Duration,
     /// Those of the previous episode.
     last_excuses: Excuses,
     faults: usize,
@@ -107,6 +109,7 @@ pub fn run(world: &World, theme: Theme, random: &mut Random) -> usize {
         random: random.fork(),
         number: 0,
         began: now(),
+        all_freed_at: now(),
         last_excuses: Excuses::default(),
         faults: 0,
         sets: world.plan.sets,
@@ -117,6 +120,9 @@ pub fn run(world: &World, theme: Theme, random: &mut Random) -> usize {
     episodes.tree.settle();
     for number in 0..theme.episodes() {
         (episodes.number, episodes.began) = (number, now());
+        if world.pool.orphans() == 0 {
+            episodes.all_freed_at = episodes.began;
+        }
         episodes.run_one();
     }
     episodes.tree.settle();

@@ -22,8 +22,10 @@ pub const OF_RETRANSMISSION: Duration = Duration::from_secs(2);
 pub const OF_HANDOVER: Duration = Duration::from_millis(2_500);
 /// Creates wait this long if the peer that runs `add-brick` fails.
 pub const OF_ABANDONED_EXPANSION: Duration = Duration::from_secs(10);
-/// The cutover of a migration takes some round trips for each of its objects, and for each file of their history.
-pub const ROUND_TRIPS_OF_CUTOVER: u32 = 1_000;
+/// The cutover of a migration takes some round trips for each of its objects.
+pub const ROUND_TRIPS_OF_CUTOVER: u32 = 250;
+/// With snapshots, it also takes some for each file of their history.
+pub const ROUND_TRIPS_OF_CUTOVER_WITH_HISTORY: u32 = 1_000;
 /// Before it fails, a change waits this long for space that is being freed.
 pub const OF_FULL_VOLUME: Duration = Duration::from_secs(10);
 /// A pause that has no bound.

@@ -43,9 +43,9 @@ impl Episodes<'_> {
         let states = &states[..states.len().min(last - first + 1)];
         if let Some(state) = states.iter().find(|it| it.image() == seen).cloned() {
             self.check_links(&name, &tree, &state);
-            let largest_file = self
-                .tree
-                .largest_file_since(self.began.saturating_sub(FREE_TIME_MAX));
+            // Each restart of a set postpones the freeing, and makes it forget which files the snapshot lacks.
+            let since = self.began.saturating_sub(FREE_TIME_MAX);
+            let largest_file = self.tree.largest_file_since(since.min(self.all_freed_at));
             let largest_file = largest_file.max(state.largest_file());
             return self.snapshots.push(Snapshot {
                 name,

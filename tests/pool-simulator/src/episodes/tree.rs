@@ -166,8 +166,12 @@ impl<'a> Tree<'a> {
                 FsError::NoSpace | FsError::Quota if excuses.lacks_space() => {
                     return Setback::NoSpace;
                 }
-                // The call has met an older tree.
+                // The call has met an older tree, in which a name may be of another type.
                 FsError::NotFound
+                | FsError::NotSupported
+                | FsError::NotPermitted
+                | FsError::Invalid
+                | FsError::Loop
                 | FsError::Exists
                 | FsError::NotEmpty
                 | FsError::NotDirectory

@@ -144,8 +144,12 @@ impl Tree<'_> {
         let mut limit = checker.pauses.limit(host, began) + self.world.pause_of_handovers(began);
         let plan = &self.world.plan;
         let migrations = [Task::Resize, Task::Rebalance].map(Part::Maintenance);
-        if plan.has(&Part::Snapshots) && migrations.iter().any(|it| plan.has(it)) {
-            limit += pauses::ROUND_TRIPS_OF_CUTOVER * network::round_trip();
+        if migrations.iter().any(|it| plan.has(it)) {
+            let round_trips = match plan.has(&Part::Snapshots) {
+                true => pauses::ROUND_TRIPS_OF_CUTOVER_WITH_HISTORY,
+                false => pauses::ROUND_TRIPS_OF_CUTOVER,
+            };
+            limit += round_trips * network::round_trip();
         }
         // A step has several calls, and each may wait for a lease.
         limit += u32::from(has_applied(Excuse::SilentClient)) * CALLS_PER_STEP * pauses::OF_LEASE;

@@ -25,6 +25,8 @@ const UNNAMED: &str = "/top/unnamed";
 const SIZES: [usize; 6] = [6, 6, MIB, MIB, 3 * MIB, 15 * MIB];
 /// What a snapshot may take for the tables of these files, and for the rest of the volume.
 const OVERHEAD: u64 = 300 << 10;
+/// What a crash may leave of a copy for a snapshot.
+const UNFINISHED_COPY: u64 = 8 << 20;
 /// With this much free space, a disk has used the part of its reserve that removals may take.
 const TOO_FULL_FOR_REMOVALS: u64 = 170 << 20;
 
@@ -126,9 +128,9 @@ impl LargeFiles {
     /// Removes the files and then the snapshots, while the volume is still full.
     pub fn conclude(mut self, world: &World, excuses: &Excuses) {
         let mut random = self.random;
-        // docs/snapshots.md: after a failover, a snapshot may keep a file that had no name.
+        // docs/snapshots.md: after a failover, a snapshot may keep a file that had no name, and an unfinished copy.
         let has_failed_over = excuses.has_pauses() || has_handed_over_since(self.began);
-        let surplus = u64::from(has_failed_over) * MIB as u64;
+        let surplus = u64::from(has_failed_over) * (MIB as u64 + UNFINISHED_COPY);
         let app = world.any_app(&mut random);
         eventually("the large files are removed", || {
             PATHS.iter().try_for_each(|path| match app.remove(path) {

@@ -9,6 +9,7 @@ use crate::world::World;
 
 const RUNAWAY: &str = "/top/runaway";
 const PROGRESS: &str = "/top/progress";
+/// For each other replica set on its disk. A round needs a margin in each set's share of the disk.
 const RUNAWAY_BYTES: usize = 40 << 20;
 /// With this much free space, a secondary has no room for a round.
 const FULL: u64 = 256 << 20;
@@ -49,7 +50,16 @@ fn fail_over(world: &World, far: &Pool) {
     let ([app, ..], near, cut) = (world.apps(), &world.pool, cut_link());
     let disks = Vec::from_iter(near.brick_hosts.iter().map(|it| Disk(*it)));
     println!("  a disaster");
-    app.store(RUNAWAY, &vec![1; RUNAWAY_BYTES]).unwrap();
+    let bricks = near.brick_paths();
+    let sets_on = |disk: &Disk| {
+        bricks
+            .iter()
+            .filter(|it| it.starts_with(disk.path()))
+            .count()
+    };
+    let others = disks.iter().map(sets_on).fold(2, usize::max) - 1;
+    app.store(RUNAWAY, &vec![1; RUNAWAY_BYTES * others])
+        .unwrap();
     let limited = near.replicas_of(world.set_of(RUNAWAY));
     limited.iter().for_each(|it| Disk(it.host).fill(FULL));
     far.geo("promote force");

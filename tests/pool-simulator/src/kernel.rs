@@ -44,6 +44,8 @@ pub struct Mount {
     /// The path of `root` in the volume. The paths of all system calls begin with it.
     directory: &'static str,
     connection: Arc<Connection>,
+    /// The number of system calls that are in their retry after ESTALE.
+    retried_calls: AtomicU64,
 }
 
 /// The kernel's side of `/dev/fuse`.
@@ -116,6 +118,7 @@ impl Mount {
                 root,
                 directory,
                 connection,
+                retried_calls: AtomicU64::new(0),
             }))
         })
     }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -241,9 +242,11 @@ impl Mount {
         let worker = std::mem::ManuallyDrop::new(self.client().state().worker.take());
         self.client().state().crashes += 1;
         network::close_sockets(process);
-        worker
+        // The kernel may not have read an ESTALE yet.
+        let is_expected = worker
             .as_ref()
-            .is_some_and(|it| it.1.retries().is_any_retrying())
+            .is_some_and(|it| it.1.retries().is_any_retrying());
+        is_expected || self.retried_calls.load(Ordering::Relaxed) > 0
     }
 
     /// Flushes the buffered writes, as a planned restart does first.

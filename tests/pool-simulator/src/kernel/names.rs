@@ -4,6 +4,7 @@ mod attributes;
 mod unnamed;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use fuse_client::cache::Attrs;
@@ -30,7 +31,12 @@ impl App {
         body: impl Fn(Walk) -> Result<T, FsError>,
     ) -> Result<T, Failed> {
         self.syscall(call, now(), || match body(Walk::Cached) {
-            Err(FsError::Stale) => body(Walk::Revalidate),
+            Err(FsError::Stale) => {
+                self.mount.retried_calls.fetch_add(1, Ordering::Relaxed);
+                let result = body(Walk::Revalidate);
+                self.mount.retried_calls.fetch_sub(1, Ordering::Relaxed);
+                result
+            }
             result => result,
         })
     }

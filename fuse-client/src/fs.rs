@@ -482,8 +482,7 @@ impl Fs {
     /// Sends one read-only operation to the replica set that stores its target. Returns its result,
     /// the reply payload and the send time. Fails if the request or the operation fails.
     fn read_op(&self, caller: Caller, op: op::Op) -> FsResult<(OpResult, Bytes, Instant)> {
-        let send = || self.send_ops(caller, vec![op], &[], Idempotency::Read);
-        let mut reply = self.retries.while_blocked(caller.pid, send)?;
+        let mut reply = self.send_ops(caller, vec![op], &[], Idempotency::Read)?;
         Ok((reply.take(0)?, reply.payload, reply.sent_at))
     }
 

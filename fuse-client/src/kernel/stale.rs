@@ -63,12 +63,16 @@ pub(super) struct StaleFilter<A> {
 
 impl<A> StaleFilter<A> {
     pub(super) fn new(inner: A, retries: &Arc<SyscallRetries>, request: &Request<'_>) -> Self {
+        let access = Access::of(&request.op);
+        if access != Access::Handle {
+            retries.begin_request(request.caller.pid);
+        }
         StaleFilter {
             inner,
             retries: Arc::clone(retries),
             thread: request.caller.pid,
             node: request.node,
-            access: Access::of(&request.op),
+            access,
             session_losses: retries.session_losses(),
         }
     }
@@ -110,6 +114,9 @@ impl<A: Responder> Responder for StaleFilter<A> {
             (_, Access::Handle | Access::Resolved) => {
                 self.retries.with(self.thread, |it, _| it.resolved())
             }
+        }
+        if self.access != Access::Handle {
+            self.retries.end_request(self.thread);
         }
         self.inner.complete(reply);
     }

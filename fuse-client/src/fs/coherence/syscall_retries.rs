@@ -1,7 +1,8 @@
 //! Recognizes the kernel's retry of a system call that has failed with ESTALE.
 //!
 //! On ESTALE the kernel resolves the whole path again, and retries once. A second ESTALE reaches the
-//! application. FUSE does not mark the retry, so it is inferred from the calling thread's requests.
+//! application. FUSE does not mark the retry, so it is inferred from the calling thread's requests. Only the
+//! time between those requests counts: each may wait for a recall, a sync or a failover.
 //!
 //! If another mount keeps replacing a file, the new file may be unlinked before the retry uses it. But
 //! the retry's lookup was part of the system call, so its result is valid. That lookup therefore holds
@@ -26,7 +27,7 @@ const RETRY_WINDOW: Duration = Duration::from_millis(500);
 /// Time within which the retry is expected to use the inode that it has looked up. It first needs
 /// the inode's lock. Each holder may wait for a recall, and so for another mount's kernel timeout.
 pub const USE_WINDOW: Duration = Duration::from_secs(3);
-/// How long a retry may wait for a lookup, as during a failover.
+/// A retry that has made no lookup for this long is forgotten.
 const LOOKUP_WAIT_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of tracked threads. The retry of any further thread is treated as a first attempt.
 const THREADS_MAX: usize = 1024;
@@ -61,6 +62,8 @@ pub struct Syscall {
     progress: Option<Progress>,
     /// The old location of a directory that a lookup has found moved, and when.
     moved_directory: Option<(DirLocation, Instant)>,
+    /// The arrival of the request that is being served. Time stands still from then on.
+    served_since: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -96,7 +99,8 @@ impl SyscallRetries {
     pub fn record<T>(&self, thread: u32, update: impl FnOnce(&mut Syscall, Instant) -> T) -> T {
         let (mut threads, now) = (self.threads.lock(), mortar_sys::now());
         let mut syscall = threads.remove(&thread).unwrap_or_default();
-        let result = update(&mut syscall, now);
+        let thread_time = syscall.served_since.unwrap_or(now);
+        let result = update(&mut syscall, thread_time);
         if !syscall.is_empty() {
             if threads.len() == THREADS_MAX {
                 threads.retain(|_, it| {
@@ -128,11 +132,11 @@ impl SyscallRetries {
 
     /// Returns whether the kernel may be retrying any system call. A successor would not recognize that.
     pub fn is_any_retrying(&self) -> bool {
-        self.threads
-            .lock()
-            .values()
-            .flat_map(|it| it.retries.iter().flatten())
-            .any(|it| it.last.elapsed() < RETRY_WINDOW)
+        self.threads.lock().values().any(|syscall| {
+            let now = syscall.served_since.unwrap_or_else(mortar_sys::now);
+            let mut retries = syscall.retries.iter().flatten();
+            retries.any(|it| now < it.last + RETRY_WINDOW)
+        })
     }
 
     /// Records that a request of `thread` fails with ESTALE.
@@ -150,13 +154,14 @@ impl SyscallRetries {
         self.with(thread, |it, now| it.take_retry_of(file, now))
     }
 
-    /// Runs the blocking `request`. Its duration does not count towards the time in which the retry of
-    /// `thread` is expected.
-    pub fn while_blocked<T>(&self, thread: u32, request: impl FnOnce() -> T) -> T {
-        let began = self.with(thread, |it, now| it.is_retrying(now).then_some(now));
-        let reply = request();
-        began.inspect(|began| self.with(thread, |it, now| it.skip_time(*began, now)));
-        reply
+    /// Records the arrival of a request of `thread` that may belong to a retry.
+    pub fn begin_request(&self, thread: u32) {
+        self.with(thread, |it, now| it.served_since = Some(now));
+    }
+
+    /// Records the reply to that request.
+    pub fn end_request(&self, thread: u32) {
+        self.with(thread, |it, _| it.skip_served_time(mortar_sys::now()));
     }
 }
 
@@ -196,9 +201,13 @@ impl Syscall {
             .is_some_and(|it| now < it.last + RETRY_WINDOW)
     }
 
-    fn skip_time(&mut self, began: Instant, now: Instant) {
-        if let Some(retry) = self.file_retry() {
-            retry.last = now.min(retry.last + (now - began));
+    fn skip_served_time(&mut self, now: Instant) {
+        let Some(began) = self.served_since.take() else {
+            return;
+        };
+        let retries = self.retries.iter_mut().flatten().map(|it| &mut it.last);
+        for time in retries.chain(self.moved_directory.as_mut().map(|it| &mut it.1)) {
+            *time += now - began;
         }
     }
 
@@ -324,8 +333,18 @@ mod tests {
         assert!(!retry(&[("a", Some(NEW))], began).take_retry_of(NEW, began + USE_WINDOW));
         let (mut slow_lookup, mut slow_check) = (retry(&[], began), retry(&[], began));
         slow_lookup.record_lookup((NodeId::ROOT, b"a"), Some(NEW), later);
-        slow_check.skip_time(began, later);
+        slow_check.served_since = Some(began);
+        slow_check.skip_served_time(later);
         assert!(slow_lookup.take_retry_of(NEW, later) && slow_check.take_retry_of(NEW, later));
+    }
+
+    #[test]
+    fn a_retried_rename_may_wait_before_it_is_sent() {
+        let retries = SyscallRetries::default();
+        retries.record_estale(1, Cause::ReplacedName);
+        retries.begin_request(1);
+        mortar_sys::sleep(RETRY_WINDOW);
+        assert!(retries.take_estale(1, Cause::ReplacedName));
     }
 
     #[test]

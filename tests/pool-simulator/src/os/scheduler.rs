@@ -23,6 +23,10 @@ const CLOCK_READ_TIME: Duration = Duration::from_nanos(100);
 const SWITCH_TIME: Duration = Duration::from_micros(2);
 /// The longest time for which a preempted thread gets no CPU.
 const DELAY_MAX_US: u64 = 20_000;
+/// How often [`maybe_slow_down`] has an effect, and how many locks it then delays by how much.
+const SLOW_PERCENT: u64 = 10;
+const SLOW_LOCKS: u32 = 30;
+const SLOW_DELAY: Duration = Duration::from_millis(1);
 /// Above every real process id, so that `/proc` shows no simulated process.
 pub const FIRST_PID: u32 = 5_000_000;
 
@@ -97,6 +101,7 @@ static SCHEDULER: Mutex<Scheduler> = Mutex::new(Scheduler {
 thread_local! {
     static CURRENT: Cell<Option<Thread>> = const { Cell::new(None) };
     static LOCKS_LEFT: Cell<Option<u64>> = const { Cell::new(None) };
+    static SLOW_LOCKS_LEFT: Cell<u32> = const { Cell::new(0) };
     static HAS_STOPPED_ITSELF: Cell<bool> = const { Cell::new(false) };
     static IS_OBSERVING: Cell<bool> = const { Cell::new(false) };
 }
@@ -267,6 +272,10 @@ pub fn preempt() {
         Process::current().stop();
         yield_now();
     }
+    if let Some(left) = SLOW_LOCKS_LEFT.get().checked_sub(1) {
+        SLOW_LOCKS_LEFT.set(left);
+        return sleep(SLOW_DELAY);
+    }
     let mut scheduler = lock();
     let draw = scheduler.random.within(0..1_000_000);
     if draw < scheduler.delays_per_million {
@@ -276,6 +285,13 @@ pub fn preempt() {
     } else if draw % 1_000 < scheduler.switches_per_mille {
         drop(scheduler);
         yield_now();
+    }
+}
+
+/// Now and then slows the calling thread down for its next locks, so that others overtake it.
+pub fn maybe_slow_down() {
+    if lock().random.percent(SLOW_PERCENT) {
+        SLOW_LOCKS_LEFT.set(SLOW_LOCKS);
     }
 }
 

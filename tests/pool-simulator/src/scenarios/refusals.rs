@@ -39,6 +39,7 @@ scenarios! {
     a_large_directory_is_not_delegated { parts: BUFFERING, mount_options: FULL }
     a_primary_that_leaves_names_the_file_and_the_errno {}
     a_heal_that_a_disk_refuses_names_the_errno {}
+    a_sync_does_not_confirm_a_refused_repair { seeds: 3 }
     a_refused_xattr_is_undone { replicas: 3 }
     a_used_up_quota_of_a_disk_is_an_errno {}
     a_refused_orphan_keeps_its_name {}
@@ -383,6 +384,19 @@ fn a_heal_that_a_disk_refuses_names_the_errno(world: &World, _: &mut Random) {
     let report = world.pool.wait_for_text(backup.0, "doctor", &cause);
     assert!(report.contains("the attributes of that file"), "{report}");
     backup.refuse(None);
+}
+
+/// In some rounds, the confirmation of the sync overtakes the refusal.
+fn a_sync_does_not_confirm_a_refused_repair(world: &World, _: &mut Random) {
+    let ([app, ..], backup) = (world.apps(), Disk(hosts_of(world, 0)[1]));
+    for round in 0..30 {
+        backup.refuse(Some(Refusal::Immutable));
+        app.store(&format!("/top/{round}"), b"data").unwrap();
+        sleep(Duration::from_secs(1));
+        backup.refuse(None);
+        world.pool.wait_healed();
+        world.pool.wait_for_equal_names(world.plan.replicas);
+    }
 }
 
 /// An overwrite cannot be undone.

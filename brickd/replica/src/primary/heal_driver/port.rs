@@ -94,7 +94,7 @@ impl DriverPort {
     }
 
     fn check_running(&self) -> Result<Arc<Replica>, TargetLost> {
-        if self.stopped() || self.run.failed.load(Ordering::Relaxed) {
+        if self.stopped() {
             Err(TargetLost)
         } else {
             self.replica()
@@ -124,6 +124,13 @@ impl DriverPort {
             drop(replica.heal_driver.progressed.wait_timeout(synced, POLL));
         }
         Err(TargetLost)
+    }
+
+    /// Blocks until the heal target has answered all changes up to `number`. Fails if it has rejected a repair.
+    fn wait_until_applied(&self, number: u64) -> Result<(), TargetLost> {
+        self.wait_for(|_, unacked| unacked.keys().next().is_none_or(|first| *first > number))?;
+        // A rejection fails the run before its change counts as answered.
+        self.check_running().map(drop)
     }
 
     /// Sleeps to give client I/O priority if this heal is migrating data to a new brick. Sleeps
@@ -291,9 +298,7 @@ impl HealPort for DriverPort {
         meanwhile: &mut dyn FnMut(),
     ) -> Result<Vec<data::Result>, TargetLost> {
         // The reply must reflect all changes sent so far.
-        let sent = self.last_sent.load(Ordering::Relaxed);
-        self.wait_for(|_, unacked| unacked.keys().next().is_none_or(|first| *first > sent))?;
-        self.check_running()?;
+        self.wait_until_applied(self.last_sent.load(Ordering::Relaxed))?;
         Ok(self.client.query_during(ops, meanwhile)?.0)
     }
 
@@ -301,7 +306,9 @@ impl HealPort for DriverPort {
         // The sync step is numbered after every change sent so far.
         let number = self.send(Step::Sync(SyncStep {}), Vec::new())?;
         debug!(copy = %self.target, up_to, number, "heal: asked the target replica to flush the healed data to disk");
-        self.wait_for(|synced, _| synced >= number)
+        self.wait_for(|synced, _| synced >= number)?;
+        // The sync also succeeds after a rejected repair, and its ack can overtake the rejection.
+        self.wait_until_applied(number)
     }
 
     fn report_unreadable(&self, gfid: Gfid, range: Range<u64>) {
@@ -337,7 +344,7 @@ impl HealPort for DriverPort {
     }
 
     fn stopped(&self) -> bool {
-        self.run.stopped.load(Ordering::Relaxed)
+        self.run.stopped.load(Ordering::Relaxed) || self.run.failed.load(Ordering::Relaxed)
     }
 
     fn report_caught_up(&self) {

@@ -205,6 +205,7 @@ fn run(call: &Call) -> Result<usize, Errno> {
     let outcome = run_or_fail(call);
     if call.effect == Effect::Change && std::mem::take(&mut lock().vfs.has_refused) {
         steps::record(Step::Refusal);
+        scheduler::maybe_slow_down();
     }
     if steps::is_counting(Step::Replacement) && replacements::syncs_new_state(call, &lock().vfs) {
         steps::record(Step::Replacement);

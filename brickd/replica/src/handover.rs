@@ -12,7 +12,7 @@ use super::Replica;
 
 impl Replica {
     /// Hands the primary role to the backup `to` in the background, if all bricks have been in sync
-    /// for `stable`. Does nothing during a scrub, which would have to start over.
+    /// for `stable`. Does nothing during a scrub, which would have to start over, or while a refusal is undecided.
     pub fn hand_over(self: &Arc<Self>, to: BrickId, stable: Duration) {
         let stable_ms = stable.as_millis() as u64;
         let may_hand_over = self.lock_core().may_hand_over(to, stable_ms, now_ms());
@@ -32,7 +32,11 @@ impl Replica {
                     brick, "handing the primary role to the preferred brick"
                 );
                 mortar_sys::simulation::Incident::Handover.report();
-                replica.event(|core, now| core.hand_over(to, stable_ms, now));
+                // Under the core's lock, each refusal is either known or still in flight.
+                replica.event(|core, now| match replica.refusals.is_empty() {
+                    true => core.hand_over(to, stable_ms, now),
+                    false => Vec::new(),
+                });
             }
         });
     }

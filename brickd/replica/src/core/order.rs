@@ -140,6 +140,8 @@ impl Core {
         };
         pending.declined_by.push(from);
         pending.split = pending.split.max(split);
+        // Only this primary can decide the refusal. A handover with changes in flight is not proposed yet.
+        self.handover = None;
         match from == self.me {
             true => self.on_applied(number, now_ms),
             false => self.on_ack(from, number, ChangeAck::Applied, now_ms),

@@ -110,6 +110,21 @@ fn replica_with_failed_disk_is_evicted_before_the_reply() {
     assert_eq!(a.core.may_read(a.now), Ok(()));
 }
 
+#[test]
+fn declined_change_cancels_a_handover() {
+    let mut a = Harness::primary(2, VotingMode::Quorum);
+    let number = order(&mut a);
+    a.core.hand_over(B, 0, a.now);
+    assert_eq!(
+        a.core.order(WaitFor::Everyone, a.now),
+        Err(NotServing::Wait)
+    );
+    a.core.on_declined(B, number, SplitOutcome::Undo, a.now);
+    assert_eq!(proposal(&a.core.on_applied(number, a.now)), None);
+    // The revocation can be ordered.
+    order(&mut a);
+}
+
 // ------------------------------------------------------------ eviction of backups
 
 #[test]

@@ -97,7 +97,7 @@ impl Refusal {
 }
 
 impl Refusals {
-    fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         !self.has_undecided.load(Ordering::Acquire)
     }
 

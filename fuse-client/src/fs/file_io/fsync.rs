@@ -15,6 +15,23 @@ use crate::cache::NodeId;
 use crate::fs::distribution::homes::probe;
 use crate::fs::{Fs, FsResult, InFlight};
 
+/// What a successful sync has found.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Synced {
+    Whole,
+    /// Earlier changes may have been lost.
+    AfterLoss,
+}
+
+impl Synced {
+    fn into_result(self) -> FsResult<()> {
+        match self {
+            Synced::Whole => Ok(()),
+            Synced::AfterLoss => Err(FsError::Io),
+        }
+    }
+}
+
 impl Fs {
     /// Flushes an open file to stable storage on every in-sync replica. Fails once with EIO if
     /// unsynced data may have been lost.
@@ -45,13 +62,18 @@ impl Fs {
         self.check_losses(caller, dir.gfid, &dir.record, began)
     }
 
-    /// Syncs `node` without a handle, for a request that began at `since`. Fails once with EIO if its unsynced
-    /// changes may have been lost.
-    pub fn sync_node(&self, caller: Caller, node: NodeId, since: Instant) -> FsResult<()> {
-        self.sync_object(caller, self.inodes.gfid(node)?, since)
+    /// Syncs `nodes` without a handle, for a request that began at `since`. Fails once with EIO if the unsynced
+    /// changes of any may have been lost.
+    pub fn sync_nodes(&self, caller: Caller, nodes: &[NodeId], since: Instant) -> FsResult<()> {
+        let mut outcome = Synced::Whole;
+        // A loss does not end the loop. A later request would report it again for the other nodes.
+        for node in nodes {
+            outcome = outcome.max(self.sync_object(caller, self.inodes.gfid(*node)?, since)?);
+        }
+        outcome.into_result()
     }
 
-    /// Like [`Fs::sync_node`], for the object that is about to be renamed from `name` in `parent`.
+    /// Like [`Fs::sync_nodes`], for the object that is about to be renamed from `name` in `parent`.
     pub fn sync_entry(
         &self,
         caller: Caller,
@@ -61,7 +83,7 @@ impl Fs {
         let parent = self.inodes.gfid(parent)?;
         let cached = self.names.lock().gfid(parent, name);
         match cached.map_or_else(|| self.lookup_gfid(caller, parent, name), Ok) {
-            Ok(gfid) => self.sync_object(caller, gfid, since),
+            Ok(gfid) => self.sync_object(caller, gfid, since)?.into_result(),
             // The rename reports that.
             Err(FsError::NotFound | FsError::Stale) => Ok(()),
             Err(error) => Err(error),
@@ -78,7 +100,7 @@ impl Fs {
         self.queue_dentry_invalidation((parent, name));
     }
 
-    fn sync_object(&self, caller: Caller, gfid: Gfid, since: Instant) -> FsResult<()> {
+    fn sync_object(&self, caller: Caller, gfid: Gfid, since: Instant) -> FsResult<Synced> {
         // A full sync of a symlink or a special file would flush the whole disk.
         let attrs = self.inodes.last_attrs(self.inodes.node(gfid));
         let is_special =
@@ -92,7 +114,11 @@ impl Fs {
             Err(error) => return Err(error),
         };
         self.settle_unsynced(caller, gfid, began, || is_lost = true)?;
-        (!is_lost).then_some(()).ok_or(FsError::Io)
+        Ok(if is_lost {
+            Synced::AfterLoss
+        } else {
+            Synced::Whole
+        })
     }
 
     /// Fails with EIO if the handle of `tracker` has a loss to report. A sync of its object `gfid`, which

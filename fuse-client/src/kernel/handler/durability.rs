@@ -121,10 +121,7 @@ impl Handler {
         let mut changed = Vec::from_iter(referenced_by(&reply));
         changed.extend(names.iter().map(|it| it.0).chain([node]));
         changed.dedup();
-        let synced = changed
-            .into_iter()
-            .try_for_each(|it| self.fs.sync_node(caller, it, began));
-        let Err(error) = synced else {
+        let Err(error) = self.fs.sync_nodes(caller, &changed, began) else {
             return aged(reply, ready_at);
         };
         if let Reply::Created { handle, .. } = reply {
@@ -148,7 +145,7 @@ impl Handler {
             return Ok(());
         }
         if let Operation::Link { of, .. } = *op {
-            self.fs.sync_node(caller, of, began)?;
+            self.fs.sync_nodes(caller, &[of], began)?;
         }
         if let Operation::Rename {
             name,
@@ -197,7 +194,7 @@ impl Handler {
 
     fn sync_content(&self, caller: Caller, node: NodeId) -> FsResult<()> {
         match self.durability {
-            Durability::All => self.fs.sync_node(caller, node, mortar_sys::now()),
+            Durability::All => self.fs.sync_nodes(caller, &[node], mortar_sys::now()),
             Durability::Names | Durability::OnRequest => Ok(()),
         }
     }

@@ -7,6 +7,7 @@ use mortar_common::FsError;
 use super::{SPREAD, assert_fails, scenarios};
 use crate::faults::black_out;
 use crate::kernel::{App, Failed};
+use crate::os::scheduler::sleep;
 use crate::random::Random;
 use crate::world::{TOP, World};
 
@@ -17,6 +18,7 @@ scenarios! {
     attributes_are_durable_with_sync { mount_options: "sync" }
     a_replayed_rename_is_durable { mount_options: "dirsync" }
     a_file_that_has_lost_data_is_not_published { mount_options: "dirsync" }
+    a_lost_rename_fails_only_itself { mount_options: "dirsync", seeds: 2 }
 }
 
 /// Cuts the power of all hosts. Returns an application on a new mount, which has cached nothing.
@@ -87,7 +89,7 @@ fn a_replayed_rename_is_durable(world: &World, _: &mut Random) {
     std::thread::scope(|scope| {
         let renamed = scope.spawn(|| app.rename("/top/part", "/top/file"));
         while !brick.join("top/file").exists() {
-            crate::os::scheduler::sleep(Duration::from_micros(10));
+            sleep(Duration::from_micros(10));
         }
         assert!(!renamed.is_finished());
         app.mount.kill_client();
@@ -110,4 +112,29 @@ fn a_file_that_has_lost_data_is_not_published(world: &World, _: &mut Random) {
     assert_fails(app.rename("/top/part", "/top/file"), FsError::Io);
     assert_fails(app.link("/top/other", "/top/link"), FsError::Io);
     assert_eq!(reader.load("/top/file").unwrap(), b"/top/file");
+}
+
+/// The blackout moves through the time between the rename and its last sync.
+fn a_lost_rename_fails_only_itself(world: &World, _: &mut Random) {
+    let ([app, ..], mut losses) = (world.apps(), 0);
+    let brick = world.pool.replicas_of(0).remove(0).path;
+    app.mkdir("/top/from").and(app.mkdir("/top/to")).unwrap();
+    for step in 0..6 {
+        let [from, to] = ["from", "to"].map(|it| format!("/top/{it}/{step}"));
+        app.store(&from, b"").unwrap();
+        std::thread::scope(|scope| {
+            let renamed = scope.spawn(|| app.rename(&from, &to));
+            while !brick.join(&to[1..]).exists() {
+                sleep(Duration::from_micros(10));
+            }
+            sleep(Duration::from_micros(200) * step);
+            black_out(&world.pool, Duration::ZERO);
+            losses += usize::from(renamed.join().unwrap().is_err());
+        });
+        world.pool.wait_healed();
+        for directory in [from, to] {
+            app.mkdir(&format!("{directory}-later")).unwrap();
+        }
+    }
+    assert!(losses > 0);
 }

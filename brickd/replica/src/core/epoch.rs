@@ -251,7 +251,10 @@ impl Core {
             .into_iter()
             .chain(proposal.unregistered_ancestors.iter().map(epoch_ref));
         let history = extended(&self.history, before.chain([self.epoch_ref()]));
-        self.record_lost_epochs(&history, proposal.chosen_by);
+        // A replica that yields is healed before it serves, and so lacks only what its successor lacks.
+        if proposal.next.primary == self.me.0 {
+            self.record_lost_epochs(&history, proposal.chosen_by);
+        }
         let storing = StoringEpoch {
             epoch: proposal.next,
             history,

@@ -373,6 +373,22 @@ fn forced_start_does_not_fence_a_disk_that_lacks_the_abandoned_epoch() {
 }
 
 #[test]
+fn replica_that_yields_reports_no_lost_changes_later() {
+    let mut a = restarted_from_before_an_eviction(2);
+    let state = CopyState {
+        brick: 2,
+        incarnation: 902,
+        epoch: Some(FIRST),
+        takeover_rank: 71,
+        ..CopyState::default()
+    };
+    let commands = a.core.on_partner_state(state, a.now);
+    let (next, _) = a.commit(&commands);
+    assert_eq!(members(&next), [2]);
+    assert!(!a.core.lost_epochs().contains(&FIRST));
+}
+
+#[test]
 fn disk_that_has_yielded_before_another_restart_is_not_fenced() {
     let forced = epoch(3, 3, &[2], 2);
     let yielded = crate::core::yielded_epoch(&epoch(2, 2, &[1], 1), forced.in_sync[0]);

@@ -23,7 +23,7 @@ pub mod pending_links;
 pub mod quarantine;
 pub(crate) mod reconcile;
 pub mod recovery;
-mod remote_rmdir;
+pub mod remote_rmdir;
 pub mod root_aliases;
 pub mod selection;
 mod versions_dir;

@@ -39,6 +39,7 @@ use self::alias_schedule::AliasSchedule;
 use self::core::generation::{self, Generation};
 use self::core::pending_links::PendingLinks;
 use self::core::recovery::{self, IntentKind, Schedule};
+use self::core::remote_rmdir::CompletedRmdirs;
 use self::layout::CurrentLayout;
 use self::placement_hints::PlacementHints;
 use self::quarantine::Quarantine;
@@ -62,6 +63,7 @@ pub struct Distributor {
     object_locks: ConflictScheduler,
     migrations: Migrations,
     pending_links: PendingLinks,
+    completed_rmdirs: CompletedRmdirs,
     generation: Generation,
     recovery: Schedule,
     placement_hints: PlacementHints,
@@ -88,6 +90,7 @@ impl Distributor {
             object_locks: ConflictScheduler::default(),
             migrations: Migrations::default(),
             pending_links: PendingLinks::default(),
+            completed_rmdirs: CompletedRmdirs::default(),
             generation: Generation::default(),
             recovery: Schedule::default(),
             placement_hints: PlacementHints::default(),

@@ -72,6 +72,12 @@ pub fn execute(
     } else {
         resolve_and_apply(set, layout, operation)
     };
+    if executed
+        .as_ref()
+        .is_ok_and(|it| set.completed_rmdirs.claim(operation, it.result.errno))
+    {
+        return Ok(Executed::unconfirmed(Default::default()));
+    }
     if is_exchange {
         set.recovery.request(IntentKind::Pointer);
     }

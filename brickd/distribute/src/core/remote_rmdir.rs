@@ -4,13 +4,16 @@
 //! marked, so that recovery can tell an interrupted rmdir from a directory that the other set has lost. The mark is
 //! the pointer's mtime, which no client sees and no older release reads.
 
+use std::collections::VecDeque;
+
 use brickd_namespace::plan::{RemoteRequest, RemoteResult};
-use brickd_replica::NotServed;
+use brickd_replica::{NotServed, Operation};
 use bytes::Bytes;
 use mortar_common::{FsError, Gfid, Pointer, pointer};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{Object, RmDir, SetAttrStep, Time};
+use mortar_sys::Mutex;
 
 use super::extended_sync::is_gone;
 use super::operation::{ask_other_set, execute_internal, sync_pointer};
@@ -22,6 +25,49 @@ use crate::Distributor;
 const MARKED: Time = Time { secs: 1, nanos: 0 };
 /// The mtime of a pointer whose directory has outlived an rmdir.
 const UNMARKED: Time = Time { secs: 2, nanos: 0 };
+
+/// Maximum number of completed rmdirs that wait for their client's retry.
+const COMPLETED_MAX: usize = 1_024;
+
+/// The rmdirs that recovery has completed, oldest first. Their clients may still retry them, and must not get ENOENT.
+#[derive(Default)]
+pub struct CompletedRmdirs(Mutex<VecDeque<Completed>>);
+
+struct Completed {
+    directory: Gfid,
+    /// The session, slot and sequence number of the one request for which the rmdir has succeeded.
+    claimed_by: Option<(u64, u32, u64)>,
+}
+
+impl CompletedRmdirs {
+    fn insert(&self, directory: Gfid) {
+        let mut all = self.0.lock();
+        if all.len() == COMPLETED_MAX {
+            all.pop_front();
+        }
+        all.push_back(Completed {
+            directory,
+            claimed_by: None,
+        });
+    }
+
+    fn remove(&self, directory: Gfid) {
+        self.0.lock().retain(|it| it.directory != directory);
+    }
+
+    /// Returns whether `operation`, which has failed with `errno`, is the first rmdir of a directory whose entry recovery has removed.
+    pub(super) fn claim(&self, operation: &Operation<'_>, errno: i32) -> bool {
+        let (Some(OpKind::Rmdir(rmdir)), request) = (&operation.op.op, operation.request) else {
+            return false;
+        };
+        if request.for_set || !matches!(errno, libc::ENOENT | libc::ESTALE) {
+            return false;
+        }
+        let (mut all, id) = (self.0.lock(), (request.session, request.slot, request.seq));
+        let found = all.iter_mut().find(|it| Some(it.directory) == rmdir.gfid);
+        found.is_some_and(|it| *it.claimed_by.get_or_insert(id) == id)
+    }
+}
 
 /// Marks `pointer`, and calls `remove`, which asks the other set to remove its directory.
 pub(super) fn with_intent(
@@ -78,7 +124,12 @@ pub(super) fn complete(
         name: name.clone(),
         gfid: Some(pointer.object),
     };
-    execute_internal(set, &op(OpKind::Rmdir(rmdir)))
+    set.completed_rmdirs.insert(pointer.object);
+    let removal = execute_internal(set, &op(OpKind::Rmdir(rmdir)));
+    if matches!(removal, Ok(Err(_))) {
+        set.completed_rmdirs.remove(pointer.object);
+    }
+    removal
 }
 
 fn find(set: &Distributor, pointer: &Pointer) -> Result<RemoteResult, NotServed> {

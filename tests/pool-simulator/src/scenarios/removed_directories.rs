@@ -25,6 +25,7 @@ scenarios! {
     an_rmdir_that_was_given_up_hides_no_later_loss { sets: 2, replicas: 1, parts: &[SPREAD], ending: Ending::Damaged }
     a_drain_waits_for_an_interrupted_rmdir { sets: 2, replicas: 1, parts: &[SPREAD], seeds: 4 }
     an_interrupted_rmdir_ends_beside_its_directory { sets: 2, replicas: 1, parts: &[SPREAD] }
+    an_rmdir_that_recovery_completes_succeeds { sets: 2, parts: &[SPREAD], seeds: 3 }
     a_refused_rmdir_is_not_completed_later { sets: 2, replicas: 1, parts: &[SPREAD] }
 }
 
@@ -67,6 +68,24 @@ fn an_interrupted_rmdir_leaves_no_dangling_entry(world: &World, _: &mut Random) 
         pool.start(near);
     });
     wait_until_top_is_empty(world);
+}
+
+/// The new primary removes the entry before the client retransmits its request.
+fn an_rmdir_that_recovery_completes_succeeds(world: &World, _: &mut Random) {
+    let ([app, ..], pool, path) = (world.apps(), &world.pool, far_directory(world));
+    let [near, far] = [TOP, &path].map(|it| pool.primary_of(world.set_of(it)));
+    std::thread::scope(|scope| {
+        let removed = scope.spawn(|| app.remove(&path));
+        let sprung = steps::wait_for(Step::DirectoryRemoval, 1, vec![pool.process(far)], PATIENCE);
+        assert!(matches!(sprung, Sprung::By(_)));
+        app.mount.freeze();
+        pool.while_killed(&[near], || {
+            pool.process(far).resume();
+            wait_until_top_is_empty(world);
+            app.mount.thaw();
+            removed.join().unwrap().unwrap();
+        });
+    });
 }
 
 fn a_drain_waits_for_an_interrupted_rmdir(world: &World, random: &mut Random) {

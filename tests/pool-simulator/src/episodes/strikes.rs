@@ -163,10 +163,14 @@ impl Strike {
         }
     }
 
-    pub fn hits_several_servers(self) -> bool {
+    /// Returns whether other replicas than the victim's may be out of sync afterwards. After a partition, either side may be.
+    pub fn may_cost_other_replicas(self) -> bool {
         matches!(
             self,
-            Strike::KillAll
+            Strike::Isolate
+                | Strike::CutFromPeers
+                | Strike::CutThenKill
+                | Strike::KillAll
                 | Strike::Blackout
                 | Strike::BlackoutOfOthers
                 | Strike::KillThenBlackout

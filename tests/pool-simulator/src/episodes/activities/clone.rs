@@ -34,6 +34,8 @@ pub fn run(world: &World, (episode, expected): (usize, &Image), mut random: Rand
     )
     .unwrap();
     if !fits {
+        // The file of an earlier episode must not make room afterwards.
+        sleep(Duration::from_secs(3));
         disks.iter().for_each(|it| it.fill(TOO_FULL));
         // The primaries learn of it.
         sleep(Duration::from_secs(1));

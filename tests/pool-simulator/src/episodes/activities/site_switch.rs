@@ -83,7 +83,11 @@ fn fail_over(world: &World, far: &Pool) {
         println!("  cure: {stall}");
         let kept = near.mortar("snapshot list v").unwrap();
         near.geo("promote force");
-        eventually("the file is removed", || app.remove(RUNAWAY));
+        eventually("the file is removed", || match app.remove(RUNAWAY) {
+            // A later round has succeeded in the meantime.
+            Err(_) if app.stat(PROGRESS).is_ok() && app.stat(RUNAWAY).is_err() => Ok(()),
+            removed => removed,
+        });
         near.geo("demote");
         for name in kept.lines().filter(|it| it.starts_with("before-demote-")) {
             near.run_on(near.hosts[0], &format!("snapshot delete {name}"));

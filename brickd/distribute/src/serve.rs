@@ -143,6 +143,11 @@ impl Distributor {
                 .drain_mounts()
                 .map(|()| Executed::unconfirmed(data::Result::default()));
         }
+        if let Err(postponed) = self.replica.check_lock_grace(operation)
+            && self.layout.get().is_some()
+        {
+            return Err(postponed);
+        }
         if self.is_write_protected(operation) {
             return Ok(Executed::unconfirmed(plan::error_reply(FsError::ReadOnly)));
         }

@@ -51,6 +51,7 @@ use self::core::{Awaited, Core, DeathCause, Pairing, RegistryView, Role, Timing}
 use self::heal_tracker::HealTracker;
 use self::primary::conflict_scheduler::ConflictScheduler;
 use self::primary::heal_driver::HealDriver;
+use self::primary::lock_grace::LockGrace;
 use self::primary::pending::Pending;
 use self::primary::recover::Tail;
 use self::primary::refusals::Refusals;
@@ -103,6 +104,7 @@ pub struct Replica {
     /// Signalled after every event that may unblock a waiting request.
     core_changed: Signal,
     session_state: Mutex<SessionTable>,
+    lock_grace: LockGrace,
     scheduler: ConflictScheduler,
     pending: Pending,
     streams: Streams,
@@ -178,6 +180,7 @@ impl Replica {
             role_state: Mutex::new(RoleState::new(core)),
             core_changed: Signal::default(),
             session_state: Mutex::default(),
+            lock_grace: LockGrace::at_start(&stored, setting.timing.session_timeout_ms),
             scheduler: ConflictScheduler::default(),
             pending: Pending::default(),
             streams: Streams::default(),

@@ -25,6 +25,7 @@ pub mod conflict_scheduler;
 pub(crate) mod heal_driver;
 pub(crate) mod history;
 pub(crate) mod leases;
+pub(crate) mod lock_grace;
 pub(crate) mod order;
 pub(crate) mod pending;
 

@@ -164,6 +164,9 @@ impl<'a> Episodes<'a> {
             may_evict || evictions() == evictions_before,
             "a healthy replica was evicted"
         );
+        if excuses.has_restarted_all() && self.sets > 1 {
+            excuses.pauses.allow(&CLIENTS, pauses::OF_LOCK_GRACE);
+        }
         if excuses.losses().includes_unsynced {
             drop(world.checker.excuse(Excuse::UnsyncedLoss));
         }
@@ -411,6 +414,6 @@ impl Striker<'_> {
         strike.run(self.world, &victim, self.excuses, random);
         let earlier = self.degraded.replace(host);
         self.may_lack_replicas |=
-            strike.hits_several_servers() || earlier.is_some_and(|it| it != host);
+            strike.may_cost_other_replicas() || earlier.is_some_and(|it| it != host);
     }
 }

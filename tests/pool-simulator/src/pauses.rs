@@ -28,6 +28,8 @@ pub const ROUND_TRIPS_OF_CUTOVER: u32 = 250;
 pub const ROUND_TRIPS_OF_CUTOVER_WITH_HISTORY: u32 = 1_000;
 /// Before it fails, a change waits this long for space that is being freed.
 pub const OF_FULL_VOLUME: Duration = Duration::from_secs(10);
+/// With several replica sets, new locks wait this long after all replicas of their set have restarted.
+pub const OF_LOCK_GRACE: Duration = Duration::from_secs(8);
 /// A pause that has no bound.
 pub const UNBOUNDED: Duration = Duration::from_secs(3_600);
 

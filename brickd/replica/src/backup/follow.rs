@@ -262,6 +262,7 @@ impl Replica {
         self.heal_tracker.import_sync_points(&ordered.synced);
         if ordered.table_begins {
             self.lock_session_state().clear();
+            self.lock_grace.adopt(ordered.lock_grace_ms);
         }
         if !ordered.table.is_empty() || !ordered.sessions.is_empty() {
             let mut session_state = self.lock_session_state();

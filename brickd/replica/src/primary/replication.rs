@@ -522,7 +522,10 @@ impl Replica {
         let (results, sessions) = self.lock_session_state().export();
         let pointers = self.lock_session_state().export_pointers(now_ms());
         if let Some(stream) = streams.get_mut(&to) {
-            let parts = state_transfer::split_into_parts(results, sessions, pointers);
+            let mut parts = state_transfer::split_into_parts(results, sessions, pointers);
+            if let Some(first) = parts.first_mut() {
+                first.lock_grace_ms = self.lock_grace.left_ms();
+            }
             stream.send_session_state(to, &parts);
             stream.joined = true;
         }

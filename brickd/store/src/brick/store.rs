@@ -200,6 +200,8 @@ pub struct StoredState {
     /// The brick was copied file by file and has not been in sync since. Such a copy may not be a
     /// point-in-time image, so it needs a full comparison, and an original is preferred as primary.
     pub copied: bool,
+    /// The replica was stopped cleanly while nobody held a file lock, and has entered no epoch since.
+    pub stopped_without_locks: bool,
     /// The highest change number applied here, excluding heals. The brick maintains it; storing it
     /// has no effect.
     pub applied: u64,

@@ -121,6 +121,9 @@ pub(super) struct VolumeFile {
     /// Set in version 5.
     #[prost(bool, tag = "25")]
     pub has_divided_folders: bool,
+    /// See [`StoredState::stopped_without_locks`].
+    #[prost(bool, tag = "30")]
+    pub stopped_without_locks: bool,
 }
 
 /// A crash window: objects modified on disk within it may have lost their cached metadata.
@@ -294,6 +297,7 @@ impl StateFile {
             last_number: self.file.last_number.max(last_applied),
             recorded: self.file.recorded.clone(),
             emptied: self.file.emptied,
+            stopped_without_locks: self.file.stopped_without_locks,
             copied: !["", &self.private_handle].contains(&&*self.file.private_handle),
             ..StoredState::default()
         }
@@ -310,6 +314,7 @@ impl StateFile {
             synced: state.synced,
             last_number: state.last_number,
             recorded: state.recorded.clone(),
+            stopped_without_locks: state.stopped_without_locks,
             emptied: state.emptied && state.synced == 0,
             private_handle: match state.copied {
                 true => self.file.private_handle.clone(),

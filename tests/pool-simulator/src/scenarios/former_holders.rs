@@ -31,6 +31,8 @@ scenarios! {
     a_blocked_write_is_not_repeated_after_a_takeover_in_another_set { sets: 2, replicas: 1, parts: &[SPREAD] }
     a_write_in_a_send_buffer_does_not_outlive_its_lock { sets: 2, replicas: 1, parts: &[SPREAD] }
     a_write_in_a_send_buffer_does_not_outlive_its_lock as with_relays { sets: 2, parts: &[SPREAD] }
+    a_write_does_not_outlive_a_lock_that_a_restart_has_ended { sets: 2, replicas: 1, parts: &[SPREAD] }
+    a_clean_stop_without_locks_delays_no_lock { sets: 2, replicas: 1, parts: &[SPREAD] }
     a_takeover_spares_the_other_programs_of_a_silent_mount { parts: BUFFERING }
     a_takeover_spares_the_log_of_another_program { parts: BUFFERING, mount_options: FULL }
     a_broken_lock_is_reported_after_failovers {}
@@ -179,6 +181,39 @@ fn a_write_in_a_send_buffer_does_not_outlive_its_lock(world: &World, _: &mut Ran
         drop(locked);
         sleep(5 * SECOND);
     }
+}
+
+fn a_write_does_not_outlive_a_lock_that_a_restart_has_ended(world: &World, _: &mut Random) {
+    let ([app, rival, _], (lock_path, path)) = (world.apps(), files_in_two_sets(world));
+    let host = world.pool.primary_of(0);
+    for is_clean in [false, true] {
+        let _locked = lock(&app, &lock_path, LockKind::LockPosix);
+        let data = open(&app, &path);
+        data.write(0, b"old").unwrap();
+        let cut = isolate(CLIENTS[0]);
+        let write = during(
+            || data.write(0, b"new"),
+            || {
+                match is_clean {
+                    true => world.pool.while_stopped(&[host], || ()),
+                    false => world.pool.kill_and_restart(host),
+                }
+                let _successor = lock(&rival, &lock_path, LockKind::LockPosix);
+                drop(cut);
+                sleep(OUTAGE);
+            },
+        );
+        assert_fails(write, FsError::Io);
+        assert_eq!(rival.load(&path).unwrap(), b"old");
+    }
+}
+
+fn a_clean_stop_without_locks_delays_no_lock(world: &World, _: &mut Random) {
+    let ([app, ..], (lock_path, _)) = (world.apps(), files_in_two_sets(world));
+    world.pool.while_stopped(&[world.pool.primary_of(0)], || ());
+    let began = now();
+    drop(lock(&app, &lock_path, LockKind::LockPosix));
+    assert!(now() - began < 2 * SECOND);
 }
 
 /// Opens `path` with the content `old`, so that the next write is buffered.

@@ -59,6 +59,7 @@ fn stored_state_and_heal_logs_persist() {
         }],
         emptied: false,
         copied: false,
+        stopped_without_locks: true,
     };
     fix.brick().store_state(&state).unwrap();
     assert_eq!(fix.brick().stored_state(), state);

@@ -84,9 +84,11 @@ pub fn run(world: &World, episode: usize, mut random: Random) {
             // The first peer mostly runs the job.
             let any = random.pick(pool.joined());
             pool.while_killed(&[random.pick(&[pool.hosts[0], pool.hosts[0], any])], || {
-                user.rename(taken, MOVED)
-                    .and_then(|()| user.mkdir(taken))
-                    .unwrap();
+                user.rename(taken, MOVED).unwrap();
+                // The job may have been quicker.
+                if let Err(failed) = user.mkdir(taken) {
+                    assert_eq!(failed.error, mortar_common::FsError::Exists);
+                }
             });
         }
         Interference::ForcedAbort => drop(pool.mortar_on(pool.hosts[0], "snapshot abort v force")),

@@ -110,6 +110,11 @@ impl Distributor {
         self.object_locks.acquire(objects)
     }
 
+    /// Like [`Distributor::lock_objects`], but returns `None` instead of blocking.
+    pub(crate) fn try_lock_objects(&self, objects: Keys) -> Option<KeyGuard<'_>> {
+        self.object_locks.try_acquire(objects)
+    }
+
     /// Recalls the leases on `objects`, and grants none until the result is dropped. Responsive
     /// clients have registered their opens by then.
     pub(crate) fn recall_leases(&self, objects: Vec<Gfid>) -> impl Sized {

@@ -10,6 +10,7 @@ use brickd_namespace::keys::{Key, Keys, Mode};
 use brickd_namespace::plan::{
     self, LinkIntent, OtherSets, Planned, PlannedReply, RemoteRequest, RemoteResult,
 };
+use brickd_replica::primary::conflict_scheduler::KeyGuard;
 use brickd_replica::{Attempt, Executed, NotServed, Operation, error_result};
 use brickd_store::steps::{StepKind, step_info};
 use mortar_common::placement::Layout;
@@ -173,7 +174,10 @@ fn resolve_and_apply(
                 // Acquire all locks at once, to avoid deadlock.
                 drop(object_locks.take());
                 locked = locked.union(&locks_for(operation.op, &request));
-                object_locks = Some(set.lock_objects(locked.clone()));
+                let Some(guard) = lock_objects_for(set, operation, locked.clone()) else {
+                    return Ok(Executed::unconfirmed(plan::error_reply(FsError::Again)));
+                };
+                object_locks = Some(guard);
                 replies.retain(outlives_lock);
             }
             Attempt::NeedsReply(RemoteRequest::Rename(..)) if !intent_is_durable => {
@@ -256,6 +260,19 @@ fn resolve_and_apply(
                 return Ok(Executed { result, lease });
             }
         }
+    }
+}
+
+/// Acquires the object locks of `operation`. The rmdir of another set does not wait for them: its sender holds
+/// locks too, and a cutover may be queued for both.
+fn lock_objects_for<'a>(
+    set: &'a Distributor,
+    operation: &Operation<'_>,
+    locks: Keys,
+) -> Option<KeyGuard<'a>> {
+    match operation.request.for_set && matches!(operation.op.op, Some(OpKind::Rmdir(_))) {
+        true => set.try_lock_objects(locks),
+        false => Some(set.lock_objects(locks)),
     }
 }
 

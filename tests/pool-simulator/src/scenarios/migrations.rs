@@ -1,9 +1,13 @@
-//! Migrations that are aborted, or undone in one replica set by a backup.
+//! Migrations that are aborted, meet an rmdir, or are undone in one replica set by a backup.
 
+use std::time::Duration;
+
+use mortar_common::FsError;
 use mortar_common::destruction::Site;
 
-use super::{SPREAD, scenarios, wait_until_reached};
+use super::{SPREAD, assert_fails, scenarios, wait_until_reached};
 use crate::os::disk::Backup;
+use crate::os::scheduler::{now, sleep};
 use crate::plan::PEERS;
 use crate::random::Random;
 use crate::workload::content;
@@ -16,6 +20,7 @@ scenarios! {
         reaches: &[Site::AbortedCopies],
     }
     migration_notices_do_not_outlast_a_stop { sets: 2, parts: &[SPREAD] }
+    a_cutover_and_an_rmdir_do_not_wait_for_each_other { sets: 2, replicas: 1 }
     a_restored_set_gives_up_the_files_that_have_migrated {
         sets: 2,
         parts: &[SPREAD],
@@ -45,6 +50,26 @@ fn migration_notices_do_not_outlast_a_stop(world: &World, random: &mut Random) {
     world.drain_and_interrupt(set, || pool.while_stopped(&source, || ()));
     world.wait_until_migrated(&path, set);
     assert!(apps[0].load(&path).unwrap() == data);
+}
+
+/// The drain replaces both entries with pointers, so the rmdir asks its own set about both directories.
+fn a_cutover_and_an_rmdir_do_not_wait_for_each_other(world: &World, random: &mut Random) {
+    let ([app, ..], set) = (world.apps(), 1 - world.set_of(TOP));
+    let parent = world.mkdir_in(set, "/top/far");
+    let outer = world.mkdir_in(set, &format!("{parent}/outer"));
+    let inner = world.mkdir_in(set, &format!("{outer}/inner"));
+    std::thread::scope(|scope| {
+        let drain = scope.spawn(|| {
+            world.drain(set);
+            world.wait_until_migrated(&inner, set);
+        });
+        while !drain.is_finished() {
+            let began = now();
+            assert_fails(app.remove(&outer), FsError::NotEmpty);
+            assert!(now() - began < Duration::from_millis(1_500));
+            sleep(random.millis(0..2));
+        }
+    });
 }
 
 fn a_restored_set_gives_up_the_files_that_have_migrated(world: &World, _: &mut Random) {

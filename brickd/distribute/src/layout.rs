@@ -16,8 +16,8 @@ use mortar_sys::{Mutex, MutexGuard, Signal};
 
 /// How long a request waits for a newer layout. The client is then told to retry.
 const LAYOUT_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long `add-brick` waits for its fence. A host first syncs the layout to each of its bricks in turn.
-const FENCE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How many times as long `add-brick` waits for its fence. A host first syncs the layout to each of its bricks in turn.
+const FENCE_WAITS_MAX: u32 = 10;
 const VERSION_MISSING: &str =
     "the brick has not yet received the required version of the volume's layout";
 
@@ -98,9 +98,16 @@ impl CurrentLayout {
         Ok(state.layout.clone())
     }
 
-    /// Returns the gfid timestamp of the newest create, once the layout has reached `version`.
-    pub fn newest_create_us(&self, version: u64) -> Result<Option<u64>, String> {
-        let state = self.wait_until(FENCE_TIMEOUT, |state| state.version >= version);
+    /// Returns the gfid timestamp of the newest create, once the layout has reached `version`. Gives up
+    /// when the brick `is_stopped`, which cannot close meanwhile.
+    pub fn newest_create_us(
+        &self,
+        version: u64,
+        is_stopped: impl Fn() -> bool,
+    ) -> Result<Option<u64>, String> {
+        let state = (0..FENCE_WAITS_MAX)
+            .take_while(|_| !is_stopped())
+            .find_map(|_| self.wait_until(LAYOUT_TIMEOUT, |state| state.version >= version));
         Ok(state.ok_or(VERSION_MISSING)?.newest_create_us)
     }
 
@@ -136,10 +143,18 @@ mod tests {
     fn add_brick_waits_longer_for_a_layout_than_a_request() {
         let layout = CurrentLayout::default();
         std::thread::scope(|scope| {
-            let query = scope.spawn(|| layout.newest_create_us(1));
+            let query = scope.spawn(|| layout.newest_create_us(1, || false));
             assert!(layout.at_least(1).is_err() && layout.at_least(1).is_err());
             layout.set(None, 1);
             assert_eq!(query.join().unwrap(), Ok(None));
         });
+    }
+
+    #[test]
+    fn a_stop_ends_the_wait_of_add_brick() {
+        let (layout, checks) = (CurrentLayout::default(), std::cell::Cell::new(0));
+        let is_stopped = || checks.replace(checks.get() + 1) > 0;
+        assert!(layout.newest_create_us(1, is_stopped).is_err());
+        assert_eq!(checks.get(), 2);
     }
 }

@@ -153,11 +153,12 @@ impl Distributor {
     /// # Errors
     /// Fails if `layout_version` does not arrive in time.
     pub fn newest_create_us(&self, layout_version: u64) -> Result<Option<u64>, String> {
-        self.layout.newest_create_us(layout_version)?;
+        let is_stopped = || self.replica.is_stopped();
+        self.layout.newest_create_us(layout_version, is_stopped)?;
         if self.is_primary() && !mortar_sys::is_planted("change-layout-without-recall") {
             self.replica.flush_change_logs().map_err(|it| it.reason)?;
         }
-        self.layout.newest_create_us(layout_version)
+        self.layout.newest_create_us(layout_version, is_stopped)
     }
 
     fn start_timer(&self) {

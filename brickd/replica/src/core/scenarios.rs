@@ -119,7 +119,8 @@ fn declined_change_cancels_a_handover() {
         a.core.order(WaitFor::Everyone, a.now),
         Err(NotServing::Wait)
     );
-    a.core.on_declined(B, number, SplitOutcome::Undo, a.now);
+    a.core
+        .on_declined(B, number, super::SplitOutcome::Undo, a.now);
     assert_eq!(proposal(&a.core.on_applied(number, a.now)), None);
     // The revocation can be ordered.
     order(&mut a);

@@ -125,6 +125,8 @@ pub fn run(world: &World, mut random: Random) {
     let (held, data) = (open(&holder, &paths[other]), open(&holder, path));
     let wanted = open(&rival, &paths[other]);
     let lock = |file: &File| kind.map_or(Ok(()), |it| file.lock_as(it, LockType::LockWrite));
+    // This waits for the grace period after an earlier restart.
+    lock(&open(&rival, &paths[other])).unwrap();
     match stall {
         // This opens the connection.
         Stall::LostReplies => held.set_mode(0o600).unwrap(),

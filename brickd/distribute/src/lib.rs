@@ -78,6 +78,15 @@ pub struct Distributor {
     timer: Once,
 }
 
+/// The newest create that a brick knows of.
+#[derive(Default)]
+pub struct NewestCreate {
+    /// The timestamp of its gfid, if there is any create.
+    pub clock_us: Option<u64>,
+    /// Whether the mounts have sent their change logs. Only a primary can demand that.
+    pub includes_logs: bool,
+}
+
 impl Distributor {
     /// Creates the distribution layer above `replica`. It treats the volume as a single replica set
     /// until [`Distributor::set_layout`] is called.
@@ -147,18 +156,23 @@ impl Distributor {
         self.layout.version()
     }
 
-    /// Returns the gfid timestamp (µs) of the newest create that this brick has started, if any.
+    /// Returns the newest create that this brick has started.
     /// First waits for `layout_version`, which pauses creates during a layout change.
     ///
     /// # Errors
     /// Fails if `layout_version` does not arrive in time.
-    pub fn newest_create_us(&self, layout_version: u64) -> Result<Option<u64>, String> {
+    pub fn newest_create(&self, layout_version: u64) -> Result<NewestCreate, String> {
         let is_stopped = || self.replica.is_stopped();
         self.layout.newest_create_us(layout_version, is_stopped)?;
-        if self.is_primary() && !mortar_sys::is_planted("change-layout-without-recall") {
+        let includes_logs = self.is_primary();
+        if includes_logs && !mortar_sys::is_planted("change-layout-without-recall") {
             self.replica.flush_change_logs().map_err(|it| it.reason)?;
         }
-        self.layout.newest_create_us(layout_version, is_stopped)
+        let clock_us = self.layout.newest_create_us(layout_version, is_stopped)?;
+        Ok(NewestCreate {
+            clock_us,
+            includes_logs,
+        })
     }
 
     fn start_timer(&self) {

@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use brickd_distribute::NewestCreate;
 use brickd_replica::core::Role;
 use brickd_store::brick::Brick;
 use mortar_common::BrickId;
@@ -27,17 +28,17 @@ const VIEW_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct Fences(Mutex<HashMap<(String, u64), Instant>>);
 
 impl BrickHost {
-    /// Returns the creation time (µs) of the newest object on a brick, including objects still
-    /// being created, or `None` if the brick has no objects. A new layout must take effect after
-    /// that time, because an object's creation time selects the layout that is used to find the
+    /// Returns the newest object on a brick, including objects still
+    /// being created. A new layout must take effect after
+    /// its creation time, because an object's creation time selects the layout that is used to find the
     /// object.
     ///
     /// First waits for this host to receive layout version `request.layout_version`. Fails if that
     /// wait times out, or if the brick is taking over as primary or cannot be queried.
-    pub(super) fn newest_gfid_us(
+    pub(super) fn newest_create(
         &self,
         request: &PrepareBrickRequest,
-    ) -> Result<Option<u64>, String> {
+    ) -> Result<NewestCreate, String> {
         let mut views = self.registry.subscribe();
         let shows_fence = views.wait_for(|view| {
             let volume = view.volumes.get(&request.volume);
@@ -57,9 +58,9 @@ impl BrickHost {
             );
         }
         let running = self.lock_running().get(&BrickId(request.brick)).cloned();
-        let mut in_flight_us = None;
+        let mut newest = NewestCreate::default();
         if let Some(distributor) = running {
-            in_flight_us = distributor.newest_create_us(request.layout_version)?;
+            newest = distributor.newest_create(request.layout_version)?;
             // A replica that is taking over holds changes that are not yet on any disk.
             if matches!(distributor.replica().role().0, Role::Recovering) {
                 return Err("the brick is still taking over as primary".to_owned());
@@ -67,7 +68,8 @@ impl BrickHost {
         }
         let stored_us = Brick::newest_clock_us(Path::new(&request.path));
         let stored_us = stored_us.map_err(|error| error.to_string())?;
-        Ok(in_flight_us.into_iter().chain(stored_us).reduce(later))
+        newest.clock_us = newest.clock_us.into_iter().chain(stored_us).reduce(later);
+        Ok(newest)
     }
 
     pub(super) fn lift_abandoned_fences(&self, view: &View) {

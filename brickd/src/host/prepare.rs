@@ -66,10 +66,11 @@ impl BrickHost {
                 Brick::initialize(path, &identity, request.force).map(|()| None)
             }
             PrepareStep::PrepareNewest => {
-                let newest_us = self.newest_gfid_us(request);
+                let newest = self.newest_create(request);
                 return PrepareBrickReply {
-                    newest_us: newest_us.clone().ok().flatten(),
-                    refusal: newest_us.err().unwrap_or_default(),
+                    newest_us: newest.as_ref().ok().and_then(|it| it.clock_us),
+                    lacks_logs: newest.as_ref().is_ok_and(|it| !it.includes_logs),
+                    refusal: newest.err().unwrap_or_default(),
                     ..PrepareBrickReply::default()
                 };
             }
@@ -95,6 +96,7 @@ impl BrickHost {
             limits,
             room: free_space,
             newest_us: None,
+            lacks_logs: false,
         }
     }
 

@@ -4,11 +4,13 @@
 //! creates are fenced, every in-sync brick reports its newest gfid, and the cut-over is placed
 //! after all of them.
 
+use std::time::Duration;
+
 use futures::future::join_all;
 use mortar_common::ids::{GfidGenerator, is_before, later};
-use mortar_proto::control::{PrepareBrickRequest, PrepareStep};
+use mortar_proto::control::{PrepareBrickReply, PrepareBrickRequest, PrepareStep};
 use mortar_proto::registry::command::What;
-use mortar_proto::registry::{Brick, FenceLayout, Volume};
+use mortar_proto::registry::{Brick, FenceLayout, Volume, VolumeStatus};
 use mortar_proto::wire::LEVEL_RECOVERY;
 
 use super::{AdminService, Refusal};
@@ -19,6 +21,10 @@ const LEAD_US: u64 = 2_000_000;
 /// Maximum lead of the cut-over over this host's clock. Gfid timestamps are comparable only within
 /// 17 years, and old objects need part of that range.
 const AHEAD_MAX_US: u64 = 5 * 365 * 86_400 * 1_000_000;
+
+/// How often, and at what interval, the bricks are queried while a replica set has no primary.
+const PRIMARY_QUERIES_MAX: u32 = 20;
+const PRIMARY_QUERY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The cut-over parameters of an `AddSets` command.
 pub(super) struct CutOver {
@@ -101,40 +107,65 @@ impl AdminService {
     /// File creation must be blocked during the query. `version` is the layout version that
     /// introduced the block, and each brick waits for that version before it replies. Out-of-sync
     /// bricks need no query, because they learn of the block before they can become primary.
+    ///
+    /// The primary of each set must be among them, because it collects the creates in change logs.
     async fn newest_gfids_us(&self, volume: &Volume, version: u64) -> Result<Vec<u64>, Refusal> {
-        let volume = &self.volume(&volume.name)?;
+        let mut attempts = 1..PRIMARY_QUERIES_MAX;
+        loop {
+            let volume = &self.volume(&volume.name)?;
+            let replies = self.query_bricks_in_sync(volume, version).await?;
+            let has_primary = |set| replies.iter().any(|it| it.0 == set && !it.1.lacks_logs);
+            let is_started = volume.status() == VolumeStatus::VolumeStarted;
+            let mut sets = replies.iter().map(|it| it.0);
+            let Some(set) = sets.find(|it| is_started && !has_primary(*it)) else {
+                return Ok(Vec::from_iter(
+                    replies.iter().filter_map(|it| it.1.newest_us),
+                ));
+            };
+            if attempts.next().is_none() {
+                return Err(Refusal(format!(
+                    "replica set {set} must have a primary to expand the volume: see 'mortar volume status {}'",
+                    volume.name
+                )));
+            }
+            tokio::time::sleep(PRIMARY_QUERY_INTERVAL).await;
+        }
+    }
+
+    /// Returns the reply of every in-sync brick, with its replica set.
+    async fn query_bricks_in_sync(
+        &self,
+        volume: &Volume,
+        version: u64,
+    ) -> Result<Vec<(u32, PrepareBrickReply)>, Refusal> {
         let is_in_sync = |brick: &&Brick| {
             let set = volume.set_with(brick.id);
             set.is_some_and(|set| set.is_in_sync(brick.id))
         };
-        let requests =
-            volume
-                .bricks
-                .iter()
-                .filter(is_in_sync)
-                .map(|brick| async move {
-                    self.newest_gfid_us(volume, brick, version).await.map_err(|why| {
-                Refusal(format!(
-                    "replica set {} must be reachable to expand the volume, but {why}: see \
+        let query = async |brick: &Brick| {
+            let set = volume.set_of(brick.id);
+            match self.query_newest_gfid(volume, brick, version).await {
+                Ok(reply) => Ok((set, reply)),
+                Err(why) => Err(Refusal(format!(
+                    "replica set {set} must be reachable to expand the volume, but {why}: see \
                      'mortar volume status {}'",
-                    volume.set_of(brick.id),
                     volume.name
-                ))
-            })
-                });
-        let replies: Result<Vec<_>, Refusal> = join_all(requests).await.into_iter().collect();
-        Ok(replies?.into_iter().flatten().collect())
+                ))),
+            }
+        };
+        let requests = Vec::from_iter(volume.bricks.iter().filter(is_in_sync).map(|it| query(it)));
+        join_all(requests).await.into_iter().collect()
     }
 
-    /// Queries `brick` for the latest creation timestamp among its gfids, in microseconds; `None`
-    /// if it has none. The brick first waits until it has seen `layout_version` of the volume's
+    /// Queries `brick` for the latest creation timestamp among its gfids.
+    /// The brick first waits until it has seen `layout_version` of the volume's
     /// layout. Fails if the brick's host is unreachable or cannot read the brick directory.
-    pub(super) async fn newest_gfid_us(
+    pub(super) async fn query_newest_gfid(
         &self,
         volume: &Volume,
         brick: &Brick,
         layout_version: u64,
-    ) -> Result<Option<u64>, Refusal> {
+    ) -> Result<PrepareBrickReply, Refusal> {
         let peer = self.registry.view().peers.get(&brick.peer).cloned();
         let peer = peer.ok_or_else(|| Refusal::new("the brick's host is not in the pool"))?;
         let request = PrepareBrickRequest {
@@ -146,6 +177,6 @@ impl AdminService {
             layout_version,
             ..PrepareBrickRequest::default()
         };
-        Ok(self.prepare_on(&peer, request).await?.newest_us)
+        self.prepare_on(&peer, request).await
     }
 }

@@ -158,7 +158,7 @@ impl AdminService {
     async fn check_set_is_unreadable(&self, leaving: &OutgoingBrick) -> Result<(), Refusal> {
         let volume = &leaving.volume;
         for brick in bricks_of_set(leaving) {
-            if self.newest_gfid_us(volume, brick, 0).await.is_ok() {
+            if self.query_newest_gfid(volume, brick, 0).await.is_ok() {
                 return Err(Refusal(format!(
                     "no brick of replica set {} is running, but {} is readable and still holds \
                      files: start it with 'mortar volume start {} force', or move the brick \

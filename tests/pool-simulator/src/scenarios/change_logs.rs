@@ -37,6 +37,7 @@ scenarios! {
     monitoring_and_listings_evict_no_holder { sets: 2, parts: WITH_QUOTA, mount_options: FULL }
     a_shutdown_of_all_hosts_waits_for_logs { parts: BUFFERING, mount_options: FULL }
     commands_wait_for_logs { parts: WITH_QUOTA, mount_options: FULL }
+    add_brick_waits_for_the_logs_of_a_set_without_a_primary { sets: 2, parts: BUFFERING, mount_options: FULL, seeds: 3 }
     logged_changes_pass_a_quota_and_a_full_disk { parts: WITH_QUOTA, mount_options: FULL }
     logged_times_are_those_of_the_primary { parts: BUFFERING, mount_options: FULL }
     bursts_survive_a_drain { sets: 2, parts: BUFFERING, mount_options: FULL }
@@ -381,6 +382,36 @@ fn commands_wait_for_logs(world: &World, _: &mut Random) {
     ["c", "d", "e"]
         .iter()
         .for_each(|it| assert_eq!(other.load(&format!("/top/{it}/new")).unwrap(), b"new"));
+}
+
+/// The primary has restarted, and its backup does not know that yet.
+fn add_brick_waits_for_the_logs_of_a_set_without_a_primary(world: &World, random: &mut Random) {
+    let ([other, writer, _], pool) = (world.apps(), &world.pool);
+    // The new set takes over the slots of one directory in three.
+    let directory = format!("/{:x}", random.next());
+    writer.mkdir(&directory).unwrap();
+    let replicas = pool.replicas_of(world.set_of(&directory));
+    let [primary, backup] = [0, 1].map(|it| replicas[it].host);
+    let witness = pool
+        .joined()
+        .iter()
+        .find(|it| ![primary, backup].contains(it));
+    let command = format!("volume add-brick v {} force", pool.new_set(1, 2));
+    // The gfids of the logged files would fall under the new layout.
+    set_clock_error(writer.host(), 86_400);
+    while_logged(&writer, &directory, 6 * SECOND, || {
+        for number in 0..20 {
+            writer
+                .store(&format!("{directory}/file{number}"), b"")
+                .unwrap();
+        }
+        let _cut = both_ways(primary, &[backup]);
+        pool.power_off(primary);
+        pool.start(primary);
+        // It may be refused.
+        drop(pool.mortar_on(*witness.unwrap(), &command));
+    });
+    assert_eq!(other.list(&directory).unwrap().len(), 21);
 }
 
 fn logged_changes_pass_a_quota_and_a_full_disk(world: &World, _: &mut Random) {

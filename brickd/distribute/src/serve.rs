@@ -143,10 +143,13 @@ impl Distributor {
                 .drain_mounts()
                 .map(|()| Executed::unconfirmed(data::Result::default()));
         }
-        if let Err(postponed) = self.replica.check_lock_grace(operation)
-            && self.layout.get().is_some()
+        if matches!(
+            operation.op.op,
+            Some(OpKind::Setlock(_) | OpKind::Getlock(_))
+        ) && self.layout.get().is_some_and(|it| it.sets().count() > 1)
+            && let Some(postponed) = self.replica.postpone_for_lock_grace(operation)
         {
-            return Err(postponed);
+            return postponed;
         }
         if self.is_write_protected(operation) {
             return Ok(Executed::unconfirmed(plan::error_reply(FsError::ReadOnly)));

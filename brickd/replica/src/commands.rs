@@ -131,6 +131,11 @@ impl Replica {
             }
             _ => info!(volume, brick, epoch = number, in_sync, ?role, "role"),
         }
+        if matches!(role, Role::Out | Role::Syncing | Role::Split)
+            && !epoch.lists(self.setting.me.0)
+        {
+            self.lock_grace.on_eviction();
+        }
         let last = self.newest_change_number();
         let (heal_tracker, incarnation) = (&self.heal_tracker, self.setting.incarnation);
         if let Err(failure) =

@@ -45,7 +45,8 @@ impl Replica {
                 self.distrust_history()?;
             }
             state.history = history.clone();
-            state.stopped_without_locks = false;
+            // An epoch may still be stored during a stop.
+            state.stopped_without_locks = self.is_stopped_without_locks();
             state.lost_epochs = self.lock_core().lost_epochs().to_vec();
             state.alone = standalone.then_some(reference);
             state.set_epoch(epoch.clone(), self.setting().me, self.setting().incarnation);
@@ -127,7 +128,7 @@ impl Replica {
         let mut state = self.store.stored_state();
         state.synced = state.synced.max(up_to);
         state.copied &= !is_in_sync;
-        state.stopped_without_locks = self.is_stopped() && self.is_without_locks();
+        state.stopped_without_locks = self.is_stopped_without_locks();
         state.healed_in = self.lock_core().healed_in();
         state.recorded = self.heal_tracker.recorded_syncs();
         state.last_number = state.last_number.max(self.lock_core().last_number());

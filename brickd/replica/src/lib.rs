@@ -180,7 +180,7 @@ impl Replica {
             role_state: Mutex::new(RoleState::new(core)),
             core_changed: Signal::default(),
             session_state: Mutex::default(),
-            lock_grace: LockGrace::at_start(&stored, setting.timing.session_timeout_ms),
+            lock_grace: LockGrace::at_start(&stored),
             scheduler: ConflictScheduler::default(),
             pending: Pending::default(),
             streams: Streams::default(),

@@ -34,6 +34,14 @@ impl Core {
         &self.merged_epochs
     }
 
+    /// Returns whether another replica may have been in sync in a later epoch than the one with this `number`.
+    pub fn may_have_missed_epochs_after(&self, number: u64) -> bool {
+        self.view.as_ref().is_none_or(|view| {
+            let mut others = view.last_in_sync.iter().filter(|it| it.0 != self.me);
+            others.any(|it| it.1 > number)
+        })
+    }
+
     /// Takes over the lost epochs of a serving `partner`, from which this replica may be healed.
     pub(super) fn adopt_lost_epochs(&mut self, partner: &PartnerState) {
         if partner.serving && !self.is_member() {

@@ -1,74 +1,114 @@
-//! Delays new file locks after a restart of all replicas, which forgets the old ones.
+//! Delays new file locks after a takeover without the old ones, as after a restart of all replicas.
 //!
-//! Their holders can still change files in other replica sets, until their last confirmation runs out. A takeover
-//! waits a session timeout for that, and so does a restart. A replica that joins adopts the grace period of its primary.
+//! Their holders can still change files in other replica sets, until their last confirmation runs out. A silent holder gets
+//! a session timeout for that, and so do these. A replica that joins adopts the grace period of its primary.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
+use brickd_namespace::plan;
 use brickd_store::brick::StoredState;
+use mortar_common::FsError;
 use mortar_proto::data::op::Op;
 use mortar_proto::data::{GetLock, LockType, SetLock};
-use mortar_sys::now_ms;
+use mortar_sys::{Mutex, now_ms};
 
-use super::serve::{NotServed, Operation};
+use super::serve::{Executed, NotServed, Operation};
 use crate::Replica;
+use crate::core::Core;
 
-/// The time during which this replica may not know of a lock that is still in use.
-pub(crate) struct LockGrace {
-    end_ms: AtomicU64,
+/// What a replica knows of the locks of its set. No other lock is taken under its own.
+pub(crate) struct LockGrace(Mutex<Knowledge>);
+
+#[derive(Clone, Copy)]
+enum Knowledge {
+    /// The replica has restarted or was evicted.
+    Nothing,
+    /// Nobody held a lock when the replica was stopped in the epoch with this number.
+    NoLocksIn(u64),
+    /// The session table has all locks that may be in use from this time on.
+    CompleteFrom { ms: u64 },
 }
 
 impl LockGrace {
-    /// Returns the grace period of a replica that starts now with the state `stored`.
-    pub fn at_start(stored: &StoredState, session_timeout_ms: u64) -> Self {
-        let has_served = stored.epoch.as_ref().is_some_and(|it| it.number > 0);
-        let end_ms = match has_served && !stored.stopped_without_locks {
-            true => now_ms() + session_timeout_ms,
-            false => 0,
-        };
-        LockGrace {
-            end_ms: end_ms.into(),
-        }
+    pub fn at_start(stored: &StoredState) -> Self {
+        LockGrace(Mutex::new(
+            match stored.epoch.as_ref().map(|it| it.number) {
+                None | Some(0) => Knowledge::CompleteFrom { ms: 0 },
+                Some(number) if stored.stopped_without_locks => Knowledge::NoLocksIn(number),
+                Some(_) => Knowledge::Nothing,
+            },
+        ))
     }
 
-    pub fn left_ms(&self) -> u64 {
-        self.end_ms.load(Ordering::Relaxed).saturating_sub(now_ms())
+    /// Begins the grace period if `core`, which has just become primary, may lack locks.
+    pub fn take_over(&self, core: &Core, session_timeout_ms: u64) {
+        let mut knowledge = self.0.lock();
+        let ms = match *knowledge {
+            Knowledge::CompleteFrom { ms } => ms,
+            Knowledge::NoLocksIn(epoch) if !core.may_have_missed_epochs_after(epoch) => 0,
+            Knowledge::NoLocksIn(_) | Knowledge::Nothing => now_ms() + session_timeout_ms,
+        };
+        *knowledge = Knowledge::CompleteFrom { ms };
     }
 
     /// Takes over the grace period of the primary, together with its locks.
     pub fn adopt(&self, left_ms: u64) {
-        self.end_ms
-            .store(now_ms().saturating_add(left_ms), Ordering::Relaxed);
+        *self.0.lock() = Knowledge::CompleteFrom {
+            ms: now_ms().saturating_add(left_ms),
+        };
+    }
+
+    pub fn on_eviction(&self) {
+        *self.0.lock() = Knowledge::Nothing;
+    }
+
+    /// Returns `None` unless the replica has the locks of its set.
+    pub fn left_ms(&self) -> Option<u64> {
+        match *self.0.lock() {
+            Knowledge::CompleteFrom { ms } => Some(ms.saturating_sub(now_ms())),
+            Knowledge::Nothing | Knowledge::NoLocksIn(_) => None,
+        }
     }
 }
 
 impl Replica {
-    /// Checks that `operation` takes or tests no lock during the grace period. A volume of one replica set needs no such check.
-    ///
-    /// # Errors
-    /// The status with which the client is told to retry.
-    pub fn check_lock_grace(&self, operation: &Operation<'_>) -> Result<(), NotServed> {
-        let Some(
+    /// Returns the outcome of `operation` if it takes or tests a lock during the grace period. A caller that waits for
+    /// locks gets a conflict, and any other is told to retry. A volume of one replica set needs no grace period.
+    pub fn postpone_for_lock_grace(
+        &self,
+        operation: &Operation<'_>,
+    ) -> Option<Result<Executed, NotServed>> {
+        let (lock, wait_ms) = match operation.op.op.as_ref()? {
             Op::Setlock(SetLock {
-                lock: Some(lock), ..
-            })
-            | Op::Getlock(GetLock {
-                lock: Some(lock), ..
-            }),
-        ) = &operation.op.op
-        else {
-            return Ok(());
+                lock,
+                wait_ms,
+                will_wait,
+                ..
+            }) => (
+                lock.as_ref()?,
+                Some(*wait_ms).filter(|it| *it > 0 || *will_wait),
+            ),
+            Op::Getlock(GetLock { lock, .. }) => (lock.as_ref()?, None),
+            _ => return None,
         };
-        if lock.r#type() == LockType::LockUnlock || self.lock_grace.left_ms() == 0 {
-            return Ok(());
+        let left_ms = self.lock_grace.left_ms();
+        if lock.r#type() == LockType::LockUnlock || left_ms == Some(0) {
+            return None;
         }
-        let reason =
-            "all replicas have restarted, and the former holders of locks may still be writing";
-        Err(NotServed::not_ready(reason).without_effect())
+        let (Some(wait_ms), Some(left_ms)) = (wait_ms, left_ms) else {
+            let reason =
+                "all replicas have restarted, and the former holders of locks may still be writing";
+            return Some(Err(NotServed::not_ready(reason).without_effect()));
+        };
+        self.stop
+            .sleep(Duration::from_millis(left_ms.min(wait_ms.into())));
+        Some(Ok(Executed::unconfirmed(plan::error_reply(FsError::Again))))
     }
 
-    /// Returns whether nobody can hold a lock of this replica set, as far as this replica is in sync.
-    pub(crate) fn is_without_locks(&self) -> bool {
-        self.lock_grace.left_ms() == 0 && self.lock_session_state().all_locks().next().is_none()
+    /// Returns whether this replica has halted, and knows that nobody holds a lock of its set.
+    pub(crate) fn is_stopped_without_locks(&self) -> bool {
+        self.is_stopped()
+            && self.lock_grace.left_ms() == Some(0)
+            && self.lock_session_state().all_locks().next().is_none()
     }
 }

@@ -524,7 +524,7 @@ impl Replica {
         if let Some(stream) = streams.get_mut(&to) {
             let mut parts = state_transfer::split_into_parts(results, sessions, pointers);
             if let Some(first) = parts.first_mut() {
-                first.lock_grace_ms = self.lock_grace.left_ms();
+                first.lock_grace_ms = self.lock_grace.left_ms().unwrap_or(0);
             }
             stream.send_session_state(to, &parts);
             stream.joined = true;

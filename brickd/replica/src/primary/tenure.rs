@@ -81,6 +81,12 @@ impl Drop for CoreGuard<'_> {
         if current.map(|it| it.number) == self.state.tenure.as_ref().map(|it| it.number) {
             return;
         }
+        if current.is_some() {
+            let timeout_ms = self.replica.setting.timing.session_timeout_ms;
+            self.replica
+                .lock_grace
+                .take_over(&self.state.core, timeout_ms);
+        }
         self.state.tenure = current.map(|it| Arc::new(self.replica.begin_tenure(it)));
         if current.is_none() {
             self.replica.lock_session_state().leases.clear();

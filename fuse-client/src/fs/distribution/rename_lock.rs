@@ -191,6 +191,7 @@ fn lock_op(caller: Caller, owner: u64, target: LockTarget, how: LockType) -> op:
         gfid: Some(directory),
         lock: Some(lock),
         wait_ms: SERVER_WAIT.as_millis() as u32,
+        will_wait: false,
     };
     op::Op::Setlock(set)
 }

@@ -158,8 +158,13 @@ impl Fs {
         wait: LockWait,
         reply: LockCallback,
     ) {
-        let try_lock = || self.try_lock(caller, &request, Duration::ZERO);
         let is_final = matches!(wait, LockWait::No);
+        let attempt = if is_final {
+            LockAttempt::Only
+        } else {
+            LockAttempt::First
+        };
+        let try_lock = || self.try_lock(caller, &request, attempt);
         let outcome = self.retry_after_releases(try_lock, |outcome| {
             is_final && matches!(outcome, Err(FsError::Again))
         });
@@ -220,7 +225,7 @@ impl Fs {
                 return Err(FsError::Interrupted);
             }
             let began = mortar_sys::now();
-            match self.try_lock(caller, request, SERVER_WAIT) {
+            match self.try_lock(caller, request, LockAttempt::Waiting) {
                 Err(FsError::Again) => {}
                 outcome => return outcome,
             }
@@ -232,7 +237,7 @@ impl Fs {
     }
 
     /// Sends one lock or unlock request to the primary. Fails with EAGAIN if a conflicting lock is
-    /// still held after `wait`. If the lock is granted, the result says whether the file's cached
+    /// still held after the wait of `attempt`. If the lock is granted, the result says whether the file's cached
     /// pages are stale.
     ///
     /// A lock that may have been granted is recorded locally even after an error, so that closing
@@ -241,7 +246,7 @@ impl Fs {
         &self,
         caller: Caller,
         request: &LockRequest,
-        wait: Duration,
+        attempt: LockAttempt,
     ) -> FsResult<LockOutcome> {
         let file = self.handles.file(request.handle)?;
         file.check_locks()?;
@@ -267,7 +272,7 @@ impl Fs {
             file.locks_lost.clone(),
         );
         let incarnation = session.incarnation_number();
-        let ops = vec![set_lock_op(file.gfid, request, wait)];
+        let ops = vec![set_lock_op(file.gfid, request, attempt)];
         let outcome = self.send_ops_for_files(&[&file], caller, ops, &[], Idempotency::Repeatable);
         if outcome
             .as_ref()
@@ -320,7 +325,7 @@ impl Fs {
             true => opens.take_locks_of(file.gfid, request.owner, request.kind),
             false => Vec::new(),
         };
-        let ops = vec![set_lock_op(file.gfid, request, Duration::ZERO)];
+        let ops = vec![set_lock_op(file.gfid, request, LockAttempt::Only)];
         let reply = self.send_ops_for_files(&[file], caller, ops, &[], Idempotency::Repeatable);
         let outcome = reply.and_then(|mut reply| reply.take(0));
         if outcome.is_err() {
@@ -375,11 +380,26 @@ enum LockOutcome {
     PagesStale { data_counter: u64 },
 }
 
-fn set_lock_op(gfid: Gfid, request: &LockRequest, wait: Duration) -> op::Op {
+/// The place of one request among those of a lock call.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LockAttempt {
+    /// The call does not block.
+    Only,
+    /// After a conflict, a waiter thread continues.
+    First,
+    /// That of a waiter thread. The primary holds it for [`SERVER_WAIT`].
+    Waiting,
+}
+
+fn set_lock_op(gfid: Gfid, request: &LockRequest, attempt: LockAttempt) -> op::Op {
     op::Op::Setlock(SetLock {
         gfid: Some(gfid),
         lock: Some(lock_of(request)),
-        wait_ms: wait.as_millis() as u32,
+        wait_ms: match attempt {
+            LockAttempt::Only | LockAttempt::First => 0,
+            LockAttempt::Waiting => SERVER_WAIT.as_millis() as u32,
+        },
+        will_wait: attempt == LockAttempt::First,
     })
 }
 

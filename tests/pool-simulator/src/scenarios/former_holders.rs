@@ -32,7 +32,9 @@ scenarios! {
     a_write_in_a_send_buffer_does_not_outlive_its_lock { sets: 2, replicas: 1, parts: &[SPREAD] }
     a_write_in_a_send_buffer_does_not_outlive_its_lock as with_relays { sets: 2, parts: &[SPREAD] }
     a_write_does_not_outlive_a_lock_that_a_restart_has_ended { sets: 2, replicas: 1, parts: &[SPREAD] }
+    a_forced_start_waits_for_the_locks_that_its_replica_has_missed { sets: 2, parts: &[SPREAD] }
     a_clean_stop_without_locks_delays_no_lock { sets: 2, replicas: 1, parts: &[SPREAD] }
+    a_restart_of_the_volume_delays_no_lock { sets: 2, parts: &[SPREAD], seeds: 2 }
     a_takeover_spares_the_other_programs_of_a_silent_mount { parts: BUFFERING }
     a_takeover_spares_the_log_of_another_program { parts: BUFFERING, mount_options: FULL }
     a_broken_lock_is_reported_after_failovers {}
@@ -205,6 +207,41 @@ fn a_write_does_not_outlive_a_lock_that_a_restart_has_ended(world: &World, _: &m
         );
         assert_fails(write, FsError::Io);
         assert_eq!(rival.load(&path).unwrap(), b"old");
+    }
+}
+
+fn a_forced_start_waits_for_the_locks_that_its_replica_has_missed(world: &World, _: &mut Random) {
+    let ([app, rival, _], (lock_path, _)) = (world.apps(), files_in_two_sets(world));
+    let (pool, replicas) = (&world.pool, world.pool.replicas_of(0));
+    world.sync_disks();
+    pool.stop(replicas[1].host);
+    let _locked = lock(&app, &lock_path, LockKind::LockPosix);
+    pool.while_killed(&[replicas[0].host], || {
+        pool.start(replicas[1].host);
+        let brick = format!(
+            "{}:{}",
+            address_of(replicas[1].host),
+            replicas[1].path.display()
+        );
+        eventually("the start is forced", || {
+            pool.volume(&format!("start v force {brick}"))
+        });
+        let began = now();
+        drop(lock(&rival, &lock_path, LockKind::LockPosix));
+        assert!(now() - began > 7 * SECOND);
+    });
+}
+
+fn a_restart_of_the_volume_delays_no_lock(world: &World, _: &mut Random) {
+    let ([app, ..], (lock_path, _)) = (world.apps(), files_in_two_sets(world));
+    for round in 0..12 {
+        for command in ["stop v", "start v"] {
+            world.pool.run(command);
+        }
+        let began = now();
+        drop(lock(&app, &lock_path, LockKind::LockFlock));
+        assert!(now() - began < 3 * SECOND, "round {round}");
+        sleep(SECOND);
     }
 }
 

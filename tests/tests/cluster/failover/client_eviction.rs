@@ -186,6 +186,7 @@ fn a_client_that_cannot_lose_a_single_lock_is_evicted_when_it_returns() {
             gfid: Some(Gfid::ROOT),
             lock: Some(lock),
             wait_ms: 100,
+            will_wait: false,
         }));
         reply.unwrap().results.first().map(|it| it.errno) == Some(0)
     };

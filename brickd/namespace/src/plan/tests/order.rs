@@ -132,6 +132,7 @@ fn random_change(random: &mut StdRng, gfid: Option<Gfid>, other: Option<Gfid>) -
                 gfid,
                 lock: Some(lock),
                 wait_ms: 0,
+                will_wait: false,
             })
         }
     }

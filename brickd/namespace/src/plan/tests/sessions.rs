@@ -28,6 +28,7 @@ fn set_lock(gfid: Gfid, lock: Lock, wait_ms: u32) -> OpKind {
         gfid: Some(gfid),
         lock: Some(lock),
         wait_ms,
+        will_wait: false,
     })
 }
 

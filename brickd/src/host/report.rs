@@ -204,7 +204,7 @@ fn heal_status_note(replica: &Replica) -> String {
     match replica.recent_refusal() {
         Some(why) => format!(
             "heal in progress, but the disk refuses a change ({why}): check its free space, its limits \
-             and the attributes of that file"
+             and the attributes of that file and its directory (lsattr)"
         ),
         None => "heal in progress".to_owned(),
     }

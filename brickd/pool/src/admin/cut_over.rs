@@ -153,7 +153,7 @@ impl AdminService {
                 ))),
             }
         };
-        let requests = Vec::from_iter(volume.bricks.iter().filter(is_in_sync).map(|it| query(it)));
+        let requests = Vec::from_iter(volume.bricks.iter().filter(is_in_sync).map(query));
         join_all(requests).await.into_iter().collect()
     }
 

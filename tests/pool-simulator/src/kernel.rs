@@ -329,6 +329,7 @@ type ReplySender = Sender<(Reply, Vec<Listed>)>;
 
 struct Response {
     id: u64,
+    caller: u32,
     in_flight: Arc<InFlight>,
     connection: Arc<Connection>,
     sender: ReplySender,
@@ -360,7 +361,7 @@ impl Responder for Response {
     }
 
     fn interrupt_flag(&mut self) -> Option<Arc<Interrupt>> {
-        Some(Arc::default())
+        Some(applications::get(self.caller).killed)
     }
 
     fn in_flight(&self) -> Option<Arc<InFlight>> {

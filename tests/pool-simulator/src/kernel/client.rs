@@ -166,10 +166,12 @@ impl Connection {
             released.map(|it| connection.client.state().queued_releases.remove(&it));
             let in_flight = inherited.unwrap_or_else(|| InFlight::new(id, fs.store()));
             scheduler::stop_after_locks(trap);
+            let caller = request.caller.pid;
             handler.serve(
                 request,
                 Response {
                     id,
+                    caller,
                     in_flight,
                     connection,
                     sender,

@@ -1,9 +1,10 @@
 //! What `/proc` shows of the applications. Each is one thread, and gets no other signal than SIGKILL.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use fuse_client::fs::Interrupt;
 use mortar_proto::claims::SUPERVISOR_NAME;
 
 use super::scheduler::{FIRST_PID, now};
@@ -18,7 +19,8 @@ pub struct Application {
     /// The first word of its command line, if it supervises a service.
     pub title: Option<String>,
     pub is_in_container: bool,
-    pub is_killed: bool,
+    /// Set by SIGKILL, for which the kernel interrupts a request that waits.
+    pub killed: Arc<Interrupt>,
 }
 
 /// By PID.
@@ -45,7 +47,7 @@ pub fn get(pid: u32) -> Application {
 
 /// Sends SIGKILL.
 pub fn kill(pid: u32) {
-    ALL.lock().unwrap().entry(pid).or_default().is_killed = true;
+    ALL.lock().unwrap().entry(pid).or_default().killed.set();
 }
 
 /// Sends SIGKILL to the application that has started last.
@@ -54,13 +56,13 @@ pub fn kill_youngest() {
     all.values_mut()
         .rev()
         .take(1)
-        .for_each(|it| it.is_killed = true);
+        .for_each(|it| it.killed.set());
 }
 
 impl Application {
     /// Returns the content of `/proc/PID/status`.
     pub(super) fn status(&self, pid: u32) -> String {
-        let pending = u32::from(self.is_killed) << (libc::SIGKILL - 1);
+        let pending = u32::from(self.killed.is_set()) << (libc::SIGKILL - 1);
         let name = self
             .title
             .as_ref()

@@ -21,7 +21,7 @@ pub enum Excuse {
     Degraded,
     /// The client may lose its sessions or its buffered writes. Its calls may fail, and may have an effect.
     Eviction(Host),
-    /// The same, but only if a session has ended because somebody needed it.
+    /// The same, but only if a session has ended or a lock was broken, because somebody needed it.
     Outage(Host),
     /// The client was killed while the kernel retried a call after ESTALE. That call may fail.
     BrokenRetry(Host),
@@ -144,6 +144,12 @@ impl Checker {
                 FsError::Io | FsError::Stale
                     if self.applied_since(Excuse::Outage(*host), *since)
                         && crate::os::incidents::has_session_ended_since(*since) =>
+                {
+                    true
+                }
+                FsError::Io
+                    if self.applied_since(Excuse::Outage(*host), *since)
+                        && crate::os::log::has_broken_lock_since(*since) =>
                 {
                     true
                 }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt::{Debug, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{LazyLock, Mutex};
+use std::time::Duration;
 
 use mortar_common::destruction::Site;
 use tracing::field::Field;
@@ -33,6 +34,10 @@ const WAITS_TARGET: &str = "mortar_client::session::route";
 static OFFLINE_REASONS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 const REPLICA_TARGET: &str = "brickd_replica";
 
+/// When a primary has last broken a lock of a silent client.
+static LOCK_BROKEN_AT: Mutex<Option<Duration>> = Mutex::new(None);
+const TAKEOVERS_TARGET: &str = "brickd_replica::primary::silent_sessions";
+
 static ALLOWS_UNCLEAN_STOPS: AtomicBool = AtomicBool::new(false);
 
 struct Log;
@@ -46,6 +51,10 @@ pub fn allowing_unclean_stops(work: impl FnOnce()) {
 
 pub fn offline_reasons() -> Vec<String> {
     OFFLINE_REASONS.lock().unwrap().clone()
+}
+
+pub fn has_broken_lock_since(since: Duration) -> bool {
+    LOCK_BROKEN_AT.lock().unwrap().is_some_and(|it| it >= since)
 }
 
 /// Returns how the clients on `host` have explained that their requests block.
@@ -88,7 +97,8 @@ impl Subscriber for Log {
             *rate = (second, if rate.0 == second { rate.1 + 1 } else { 1 });
             assert!(rate.1 < EVENTS_PER_SECOND_MAX, "{target} spins");
         }
-        if !is_printed && !is_destruction && target != WAITS_TARGET && target != REPLICA_TARGET {
+        let is_collected = [WAITS_TARGET, REPLICA_TARGET, TAKEOVERS_TARGET].contains(&target);
+        if !is_printed && !is_destruction && !is_collected {
             return;
         }
         let mut line = String::new();
@@ -111,6 +121,9 @@ impl Subscriber for Log {
         }
         if line.contains("taking its replica offline") {
             OFFLINE_REASONS.lock().unwrap().push(line.clone());
+        }
+        if line.contains("breaking a lock of a silent client") {
+            *LOCK_BROKEN_AT.lock().unwrap() = Some(scheduler::now());
         }
         if is_destruction {
             assert!(level != Level::ERROR, "{line}");

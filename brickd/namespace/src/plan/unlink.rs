@@ -103,18 +103,17 @@ pub(super) fn rmdir(op: &RmDir, context: &Context<'_>) -> Result<Planned, PlanEr
     if !object.is_dir() {
         return Err(FsError::NotDirectory.into());
     }
-    clear_dangling(gfid, context)?;
     check_empty(gfid, context)?;
     context.clear_hidden_pointer(parent, &op.name)?;
     Ok(rmdir_local(parent, &op.name, gfid, object))
 }
 
-/// Looks for a dangling entry that would make an rmdir of `directory` fail with ENOTEMPTY. An entry
+/// Looks for a dangling entry that would make `directory` count as not empty. An entry
 /// is dangling if it points to an object that another replica set no longer has.
 ///
 /// Checks only the first entry, and only if all entries point to other sets. If the entry is
-/// dangling, returns a `Prerequisite` error, which makes the caller remove the entry and plan the
-/// rmdir again.
+/// dangling, returns a `Prerequisite` error, which makes the caller remove the entry and plan
+/// again.
 fn clear_dangling(directory: Gfid, context: &Context<'_>) -> Result<(), PlanError> {
     if !has_pointers(directory, context)? || !context.store.is_empty_dir(directory)? {
         return Ok(());
@@ -206,8 +205,9 @@ pub(super) fn rmdir_remote(at: &PointerEntry, context: &Context<'_>) -> Result<(
 ///
 /// Entries that point to objects in other replica sets count too; they are stored in a hidden
 /// companion directory. If an empty companion directory remains, returns a `Prerequisite` error,
-/// which makes the caller remove the companion and plan again.
+/// which makes the caller remove the companion and plan again. A dangling entry is removed likewise.
 pub(super) fn check_empty(gfid: Gfid, context: &Context<'_>) -> Result<(), PlanError> {
+    clear_dangling(gfid, context)?;
     if !context.store.is_empty_dir(gfid)? || has_pointers(gfid, context)? {
         return Err(FsError::NotEmpty.into());
     }

@@ -18,6 +18,7 @@ scenarios! {
     files_without_a_directory_entry_are_quarantined { sets: 2, replicas: 1, parts: &[SPREAD] }
     a_file_with_a_name_is_never_quarantined { sets: 3, replicas: 1, parts: &[SPREAD] }
     a_directory_with_dangling_entries_can_be_removed { sets: 2, replicas: 1, parts: &[SPREAD] }
+    a_directory_with_dangling_entries_can_be_replaced { sets: 2, replicas: 1, parts: &[SPREAD] }
     a_rolled_back_registry_gets_its_options_from_the_bricks {}
     a_host_that_recovered_alone_does_not_redefine_the_volume { seeds: 4 }
 }
@@ -119,6 +120,24 @@ fn a_directory_with_dangling_entries_can_be_removed(world: &World, _: &mut Rando
     app.remove(&old)
         .and_then(|()| app.remove(&directory))
         .unwrap();
+}
+
+fn a_directory_with_dangling_entries_can_be_replaced(world: &World, _: &mut Random) {
+    let [app, ..] = world.apps();
+    let other_parent = world.mkdir_in(1, "/top/other");
+    // The source is stored with its target, behind a pointer, and with a parent in the other set.
+    let sources = [(0, TOP), (1, TOP), (1, other_parent.as_str())]
+        .map(|(set, parent)| world.mkdir_in(set, &format!("{parent}/source{set}-")));
+    let targets = [0, 1, 2].map(|it| world.mkdir_in(0, &format!("/top/target{it}-")));
+    roll_back(world, 1, || {
+        for (target, name) in targets.iter().flat_map(|it| [(it, "a"), (it, "b")]) {
+            world.store_in(1, &format!("{target}/{name}"), b"new");
+        }
+    });
+    for (source, target) in sources.iter().zip(&targets) {
+        app.rename(source, target).unwrap();
+        assert_fails(app.stat(source), FsError::NotFound);
+    }
 }
 
 fn a_rolled_back_registry_gets_its_options_from_the_bricks(world: &World, _: &mut Random) {

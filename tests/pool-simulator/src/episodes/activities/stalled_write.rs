@@ -9,8 +9,10 @@ use mortar_proto::data::{LockKind, LockType};
 use crate::faults::isolate;
 use crate::kernel::{App, File};
 use crate::os::Host;
+use crate::os::incidents::has_handed_over_since;
 use crate::os::network::{Cut, slow_down_link};
 use crate::os::scheduler::{now, observe, sleep};
+use crate::pauses::OF_HANDOVER;
 use crate::pool::eventually;
 use crate::random::Random;
 use crate::scenarios::take_service_lock;
@@ -113,6 +115,7 @@ pub fn run(world: &World, mut random: Random) {
             None
         }
     };
+    let began = now();
     // New names in the volume's root are spread over all replica sets.
     let paths = [(); CANDIDATES].map(|()| format!("/stalled-{:x}", random.next()));
     let hosts = paths.each_ref().map(|path| {
@@ -136,6 +139,9 @@ pub fn run(world: &World, mut random: Random) {
     (0..3).for_each(|_| data.write(0, OLD).and_then(|()| data.fsync()).unwrap());
 
     let end_stall = stall.begin(world, (holder.host(), hosts[0]), path);
+    // The frozen replica may be a backup by now. Its primary then orders the write, and makes readers wait for it.
+    let may_be_ordered =
+        stall == Stall::FrozenPrimary && has_handed_over_since(began - OF_HANDOVER);
     // Only a write that comes at once is buffered.
     if stall == Stall::FrozenPrimary
         && random.percent(if world.has_write_behind() { 20 } else { 60 })
@@ -162,6 +168,9 @@ pub fn run(world: &World, mut random: Random) {
                 take_service_lock(peer.unwrap_or(peers[0]), world.next_service());
             }
             has_lock.store(true, Ordering::Relaxed);
+            if may_be_ordered {
+                return vec![eventually("the successor reads", || rival.load(path))];
+            }
             observe(|| Vec::from_iter(places.iter().map(|it| std::fs::read(it).unwrap())))
         });
         let deadline = now() + STALL_MAX;

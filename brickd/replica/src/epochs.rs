@@ -44,6 +44,7 @@ impl Replica {
             if (state.copied || state.emptied) && epoch.primary == me.0 && !was_in_sync {
                 self.distrust_history()?;
             }
+            self.lock_grace.on_epoch(&previous, &epoch, me);
             state.history = history.clone();
             // An epoch may still be stored during a stop.
             state.stopped_without_locks = self.is_stopped_without_locks();

@@ -10,6 +10,7 @@ use brickd_store::brick::StoredState;
 use mortar_common::FsError;
 use mortar_proto::data::op::Op;
 use mortar_proto::data::{GetLock, LockType, SetLock};
+use mortar_proto::registry::Epoch;
 use mortar_sys::{Mutex, now_ms};
 
 use super::serve::{Executed, NotServed, Operation};
@@ -56,6 +57,17 @@ impl LockGrace {
         *self.0.lock() = Knowledge::CompleteFrom {
             ms: now_ms().saturating_add(left_ms),
         };
+    }
+
+    /// Forgets a clean stop if the `next` epoch shows that the brick has run since then, as when it is restored from a backup.
+    pub fn on_epoch(&self, stored: &Epoch, next: &Epoch, (brick, incarnation): (u64, u64)) {
+        let listed = next.in_sync.iter().find(|it| it.brick == brick);
+        let has_run =
+            listed.is_some_and(|it| it.incarnation != incarnation && !stored.in_sync.contains(it));
+        let mut knowledge = self.0.lock();
+        if has_run && matches!(*knowledge, Knowledge::NoLocksIn(_)) {
+            *knowledge = Knowledge::Nothing;
+        }
     }
 
     pub fn on_eviction(&self) {

@@ -18,6 +18,7 @@ use super::{BUFFERING, SPREAD, assert_fails, scenarios};
 use crate::faults::{both_ways, isolate};
 use crate::kernel::{App, File};
 use crate::os::Host;
+use crate::os::disk::Backup;
 use crate::os::network::{Cut, address_of, slow_down_link};
 use crate::os::scheduler::{Process, now, sleep};
 use crate::plan::{CLIENTS, FULL, PEERS, Part, WRITE_BEHIND};
@@ -32,6 +33,8 @@ scenarios! {
     a_write_in_a_send_buffer_does_not_outlive_its_lock { sets: 2, replicas: 1, parts: &[SPREAD] }
     a_write_in_a_send_buffer_does_not_outlive_its_lock as with_relays { sets: 2, parts: &[SPREAD] }
     a_write_does_not_outlive_a_lock_that_a_restart_has_ended { sets: 2, replicas: 1, parts: &[SPREAD] }
+    a_restored_brick_waits_for_the_locks_since_its_backup { sets: 2, replicas: 1, parts: &[SPREAD] }
+    a_successor_reads_the_write_that_waits_for_a_frozen_backup { sets: 2, parts: &[SPREAD, Part::VolumeOption(WRITE_BEHIND)], mount_options: "io-timeout=1" }
     a_forced_start_waits_for_the_locks_that_its_replica_has_missed { sets: 2, parts: &[SPREAD] }
     a_clean_stop_without_locks_delays_no_lock { sets: 2, replicas: 1, parts: &[SPREAD] }
     a_restart_of_the_volume_delays_no_lock { sets: 2, parts: &[SPREAD], seeds: 2 }
@@ -208,6 +211,43 @@ fn a_write_does_not_outlive_a_lock_that_a_restart_has_ended(world: &World, _: &m
         assert_fails(write, FsError::Io);
         assert_eq!(rival.load(&path).unwrap(), b"old");
     }
+}
+
+/// The backup says that nobody held a lock.
+fn a_restored_brick_waits_for_the_locks_since_its_backup(world: &World, _: &mut Random) {
+    let ([app, rival, _], (lock_path, path)) = (world.apps(), files_in_two_sets(world));
+    let (pool, brick) = (&world.pool, world.pool.replicas_of(0).remove(0));
+    let backup = pool.while_stopped(&[brick.host], || Backup::of(brick.path.clone()));
+    let _locked = lock(&app, &lock_path, LockKind::LockFlock);
+    let data = open(&app, &path);
+    data.write(0, b"old").unwrap();
+    let cut = isolate(CLIENTS[0]);
+    let write = during(
+        || data.write(0, b"new"),
+        || {
+            pool.while_killed(&[brick.host], || backup.restore());
+            let _successor = lock(&rival, &lock_path, LockKind::LockFlock);
+            drop(cut);
+            sleep(OUTAGE);
+        },
+    );
+    assert_fails(write, FsError::Io);
+    assert_eq!(rival.load(&path).unwrap(), b"old");
+}
+
+/// The primary has ordered the write when the release gives up waiting for it, but no disk has it.
+fn a_successor_reads_the_write_that_waits_for_a_frozen_backup(world: &World, _: &mut Random) {
+    let ([app, rival, _], (lock_path, path)) = (world.apps(), files_in_two_sets(world));
+    let locked = lock(&app, &lock_path, LockKind::LockFlock);
+    let data = open_for_buffering(&app, &path);
+    let backup = world.pool.process(world.pool.replicas_of(1)[1].host);
+    backup.stop();
+    at_once(|| data.write(0, b"new").unwrap());
+    drop(locked.close());
+    let _successor = lock(&rival, &lock_path, LockKind::LockFlock);
+    let first = during(|| rival.load(&path), || backup.resume());
+    sleep(OUTAGE);
+    assert_eq!(first.unwrap(), rival.load(&path).unwrap());
 }
 
 fn a_forced_start_waits_for_the_locks_that_its_replica_has_missed(world: &World, _: &mut Random) {

@@ -2,6 +2,7 @@
 //! heal reports of all bricks.
 
 use std::collections::HashMap;
+use std::time::Duration;
 
 use brickd_options::{Options, SELF_HEAL_KEY, SelfHeal, merges_splits};
 use futures::future::join_all;
@@ -10,6 +11,7 @@ use mortar_proto::control::{
     VolumeHealRequest, VolumeSetRequest,
 };
 use mortar_proto::registry::{Peer, View, Volume, VolumeStatus};
+use tokio::time::{Instant, sleep};
 
 use super::peer_rpc::brick_hosts;
 use super::state_reason::reason_of;
@@ -18,6 +20,9 @@ use super::{AdminService, Refusal};
 
 /// The status that `heal info` prints for a brick whose host does not reply.
 const NOT_CONNECTED: &str = "Transport endpoint is not connected";
+/// How long the choice of a file's version waits for a merge. One that is stalled may need the space that the choice frees.
+const MERGE_WAIT_MAX: Duration = Duration::from_secs(10);
+const MERGE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 impl AdminService {
     pub(super) async fn heal_volume(&self, request: VolumeHealRequest) -> VolumeHealReply {
@@ -146,7 +151,21 @@ impl AdminService {
             }
         }
         let trusts = request.action() == HealAction::HealSplitTrust;
+        let may_meet_merge = !request.argument.is_empty() && merges_splits(volume);
+        // A merge that starts again would find the same conflict, and undo the choice.
+        let deadline = Instant::now() + MERGE_WAIT_MAX;
+        while may_meet_merge && self.is_being_merged(volume).await && Instant::now() < deadline {
+            sleep(MERGE_POLL_INTERVAL).await;
+        }
         let mut reply = self.resolve_split_brain_on(&at, request).await?;
+        if let Some(done) = reply
+            .done
+            .as_mut()
+            .filter(|it| may_meet_merge && !it.failed)
+            && self.is_being_merged(volume).await
+        {
+            done.message += " The merge has not ended, and may list the file again.";
+        }
         if trusts && let Some(done) = &mut reply.done {
             done.message =
                 "split-brain resolved: the volume continues from this brick; the other bricks \
@@ -155,6 +174,11 @@ impl AdminService {
             done.message.extend(mixed_sides_warning(volume, &at));
         }
         Ok(reply)
+    }
+
+    async fn is_being_merged(&self, volume: &Volume) -> bool {
+        let states = self.brick_states(&self.registry.view(), &volume.name).await;
+        is_merging(volume, states.values())
     }
 
     async fn broadcast_heal_request(

@@ -129,7 +129,7 @@ fn a_container_that_has_run_through_a_long_outage_stays_fenced() {
         );
         let container = RunningCommand::start(host.script(mount.path(), &script));
         wait_until(WITHIN, "it runs", || {
-            mount.join(format!("started-{name}")).exists()
+            fs::read(mount.join(format!("started-{name}"))).is_ok_and(|it| !it.is_empty())
         });
         container
     };

@@ -188,51 +188,50 @@ fn a_write_in_a_send_buffer_does_not_outlive_its_lock(world: &World, _: &mut Ran
     }
 }
 
-fn a_write_does_not_outlive_a_lock_that_a_restart_has_ended(world: &World, _: &mut Random) {
-    let ([app, rival, _], (lock_path, path)) = (world.apps(), files_in_two_sets(world));
-    let host = world.pool.primary_of(0);
-    for is_clean in [false, true] {
-        let _locked = lock(&app, &lock_path, LockKind::LockPosix);
-        let data = open(&app, &path);
-        data.write(0, b"old").unwrap();
-        let cut = isolate(CLIENTS[0]);
-        let write = during(
-            || data.write(0, b"new"),
-            || {
-                match is_clean {
-                    true => world.pool.while_stopped(&[host], || ()),
-                    false => world.pool.kill_and_restart(host),
-                }
-                let _successor = lock(&rival, &lock_path, LockKind::LockPosix);
-                drop(cut);
-                sleep(OUTAGE);
-            },
-        );
-        assert_fails(write, FsError::Io);
-        assert_eq!(rival.load(&path).unwrap(), b"old");
-    }
-}
-
-/// The backup says that nobody held a lock.
-fn a_restored_brick_waits_for_the_locks_since_its_backup(world: &World, _: &mut Random) {
-    let ([app, rival, _], (lock_path, path)) = (world.apps(), files_in_two_sets(world));
-    let (pool, brick) = (&world.pool, world.pool.replicas_of(0).remove(0));
-    let backup = pool.while_stopped(&[brick.host], || Backup::of(brick.path.clone()));
-    let _locked = lock(&app, &lock_path, LockKind::LockFlock);
-    let data = open(&app, &path);
+/// Asserts that the write of an isolated lock holder fails, if the lock goes to a rival after `restart`.
+fn assert_restart_cancels_write(
+    world: &World,
+    (lock_path, path): &(String, String),
+    kind: LockKind,
+    restart: impl FnOnce(),
+) {
+    let [app, rival, _] = world.apps();
+    let _locked = lock(&app, lock_path, kind);
+    let data = open(&app, path);
     data.write(0, b"old").unwrap();
     let cut = isolate(CLIENTS[0]);
     let write = during(
         || data.write(0, b"new"),
         || {
-            pool.while_killed(&[brick.host], || backup.restore());
-            let _successor = lock(&rival, &lock_path, LockKind::LockFlock);
+            restart();
+            let _successor = lock(&rival, lock_path, kind);
             drop(cut);
             sleep(OUTAGE);
         },
     );
     assert_fails(write, FsError::Io);
-    assert_eq!(rival.load(&path).unwrap(), b"old");
+    assert_eq!(rival.load(path).unwrap(), b"old");
+}
+
+fn a_write_does_not_outlive_a_lock_that_a_restart_has_ended(world: &World, _: &mut Random) {
+    let (pool, files) = (&world.pool, files_in_two_sets(world));
+    let host = pool.primary_of(0);
+    assert_restart_cancels_write(world, &files, LockKind::LockPosix, || {
+        pool.kill_and_restart(host)
+    });
+    assert_restart_cancels_write(world, &files, LockKind::LockPosix, || {
+        pool.while_stopped(&[host], || ())
+    });
+}
+
+/// The backup says that nobody held a lock.
+fn a_restored_brick_waits_for_the_locks_since_its_backup(world: &World, _: &mut Random) {
+    let (pool, files) = (&world.pool, files_in_two_sets(world));
+    let brick = pool.replicas_of(0).remove(0);
+    let backup = pool.while_stopped(&[brick.host], || Backup::of(brick.path.clone()));
+    assert_restart_cancels_write(world, &files, LockKind::LockFlock, || {
+        pool.while_killed(&[brick.host], || backup.restore())
+    });
 }
 
 /// The primary has ordered the write when the release gives up waiting for it, but no disk has it.

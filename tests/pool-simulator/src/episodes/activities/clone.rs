@@ -17,6 +17,8 @@ const LARGE: &str = "/top/preallocated";
 const LARGE_BYTES: u64 = 200 << 20;
 /// With this much free space, a disk has no room for a copy of that file.
 const TOO_FULL: u64 = 340 << 20;
+/// The blocks of a deleted snapshot are freed within this time.
+const FREEING_MAX: Duration = Duration::from_secs(6);
 
 /// No other fault may strike meanwhile. The tree must have the content `expected`.
 pub fn run(world: &World, (episode, expected): (usize, &Image), mut random: Random) {
@@ -35,7 +37,12 @@ pub fn run(world: &World, (episode, expected): (usize, &Image), mut random: Rand
     .unwrap();
     if !fits {
         // The file of an earlier episode must not make room afterwards.
-        sleep(Duration::from_secs(3));
+        let free_bytes = || Vec::from_iter(disks.iter().map(|it| it.free_bytes() / (1 << 20)));
+        eventually("the free space is stable", || {
+            let earlier = free_bytes();
+            sleep(FREEING_MAX);
+            (free_bytes() == earlier).then_some(()).ok_or(earlier)
+        });
         disks.iter().for_each(|it| it.fill(TOO_FULL));
         // The primaries learn of it.
         sleep(Duration::from_secs(1));

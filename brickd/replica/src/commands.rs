@@ -108,6 +108,9 @@ impl Replica {
     }
 
     fn role_changed(self: &Arc<Self>, role: &Role) {
+        if matches!(role, Role::Backup | Role::Recovering) {
+            self.follower.end_join();
+        }
         let epoch = self.lock_core().epoch().clone();
         let (volume, number) = (&self.setting.volume_name, epoch.number);
         let brick = self.ports.name_of(self.setting.me);

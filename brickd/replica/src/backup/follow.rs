@@ -57,6 +57,8 @@ struct State {
     received_max: u64,
     /// The answer to the first change that this replica has failed to apply since it came in sync.
     failed: Option<Ack>,
+    /// The heal has ended, so an epoch that this replica does not know yet may list it as in sync.
+    is_joining: bool,
     /// The socket of the newest stream, on which acks are sent.
     ack_socket: Option<Socket>,
     /// Encoded acks that the primary is not waiting for; they are sent with the next flush.
@@ -104,6 +106,21 @@ impl Follower {
             .unapplied
             .first()
             .map_or(state.received_max, |first| first - 1)
+    }
+
+    /// Records that this replica knows that it is in sync, or that its heal has resumed.
+    pub(crate) fn end_join(&self) {
+        self.lock().is_joining = false;
+    }
+
+    /// Returns the number of the first change that this replica has failed to apply since it came in sync.
+    pub(crate) fn first_failed(&self) -> Option<u64> {
+        self.lock().failed.as_ref().map(|it| it.number)
+    }
+
+    /// Forgets that change, because a heal makes the replicas equal.
+    pub(crate) fn forget_failed(&self) {
+        self.lock().failed = None;
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -163,9 +180,9 @@ impl Replica {
         self.run_commands(commands);
         if !hello.joined {
             self.refusals.clear();
-            self.follower.lock().failed = None;
+            self.follower.forget_failed();
         }
-        if !self.refusals.follow(from, answer.last_number) {
+        if !self.refusals.follow(from, answer.last_number) || self.has_failed_inherited_change() {
             self.leave_after_refusal();
             return Err(FrameError::Closed);
         }
@@ -190,6 +207,12 @@ impl Replica {
             state.ack_socket = None;
         }
         ended
+    }
+
+    /// Returns whether this replica has failed a change of an earlier primary. The current one would never hear of it.
+    fn has_failed_inherited_change(&self) -> bool {
+        let failed = self.follower.first_failed();
+        failed.is_some_and(|it| self.refusals.is_inherited(it))
     }
 
     /// Makes `connection` the current replication stream from the primary. Shuts down the previous
@@ -273,6 +296,7 @@ impl Replica {
                 .import_pointers(&ordered, now_ms());
         }
         if ordered.table_ends {
+            self.follower.lock().is_joining = true;
             // Only a replica that holds the session state may become primary.
             let kind = AckKind::AckTable.into();
             self.send_ack(Ack {
@@ -428,13 +452,11 @@ impl Replica {
                 }
             }
         };
-        let has_failed =
-            ack.kind() == AckKind::AckFailed && ack.declined == 0 && self.role().0 == Role::Backup;
+        if ack.kind() == AckKind::AckFailed && ack.declined == 0 {
+            self.record_failure(&ack);
+        }
         let next: Vec<Arc<OrderedChange>> = {
             let mut state = self.follower.lock();
-            if has_failed && !mortar_sys::is_planted("forget-failed-change") {
-                state.failed.get_or_insert_with(|| ack.clone());
-            }
             state.unapplied.remove(&number);
             let ready = state.queue.done(&number);
             state
@@ -453,6 +475,24 @@ impl Replica {
         next
     }
 
+    /// Keeps this replica from staying in sync if its primary never gets `ack`, the answer to a failed change.
+    fn record_failure(self: &Arc<Self>, ack: &Ack) {
+        // The join ends after the role has changed.
+        let is_joining = self.follower.lock().is_joining;
+        let must_leave = match self.role().0 {
+            _ if mortar_sys::is_planted("forget-failed-change") => false,
+            role @ (Role::Backup | Role::Recovering) => {
+                self.follower.lock().failed.get_or_insert(ack.clone());
+                role == Role::Backup && self.refusals.is_inherited(ack.number)
+            }
+            Role::Starting | Role::Waiting(_) | Role::Out | Role::Syncing => is_joining,
+            Role::Primary | Role::Split | Role::Stopped(_) => false,
+        };
+        if must_leave {
+            self.leave_after_refusal();
+        }
+    }
+
     /// Applies a change received from the primary to this brick.
     ///
     /// A sync request waits for all earlier changes, flushes the brick, and returns its own change
@@ -467,6 +507,7 @@ impl Replica {
             self.check_space_while_syncing(&numbered.change)?;
             return Ok((self.apply_locally(numbered)?, 0));
         }
+        self.follower.end_join();
         let state = self.follower.lock();
         drop(self.follower.applied.wait_while(state, |state| {
             state.unapplied.first().is_some_and(|first| *first < number)

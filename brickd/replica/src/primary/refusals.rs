@@ -451,19 +451,22 @@ impl Replica {
         )
     }
 
-    /// Deals with the refusals that the previous primary has left undecided, before this replica
+    /// Deals with the refusals and failures that the previous primary has left undecided, before this replica
     /// succeeds it. Returns `false` if it leaves the epoch instead.
     ///
     /// # Errors
     /// If a heal log cannot be written.
     pub(super) fn inherit_refusals(self: &Arc<Self>) -> Result<bool, BrickError> {
-        if self.refusals.follow(self.setting.me, u64::MAX) {
+        if self.refusals.follow(self.setting.me, u64::MAX) && self.follower.first_failed().is_none()
+        {
             return Ok(true);
         }
         if self.lock_core().in_sync().len() > 1 {
             self.leave_after_refusal();
             return Ok(false);
         }
+        // A failed change is in the tail, which the heal logs already list.
+        self.follower.forget_failed();
         let undecided = self.refusals.update(|it| std::mem::take(&mut it.undecided));
         for log in self.heal_tracker.heal_logs() {
             undecided.values().try_for_each(|it| log.mark(&it.change))?;

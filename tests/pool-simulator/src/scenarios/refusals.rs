@@ -11,6 +11,7 @@ use rustix::fs::XattrFlags;
 
 use super::snapshots;
 use super::{BUFFERING, QUICK_EVICTION, SPREAD, assert_fails, scenarios};
+use crate::faults::both_ways;
 use crate::kernel::{App, Failed};
 use crate::os::Host;
 use crate::os::disk::{Disk, Refusal};
@@ -20,7 +21,7 @@ use crate::os::log::offline_reasons;
 use crate::os::network::{Cut, reset_busy_connections, wait_for_packets};
 use crate::os::scheduler::{set_clock_error, sleep};
 use crate::plan::{FULL, PEERS, Part};
-use crate::pool::eventually;
+use crate::pool::{Replica, eventually};
 use crate::random::Random;
 use crate::world::World;
 
@@ -47,6 +48,8 @@ scenarios! {
     a_whiteout_that_is_refused_after_the_commit_ends_its_rename { sets: 2 }
     a_full_list_of_pointer_directories_costs_no_replica { sets: 2 }
     a_backup_repeats_a_failure_whose_answer_was_lost {}
+    a_failure_of_a_backup_outlasts_the_primary { replicas: 3 }
+    a_failure_of_a_joining_replica_outlasts_the_primary { replicas: 3, parts: &[QUICK_EVICTION] }
     versions_do_not_fill_the_handle_bucket_of_their_files {}
     a_full_list_of_pointer_directories_blocks_no_rename { sets: 2, parts: &[SPREAD] }
     a_full_link_directory_refuses_a_rename_between_sets { sets: 2 }
@@ -607,22 +610,80 @@ fn a_full_list_of_pointer_directories_costs_no_replica(world: &World, _: &mut Ra
 }
 
 fn a_backup_repeats_a_failure_whose_answer_was_lost(world: &World, _: &mut Random) {
-    let ([app, ..], bricks) = (world.apps(), world.pool.replicas_of(0));
-    let (primary, backup, before) = (bricks[0].host, bricks[1].host, evictions());
-    app.mkdir("/top/old").unwrap();
-    sleep(Duration::from_secs(2));
-    let [old, aside, new] = ["top/old", "top/aside", "top/new"].map(|it| bricks[1].path.join(it));
-    fs::rename(&old, &aside).unwrap();
-    std::thread::scope(|scope| {
-        let _cut = Cut::new([(backup, primary)]);
-        scope.spawn(|| app.rename("/top/old", "/top/new").unwrap());
-        // The backup must have failed by then.
-        sleep(Duration::from_millis(200));
-        fs::rename(&aside, &old).unwrap();
-        reset_busy_connections(backup, primary);
+    let (bricks, before) = (world.pool.replicas_of(0), evictions());
+    prepare_rename(world);
+    fail_rename_unheard(world, bricks[0].host, &bricks[1], || {
+        reset_busy_connections(bricks[1].host, bricks[0].host)
     });
     assert_eq!(evictions(), before + 1);
-    eventually("the backup is healed", || fs::metadata(&new));
+    check_rename_is_healed(world);
+}
+
+fn a_failure_of_a_backup_outlasts_the_primary(world: &World, _: &mut Random) {
+    let pool = &world.pool;
+    for backup in [2, 1] {
+        prepare_rename(world);
+        let bricks = pool.replicas_of(0);
+        fail_rename_unheard(world, bricks[0].host, &bricks[backup], || {
+            pool.kill(bricks[0].host)
+        });
+        pool.start(bricks[0].host);
+        check_rename_is_healed(world);
+    }
+}
+
+/// The replica cannot reach the registry's leader, so it does not know that it is in sync again.
+fn a_failure_of_a_joining_replica_outlasts_the_primary(world: &World, _: &mut Random) {
+    let pool = &world.pool;
+    // The first primary is also the leader.
+    pool.while_killed(&[pool.primary_of(0)], || sleep(Duration::from_secs(5)));
+    for [joiner, third] in [[1, 2], [2, 1]] {
+        prepare_rename(world);
+        let bricks = pool.replicas_of(0);
+        let (primary, joiner, third) = (bricks[0].host, &bricks[joiner], &bricks[third]);
+        let from_primary = both_ways(joiner.host, &[primary]);
+        world.apps()[0].store(ORIGINAL, b"data").unwrap();
+        sleep(Duration::from_secs(1));
+        let from_third = both_ways(joiner.host, &[third.host]);
+        drop(from_primary);
+        // The heal takes less time than a change of the leader.
+        sleep(Duration::from_secs(1));
+        fail_rename_unheard(world, primary, joiner, || {
+            pool.kill(primary);
+            drop(from_third);
+        });
+        pool.start(primary);
+        check_rename_is_healed(world);
+    }
+}
+
+/// Creates the directory that [`fail_rename_unheard`] renames, and waits until no heal would compare it.
+fn prepare_rename(world: &World) {
+    world.apps()[0].mkdir("/top/old").unwrap();
+    sleep(Duration::from_secs(15));
+}
+
+/// Makes a rename fail on `replica` alone. Its answer has not reached the primary when `meanwhile` runs.
+fn fail_rename_unheard(world: &World, primary: Host, replica: &Replica, meanwhile: impl FnOnce()) {
+    let [app, ..] = world.apps();
+    let [old, aside] = ["top/old", "top/aside"].map(|it| replica.path.join(it));
+    fs::rename(&old, &aside).unwrap();
+    std::thread::scope(|scope| {
+        let _cut = Cut::new([(replica.host, primary)]);
+        scope.spawn(|| app.rename("/top/old", "/top/new").unwrap());
+        // The replica must have failed by then.
+        sleep(Duration::from_millis(200));
+        fs::rename(&aside, &old).unwrap();
+        meanwhile();
+    });
+}
+
+fn check_rename_is_healed(world: &World) {
+    world.pool.wait_healed();
+    for brick in world.pool.brick_paths() {
+        assert!(brick.join("top/new").exists(), "{brick:?} lacks the rename");
+    }
+    world.apps()[0].remove("/top/new").unwrap();
 }
 
 /// Files that were created together share a directory of handles, which has room for about 200 here.

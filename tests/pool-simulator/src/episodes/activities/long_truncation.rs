@@ -8,8 +8,9 @@ use mortar_common::FsError;
 
 use crate::kernel::Failed;
 use crate::os::disk::Disk;
+use crate::os::incidents::has_handed_over_since;
 use crate::os::network::slow_down_link;
-use crate::os::scheduler::{observe, sleep};
+use crate::os::scheduler::{now, observe, sleep};
 use crate::pool::eventually;
 use crate::random::Random;
 use crate::scenarios::take_service_lock;
@@ -87,7 +88,7 @@ pub fn run(world: &World, mut random: Random) {
         ),
         false => file.truncate(0),
     };
-    let mut left = None;
+    let (mut left, began) = (None, now());
     let outcome = std::thread::scope(|scope| {
         let call = scope.spawn(cut_off);
         while stored_bytes() > BYTES - MIB && !call.is_finished() {
@@ -138,6 +139,13 @@ pub fn run(world: &World, mut random: Random) {
             );
         }
         (None, Ok(())) => assert!(other.load(PATH).unwrap().iter().all(|it| *it == 0)),
+        // The former primary's copy of the first piece may have used up the reserve for removals.
+        (_, Err(failed)) if failed.error == FsError::NoSpace && has_handed_over_since(began) => {
+            assert!(
+                other.load(PATH).unwrap() == vec![1; BYTES as usize],
+                "{failed:?} halfway"
+            )
+        }
         (_, Err(failed)) => panic!("after a {interference:?} in the middle of it, {failed:?}"),
     }
     drop(file);

@@ -226,6 +226,8 @@ impl<'a> Episodes<'a> {
         };
         let strike = match kind.faults() {
             Faults::None => Strike::Nothing,
+            // A rename between two sets then stays pending, while others meet its file.
+            _ if (self.theme, kind) == (Theme::Directories, Kind::NameRace) => Strike::CutFromPeers,
             Faults::Own(strikes) => self.random.pick(strikes),
             Faults::OwnAndStruck if self.random.percent(30) => Strike::Nothing,
             Faults::OwnAndStruck | Faults::Struck => {

@@ -12,6 +12,7 @@ pub mod name_race;
 pub mod outage;
 mod owner_quota;
 mod range_locks;
+mod refused_log;
 mod removed_links;
 mod site_switch;
 mod stalled_log;
@@ -88,6 +89,7 @@ pub enum Kind {
     /// Another mount takes the lock of a writer whose write is held up.
     StalledWrite,
     StalledLog,
+    RefusedLog,
     Heal,
     Migration,
     /// A replica set is added.
@@ -127,6 +129,7 @@ pub enum Activity {
     StalledWrite(Random),
     /// Each of the next four has the number of its episode.
     StalledLog(usize, Random),
+    RefusedLog(Random),
     RemovedLinks(usize, Random),
     BusyRestore(usize, Random),
     Clone(usize, Image, Random),
@@ -205,6 +208,7 @@ impl Kind {
             | Kind::OwnerQuota
             | Kind::StalledWrite
             | Kind::StalledLog
+            | Kind::RefusedLog
             | Kind::BusyRestore
             | Kind::Clone
             | Kind::RoundWithoutRoom
@@ -291,6 +295,7 @@ impl Activity {
             Activity::OwnerQuota(random) => owner_quota::run(world, random.clone()),
             Activity::Failback => full_volume::retry_across_failback(world, excuses),
             Activity::LongTruncation(random) => long_truncation::run(world, random.clone()),
+            Activity::RefusedLog(random) => refused_log::run(world, random.clone()),
             Activity::StalledLog(episode, random) => {
                 stalled_log::run(world, *episode, random.clone())
             }
@@ -397,6 +402,10 @@ impl Episodes<'_> {
             // Two peers would both continue.
             (Kind::StalledWrite, plan.peers != 2 && !has_logs(self.world)),
             (Kind::StalledLog, self.world.has_write_behind()),
+            (
+                Kind::RefusedLog,
+                may_refuse && self.world.has_write_behind(),
+            ),
             (Kind::Heal, plan.replicas > 1),
             (Kind::Migration, plan.sets > 1),
             (Kind::Expansion, (2..SETS_MAX).contains(&self.sets)),
@@ -511,6 +520,7 @@ impl Episodes<'_> {
                 Activity::LongTruncation(self.random.fork())
             }
             Kind::RemovedLinks => Activity::RemovedLinks(self.number, self.random.fork()),
+            Kind::RefusedLog => Activity::RefusedLog(self.random.fork()),
             Kind::StalledLog => Activity::StalledLog(self.number, self.random.fork()),
             Kind::BusyRestore => {
                 excuses.pauses.allow(&CLIENTS, pauses::UNBOUNDED);
@@ -684,6 +694,7 @@ impl Episodes<'_> {
             Activity::DirectoryRace(race) => race.conclude(world),
             Activity::ManyFiles(files) => files.conclude(world),
             Activity::StalledLog(..)
+            | Activity::RefusedLog(_)
             | Activity::RemovedLinks(..)
             | Activity::BusyRestore(..)
             | Activity::Clone(..) => self.delete_unknown_snapshots(),

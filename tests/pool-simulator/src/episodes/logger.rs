@@ -23,6 +23,7 @@ use crate::world::World;
 const LOGGING_TIME_MAX: Duration = Duration::from_millis(1);
 const CHANGES_MIN: usize = 15;
 const CHANGES_MAX: usize = 150;
+const FURTHER_SLOTS: usize = 4;
 
 /// The calls of a [`Logger`].
 #[derive(Clone, Copy, PartialEq)]
@@ -57,6 +58,16 @@ impl<'a> Logger<'a> {
         let root = format!("/logged-{:x}", random.next());
         let mut bursts = Bursts::new(world, &app, &root).unwrap();
         app.list(&root).unwrap();
+        if work == Work::Creates {
+            // A new replica set takes over only some of the slots.
+            let set = world.set_seen_by(&app, &root);
+            for _ in 0..FURTHER_SLOTS {
+                let prefix = format!("/slot-{:x}-", random.next());
+                let made = world.create_in(set, &prefix, |it| world.apps()[0].mkdir(it).unwrap());
+                bursts.adopt_directory(&made).unwrap();
+            }
+            world.sync_disks();
+        }
         (0..4).for_each(|_| bursts.create_any(&mut random).unwrap());
         app.fsync_dir("").and_then(|()| bursts.sync(&app)).unwrap();
         move_away(

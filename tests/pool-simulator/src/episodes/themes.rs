@@ -89,6 +89,7 @@ impl Theme {
                 (Kind::FullDirectories, 7),
                 (Kind::FullLoggedDirectories, 2),
                 (Kind::DirectoryRace, 4),
+                (Kind::NameRace, 5),
             ],
             Theme::Takeovers => &[(Kind::Takeover, 1), (Kind::Outage, 1)],
             Theme::Stalls => &[(Kind::StalledWrite, 1)],
@@ -97,6 +98,7 @@ impl Theme {
                 (Kind::NewQuota, 3),
                 (Kind::Refusals, 4),
                 (Kind::StalledLog, 1),
+                (Kind::RefusedLog, 2),
             ],
             Theme::Snapshots => &[
                 (Kind::Snapshot, 6),

@@ -243,6 +243,8 @@ fn a_successor_reads_the_write_that_waits_for_a_frozen_backup(world: &World, _: 
     backup.stop();
     at_once(|| data.write(0, b"new").unwrap());
     drop(locked.close());
+    // The rival's timeout must end after that of the release.
+    sleep(SECOND / 2);
     let _successor = lock(&rival, &lock_path, LockKind::LockFlock);
     let first = during(|| rival.load(&path), || backup.resume());
     sleep(OUTAGE);

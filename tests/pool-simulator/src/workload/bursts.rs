@@ -291,9 +291,19 @@ impl<'a> Bursts<'a> {
         self.writer.mkdir(&path)
     }
 
-    /// Lets the writer create a file in the root.
+    /// Lets the writer move the empty directory `from` into the root.
+    pub fn adopt_directory(&mut self, from: &str) -> Result<(), Failed> {
+        let path = format!("{}{from}", self.root);
+        self.expect(None, Some((&path, None)));
+        self.writer.rename(from, &path)?;
+        self.writer.list(&path).map(drop)
+    }
+
+    /// Lets the writer create a file in any directory.
     pub fn create_any(&mut self, random: &mut Random) -> Result<(), Failed> {
-        let path = format!("{}/{:x}", self.root, random.next());
+        let directories = self.tree.iter().filter(|it| it.1.is_none());
+        let directory = random.any(directories).map_or(&self.root, |it| it.0);
+        let path = format!("{directory}/{:x}", random.next());
         self.create(&self.writer.clone(), &path, random)
     }
 

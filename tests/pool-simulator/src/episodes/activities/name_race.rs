@@ -56,10 +56,20 @@ struct Timed {
 }
 
 impl Call {
-    fn make(app: &App, random: &mut Random) -> Result<Call, Failed> {
-        let at = random.below(PATHS.len());
-        let other = (at + 1 + random.below(PATHS.len() - 1)) % PATHS.len();
-        let outcome = match random.below(7) {
+    /// Most calls concern the path `favourite`. Every other `turn` mostly creates, so that the next finds a file.
+    fn make(app: &App, favourite: usize, turn: usize, random: &mut Random) -> Result<Call, Failed> {
+        let any = random.below(PATHS.len());
+        let at = random.pick(&[favourite, favourite, any]);
+        let next = (at + 1 + random.below(PATHS.len() - 1)) % PATHS.len();
+        let opposite = if PATHS[at].starts_with(DIRECTORIES[0]) {
+            PATHS.len() - 1
+        } else {
+            0
+        };
+        let other = random.pick(&[next, opposite]);
+        let usual = if turn.is_multiple_of(2) { 0 } else { 5 };
+        let any = random.below(7);
+        let outcome = match random.pick(&[usual, any]) {
             0..3 => app
                 .open(PATHS[at], libc::O_CREAT | libc::O_EXCL)
                 .and_then(|it| it.stat())
@@ -133,13 +143,14 @@ fn has_order(names: Names, left: &[Timed], all: &[Timed], renames: Renames) -> b
 
 /// Runs one race on the empty [`DIRECTORIES`], and checks it unless a fault may have lost a change.
 pub fn run(world: &World, excuses: &Excuses, mut random: Random) {
+    let favourite = random.below(PATHS.len());
     let race = |app: App, mut random: Random| {
         let mut calls = Vec::new();
-        for _ in 0..CALLS_PER_MOUNT {
+        for turn in 0..CALLS_PER_MOUNT {
             sleep(Duration::from_micros(random.within(0..2_000)));
             world.wait_until_current(&app);
             let began = now();
-            match Call::make(&app, &mut random) {
+            match Call::make(&app, favourite, turn, &mut random) {
                 Ok(call) => calls.push(Timed {
                     call,
                     began,

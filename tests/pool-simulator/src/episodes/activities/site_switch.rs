@@ -18,7 +18,7 @@ const FULL: u64 = 256 << 20;
 pub fn run(world: &World, mut random: Random) {
     let (near, far) = (&world.pool, &world.secondary.as_ref().unwrap().pool);
     near.checkpoint();
-    match random.percent(35) {
+    match random.percent(50) {
         true => fail_over(world, far),
         false => switch(near, far, &mut random),
     }
@@ -83,6 +83,8 @@ fn fail_over(world: &World, far: &Pool) {
         println!("  cure: {stall}");
         let kept = near.mortar("snapshot list v").unwrap();
         near.geo("promote force");
+        // The demotion closes it, just before its snapshot.
+        let _open = app.open(RUNAWAY, libc::O_RDONLY);
         eventually("the file is removed", || match app.remove(RUNAWAY) {
             // A later round has succeeded in the meantime.
             Err(_) if app.stat(PROGRESS).is_ok() && app.stat(RUNAWAY).is_err() => Ok(()),

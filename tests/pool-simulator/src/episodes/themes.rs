@@ -133,7 +133,7 @@ impl Theme {
                 Step::DirectoryRemoval,
             ],
             Theme::Refusals => &[Step::Refusal],
-            Theme::Geo => &[Step::DiskAccess],
+            Theme::Geo => &[Step::DiskAccess, Step::Destruction],
             Theme::Failovers
             | Theme::Directories
             | Theme::Takeovers

@@ -64,6 +64,7 @@ pub fn run(world: &World, episode: usize, mut random: Random) {
     }
     app.fsync_dir(INNER).unwrap();
 
+    let runner = pool.primary_of(0);
     pool.mortar_on(
         pool.hosts[0],
         &format!("snapshot restore {name} --directory {OUTER} --no-wait"),
@@ -81,9 +82,8 @@ pub fn run(world: &World, episode: usize, mut random: Random) {
     match interference {
         Interference::Move(taken) => user.rename(taken, MOVED).unwrap(),
         Interference::Recreate(taken) => {
-            // The first peer mostly runs the job.
             let any = random.pick(pool.joined());
-            pool.while_killed(&[random.pick(&[pool.hosts[0], pool.hosts[0], any])], || {
+            pool.while_killed(&[random.pick(&[runner, runner, runner, any])], || {
                 user.rename(taken, MOVED).unwrap();
                 // The job may have been quicker.
                 if let Err(failed) = user.mkdir(taken) {

@@ -80,6 +80,10 @@ pub fn resize(world: &World, (pool, replicas): (&Pool, usize), random: &mut Rand
         };
         match pool.volume(&format!("remove-brick v {set} start")) {
             Err(why) if why.contains("too small") || !is_listed(&set) => Ok(()),
+            // The sets were listed by a peer that was cut off and had missed a removal.
+            Err(why) if why.contains("no other replica set") && pool.bricks().len() == replicas => {
+                Ok(())
+            }
             started => Err((
                 pool.volume(&format!("remove-brick v {set} status")),
                 refusal,

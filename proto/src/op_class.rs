@@ -66,6 +66,8 @@ impl OpClass {
             | Op::AloneMarks(_)
             | Op::Touched(_)
             | Op::StoreSums(_)
+            | Op::FetchBlocks(_)
+            | Op::Cover(_)
             | Op::MergeEnd(_)
             | Op::MakeAway(_)
             | Op::Arrive(_)

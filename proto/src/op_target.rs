@@ -49,6 +49,8 @@ pub fn routing_target(op: &Op) -> Option<Gfid> {
         | Op::AloneMarks(_)
         | Op::Touched(_)
         | Op::StoreSums(_)
+        | Op::FetchBlocks(_)
+        | Op::Cover(_)
         | Op::SessionOpen(_)
         | Op::SessionClose(_)
         | Op::Keepalive(_)

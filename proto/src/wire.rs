@@ -26,7 +26,7 @@ pub const NEWEST: u32 = 1;
 pub const OLDEST: u32 = 1;
 /// The highest pool level that this release supports. Level 0 is release 0.1.0, and level 1 adds
 /// reporting the level. The later ones follow.
-pub const LEVEL: u32 = LEVEL_CLAIM_FENCES;
+pub const LEVEL: u32 = LEVEL_DIGESTS;
 /// New directories inherit their parent's placement policy: `CreateStep.placement`.
 pub const LEVEL_PLACEMENT: u32 = 2;
 /// A volume's replica count can change: the registry command `ChangeCopies`.
@@ -96,6 +96,8 @@ pub const LEVEL_SPILL: u32 = 30;
 /// The takeover of a service lock fences the writes of its former holder. That of a file lock spares the
 /// rest of a silent session: `LockStep.is_broken`.
 pub const LEVEL_CLAIM_FENCES: u32 = 31;
+/// Bricks keep checksums of their files, and repair each other: brick format 6, `FetchBlocks` and `Cover`.
+pub const LEVEL_DIGESTS: u32 = 32;
 /// The release that sends no [`Program`].
 const FIRST_RELEASE: &str = "0.1.0";
 

@@ -315,6 +315,8 @@ pub fn keys_of_op(op: &Op, session: Option<SessionId>, previous: Option<Gfid>) -
         | OpKind::Orphans(_)
         | OpKind::Touched(_)
         | OpKind::StoreSums(_)
+        | OpKind::FetchBlocks(_)
+        | OpKind::Cover(_)
         | OpKind::AloneMarks(_)
         | OpKind::LeaveAway(_)
         | OpKind::MergeEnd(_) => {}

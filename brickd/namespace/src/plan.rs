@@ -482,6 +482,8 @@ fn plan_op(op: &Op, context: &Context<'_>) -> Result<Plan, PlanError> {
         | OpKind::Orphans(_)
         | OpKind::Touched(_)
         | OpKind::StoreSums(_)
+        | OpKind::FetchBlocks(_)
+        | OpKind::Cover(_)
         | OpKind::AloneMarks(_)
         | OpKind::LeaveAway(_)
         | OpKind::Migrate(_)

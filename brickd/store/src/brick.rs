@@ -17,6 +17,7 @@ mod checksums;
 mod clock_range;
 mod definition;
 mod descriptor_budget;
+mod digests;
 mod dirty_spans;
 mod disk_format;
 mod durable;
@@ -34,6 +35,7 @@ mod negative_cache;
 mod newest_gfid;
 mod objects;
 pub mod offline;
+mod page_cache_id;
 mod parents;
 mod preallocation;
 mod prepare;
@@ -44,6 +46,7 @@ mod reclaim;
 mod records;
 mod recover;
 mod reserve;
+mod span;
 pub mod store;
 mod sweep;
 mod volume_file;
@@ -80,9 +83,12 @@ use records::Records;
 use volume_file::StateFile;
 use write_behind::WriteBehindQueue;
 
+pub use digests::{BrickDigests, COVERED, Checksumming, Donation, Donors, LastStop, Standing};
 pub use inner::SharedDisk;
 pub use objects::Objects;
+pub use page_cache_id::PageCacheId;
 pub use reserve::{Reserve, SpaceClass, free_space_of};
+pub use span::Span;
 pub use store::{
     BrickError, DeletionCheck, ErrorContext, Freshness, HealSource, Store, StoredState,
 };
@@ -322,12 +328,16 @@ fn build_inner(opened: prepare::OpenedBrick, reserve: Reserve) -> Result<Inner, 
     };
     let private_handle = handle::KernelHandle::of(opened.private.as_fd())?.to_text();
     let mut file = opened.file;
+    let spans = DirtySpanFile::default().read(opened.private.as_fd())?;
+    let spans = spans.map(|it| it.into_iter().map(|(_, code)| code).collect());
+    let doubt = digests::raise_doubt(&mut file, &opened.path, spans, opened.handles_lost);
     file.recover(disk_clock_ms());
     let [handle, heal, txn, orphan, stray] = opened.subdirs;
     Ok(Inner {
         accounting: accounting::Accounting::new(file.usage.clone()),
         applied: applied::AppliedFile::open(opened.private.as_fd()),
         sums: checksums::ChecksumStore::default(),
+        digests: digests::Digests::new(&file, doubt),
         path: opened.path,
         root: opened.root,
         private: opened.private,

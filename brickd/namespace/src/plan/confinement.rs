@@ -80,6 +80,8 @@ impl Context<'_> {
             | Op::AloneMarks(_)
             | Op::Touched(_)
             | Op::StoreSums(_)
+            | Op::FetchBlocks(_)
+            | Op::Cover(_)
             | Op::MergeEnd(_)
             | Op::MakeAway(_)
             | Op::Arrive(_)

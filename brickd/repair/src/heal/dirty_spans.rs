@@ -18,7 +18,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use brickd_store::brick::store::{DIRTY_SPANS_MAX, HANDLE_BUCKET_BITS, handle_bucket};
+use brickd_store::brick::store::{DIRTY_SPANS_MAX, handle_bucket};
 use brickd_store::brick::{BrickError, Store};
 use brickd_store::steps::{Effect, step_info};
 use mortar_common::Gfid;
@@ -26,9 +26,8 @@ use mortar_proto::data::Change;
 use mortar_sys::{HashMap, Mutex, MutexGuard};
 use tracing::info;
 
-/// The span widths, as log2 of the number of handle directories covered: 268 seconds, 5 hours, 13
-/// days, everything.
-const WIDTHS: [u32; 4] = [0, 6, 12, HANDLE_BUCKET_BITS];
+pub use brickd_store::brick::Span;
+
 /// Maximum number of spans of one width created within [`WINDOW_MS`]. After that, wider spans are
 /// created.
 const CREATED_PER_WINDOW_MAX: usize = 16;
@@ -39,55 +38,6 @@ const WINDOW_MS: u64 = 10_000;
 const IDLE_MS: u64 = 10_000;
 /// Placeholder for the last change number of a span that an earlier incarnation recorded.
 const UNKNOWN: u64 = u64::MAX;
-
-/// A range of the creation timestamps in gfids.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub struct Span(u32);
-
-impl Span {
-    /// The span that covers all objects.
-    pub const ALL: Span = Span(3 << HANDLE_BUCKET_BITS);
-
-    fn of(bucket: u32, width: usize) -> Self {
-        Span((width as u32) << HANDLE_BUCKET_BITS | bucket >> WIDTHS[width])
-    }
-
-    fn width(self) -> usize {
-        (self.0 >> HANDLE_BUCKET_BITS) as usize
-    }
-
-    /// Returns whether this span includes `bucket`. A bucket is the group of objects created in one
-    /// 268-second interval. A span is a range of buckets, which the write-intent log flags when any
-    /// of their objects is modified.
-    pub fn contains(self, bucket: u32) -> bool {
-        Span::of(bucket, self.width()) == self
-    }
-
-    /// Returns the next wider span that contains this span, or this span if it already covers all
-    /// objects. A span is the group of objects created in one time range. With wider spans, the
-    /// write-intent log needs fewer records.
-    fn widened(self) -> Self {
-        let width = self.width();
-        let wider = (width + 1).min(WIDTHS.len() - 1);
-        let first = (self.0 & ((1 << HANDLE_BUCKET_BITS) - 1)) << WIDTHS[width];
-        Span::of(first, wider)
-    }
-
-    /// Returns the span's on-disk encoding.
-    pub fn code(self) -> u32 {
-        self.0
-    }
-
-    /// Decodes a value from [`Span::code`]. An invalid code yields the span that covers all
-    /// objects.
-    pub fn from_code(code: u32) -> Self {
-        if code >> HANDLE_BUCKET_BITS < WIDTHS.len() as u32 {
-            Span(code)
-        } else {
-            Span::ALL
-        }
-    }
-}
 
 /// Reads the brick's write-intent log, which tells a heal which objects may have been modified
 /// recently. Each span in it names a group of objects by a range of the creation times in their
@@ -123,7 +73,7 @@ pub struct DirtySpans {
 struct Spans {
     spans: HashMap<Span, SpanState>,
     /// Recent creation times of spans, per width.
-    created_ms: [VecDeque<u64>; WIDTHS.len()],
+    created_ms: [VecDeque<u64>; Span::WIDTHS],
 }
 
 impl DirtySpans {
@@ -233,7 +183,7 @@ impl Spans {
     /// change is durable. Updates memory only. Returns `false` if no record covers `bucket`.
     fn touch(&mut self, bucket: u32, number: u64, now_ms: u64) -> bool {
         let mut found = false;
-        for width in 0..WIDTHS.len() {
+        for width in 0..Span::WIDTHS {
             if let Some(state) = self.spans.get_mut(&Span::of(bucket, width)) {
                 if state.last_number != UNKNOWN {
                     state.last_number = state.last_number.max(number);
@@ -301,7 +251,7 @@ impl Spans {
                 return width;
             }
         }
-        WIDTHS.len() - 1
+        Span::WIDTHS - 1
     }
 
     /// Makes space in the brick's full write-intent log by merging its records into fewer ones that
@@ -483,7 +433,7 @@ mod tests {
     fn widened_span_contains_the_original() {
         for bucket in [0, 1, 63, 64, 4_095, 4_096, (1 << 22) - 1] {
             let mut span = Span::of(bucket, 0);
-            for _ in 0..WIDTHS.len() + 1 {
+            for _ in 0..Span::WIDTHS + 1 {
                 assert!(span.contains(bucket), "{span:?} {bucket}");
                 assert_eq!(Span::from_code(span.code()), span);
                 span = span.widened();

@@ -278,6 +278,8 @@ fn kind_of_one(op: &OpKind) -> Option<OperationKind> {
         | OpKind::AloneMarks(_)
         | OpKind::Touched(_)
         | OpKind::StoreSums(_)
+        | OpKind::FetchBlocks(_)
+        | OpKind::Cover(_)
         | OpKind::Keepalive(_)
         | OpKind::MergeEnd(_)
         | OpKind::MakeAway(_)

@@ -20,6 +20,7 @@ pub(super) use rename::PENDING_PREFIX;
 pub(super) use unlink::FREE_PREFIX;
 #[cfg(test)]
 pub(super) use unlink::FREE_WHOLE_BYTES_MAX;
+pub(super) use write::punch;
 
 use std::os::fd::{AsFd, BorrowedFd};
 

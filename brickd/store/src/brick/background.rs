@@ -43,6 +43,7 @@ impl Inner {
             let now_ms = inner.now_ms();
             if now_ms.saturating_sub(listings_from_ms) >= LISTING_IDLE_MS {
                 inner.listings.drop_idle();
+                inner.digests.arrays.close_all();
                 inner.inode_index.drop_if_idle(now_ms);
                 listings_from_ms = now_ms;
             }

@@ -6,7 +6,7 @@
 //!
 //! | offset | bytes | field |
 //! |---|---|---|
-//! | 0 | 1 | format version: 2; 3 with a project; 4 with flag 16; 1 if written by release 0.1.0 |
+//! | 0 | 1 | format version: 2; 3 with a project; 4 with flag 16; 5 with a digest; 1 if written by release 0.1.0 |
 //! | 1 | 16 | gfid, big-endian as in its text form |
 //! | 17 | 1 | flags: which of the following parts are present, in this order |
 //! | | 30 | flag 1, write-back fields: ctime (8, packed as below), data counter (8), attribute counter (8), time of the write-back in ms since 1970 (6) |
@@ -14,12 +14,12 @@
 //! | | 8 | flag 4: atime of a symlink, packed; the on-disk atime changes on every readlink |
 //! | | 4 | flag 8: quota project |
 //! | | 4 | flag 16: the newest snapshot at the object's creation |
+//! | | 8 | flags 32 to 128, which give its kind: the digest of a regular file ([`super::digests`]) |
 //!
 //! A packed time is (seconds since 1970 + 2^31) << 30 | nanoseconds.
 //!
-//! The value has 17 bytes (gfid only), normally 48, or 56 for a device or symlink, plus the last two.
-//! The change
-//! counters are included because they must survive a clean restart of the brick; otherwise a client
+//! The value has 17 bytes (gfid only), normally 48, or 56 for a device or symlink, plus the last three.
+//! The change counters are included because they must survive a clean restart of the brick; otherwise a client
 //! would keep stale cached pages.
 //!
 //! Version 1 has 6-byte counters and so normally 44 bytes. Counters are change numbers, which start
@@ -36,6 +36,7 @@ use mortar_common::name::{PRIVATE_DIR, check_entry_name};
 use mortar_proto::data::Time;
 use rustix::io::Errno;
 
+use super::digests::Digest;
 use super::store::handle_bucket;
 
 /// The xattr that marks a file as an object of a volume and holds its gfid.
@@ -51,6 +52,8 @@ const VERSION: u8 = 2;
 const VERSION_PROJECT: u8 = 3;
 /// Format version of an object that was created after a snapshot.
 const VERSION_BORN: u8 = 4;
+/// Format version of an object with a digest.
+const VERSION_DIGEST: u8 = 5;
 /// Format version with counters of [`SHORT_COUNTER_BITS`] bits.
 const VERSION_SHORT: u8 = 1;
 const SHORT_COUNTER_BITS: u32 = 48;
@@ -60,6 +63,8 @@ const FLAG_RDEV: u8 = 2;
 const FLAG_ATIME: u8 = 4;
 const FLAG_PROJECT: u8 = 8;
 const FLAG_BORN: u8 = 16;
+/// The flags from this bit on are the kind of the digest.
+const DIGEST_KIND_SHIFT: u32 = 5;
 const NANOS_BITS: u32 = 30;
 
 /// Range of timestamps that every replica's file system can store. All replicas clamp times to it
@@ -76,6 +81,7 @@ pub(super) struct ObjectXattr {
     pub atime: Option<Time>,
     pub project: ProjectId,
     pub born: u32,
+    pub digest: Option<Digest>,
 }
 
 /// The fields of `trusted.mortar` that are written back from the inode cache.
@@ -112,7 +118,10 @@ impl ObjectXattr {
             len: 0,
         };
         let has_project = self.project != ProjectId::NONE;
-        out.put(&[if self.born != 0 {
+        let digest = self.digest.map(Digest::encode);
+        out.put(&[if digest.is_some() {
+            VERSION_DIGEST
+        } else if self.born != 0 {
             VERSION_BORN
         } else if has_project {
             VERSION_PROJECT
@@ -125,7 +134,8 @@ impl ObjectXattr {
             | flag(self.rdev.is_some(), FLAG_RDEV)
             | flag(self.atime.is_some(), FLAG_ATIME)
             | flag(has_project, FLAG_PROJECT)
-            | flag(self.born != 0, FLAG_BORN);
+            | flag(self.born != 0, FLAG_BORN)
+            | digest.map_or(0, |(kind, _)| kind << DIGEST_KIND_SHIFT);
         if flags == 0 {
             return out;
         }
@@ -148,6 +158,9 @@ impl ObjectXattr {
         if self.born != 0 {
             out.put(&self.born.to_le_bytes());
         }
+        if let Some((_, value)) = digest {
+            out.put(&value.to_le_bytes());
+        }
         out
     }
 
@@ -158,7 +171,9 @@ impl ObjectXattr {
     /// inferred from `number_max`, the highest change number that the brick can have used.
     pub fn decode(bytes: &[u8], number_max: u64) -> Option<ObjectXattr> {
         let counter = match *bytes.first()? {
-            VERSION | VERSION_PROJECT | VERSION_BORN => |rest: &mut &[u8], _| take(rest, 8),
+            VERSION | VERSION_PROJECT | VERSION_BORN | VERSION_DIGEST => {
+                |rest: &mut &[u8], _| take(rest, 8)
+            }
             VERSION_SHORT => |rest: &mut &[u8], number_max| {
                 let short = take(rest, SHORT_COUNTER_BITS as usize / 8)?;
                 Some(widen_counter(short, number_max))
@@ -174,6 +189,7 @@ impl ObjectXattr {
             atime: None,
             project: ProjectId::NONE,
             born: 0,
+            digest: None,
         };
         let Some(flags) = take(&mut rest, 1) else {
             return Some(stored);
@@ -197,6 +213,10 @@ impl ObjectXattr {
         }
         if flags & u64::from(FLAG_BORN) != 0 {
             stored.born = take(&mut rest, 4)? as u32;
+        }
+        if let kind @ 1.. = (flags >> DIGEST_KIND_SHIFT) as u8 {
+            // A file whose digest is invalid still belongs to the volume.
+            stored.digest = Digest::decode(kind, take(&mut rest, 8)?);
         }
         rest.is_empty().then_some(stored)
     }
@@ -362,6 +382,7 @@ mod tests {
         };
         let bare = ObjectXattr {
             born: 0,
+            digest: None,
             project: Default::default(),
             gfid,
             written: None,
@@ -447,6 +468,7 @@ mod tests {
         };
         let expected = ObjectXattr {
             born: 0,
+            digest: None,
             project: Default::default(),
             gfid: Gfid {
                 hi: 0x0011_2233_4455_6677,

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mortar_common::Gfid;
 use mortar_proto::data::Time;
-use mortar_sys::FileTimes;
+use mortar_sys::{FileTimes, Mutex};
 use rustix::fs::{AtFlags, Mode, OFlags, RawDir, Stat};
 use rustix::io::Errno;
 
@@ -145,7 +145,13 @@ impl Inner {
                 Err(generation) => generation,
             };
             let on_disk = self.load(gfid)?;
-            let inode = self.inode_from_disk(gfid, on_disk);
+            let (sums, is_size_adopted) = match on_disk.stat.st_mode & libc::S_IFMT {
+                libc::S_IFREG => self
+                    .sums_from_disk(&on_disk.stored, on_disk.stat.st_size.max(0).cast_unsigned()),
+                _ => Default::default(),
+            };
+            let mut inode = self.inode_from_disk(gfid, on_disk);
+            inode.sums = Mutex::new(sums);
             let mut to_write = Vec::new();
             let writing_back = self.begin_write_back();
             let inserted = self.inode_cache.insert(inode, generation, &mut to_write);
@@ -153,6 +159,9 @@ impl Inner {
             drop(writing_back);
             self.inode_cache.close_idle_descriptors();
             if let InsertOutcome::Cached(inode) = inserted {
+                if is_size_adopted {
+                    self.keep_adopted_size(&inode);
+                }
                 return Ok(inode);
             }
         }

@@ -7,7 +7,9 @@ use mortar_common::Gfid;
 use mortar_proto::data::{Extent, FileSums, HealObjectStep, StoreSums, Xattr};
 use rustix::io::Errno;
 
-use super::{Brick, BrickError, HealSource, SpaceClass, Store, lost_ranges, preallocation};
+use super::{
+    Brick, BrickDigests, BrickError, HealSource, SpaceClass, Store, lost_ranges, preallocation,
+};
 
 impl HealSource for Brick {
     fn heal_object(&self, gfid: Gfid) -> Result<HealObjectStep, BrickError> {
@@ -48,9 +50,14 @@ impl HealSource for Brick {
     }
 
     fn has_lost_range(&self, gfid: Gfid, range: std::ops::Range<u64>) -> bool {
-        let file = self.inner.file(gfid);
-        let ranges = file.and_then(|(inode, fd)| lost_ranges::FileLosses::of(&inode, &fd).ranges());
-        ranges.is_ok_and(|ranges| ranges.first_in(&range).is_some())
+        self.inner.file(gfid).is_ok_and(|(inode, fd)| {
+            let ranges = lost_ranges::FileLosses::of(&inode, &fd).ranges();
+            ranges.is_ok_and(|it| it.overlaps(&range)) || inode.sums.lock().is_damaged()
+        })
+    }
+
+    fn digests(&self) -> Option<BrickDigests<'_>> {
+        Some(BrickDigests(self))
     }
 
     fn checksum_buckets(&self) -> Vec<u32> {

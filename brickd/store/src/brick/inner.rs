@@ -55,6 +55,7 @@ pub(super) struct Inner {
     pub dirty_spans: Mutex<DirtySpanFile>,
     pub applied: super::applied::AppliedFile,
     pub sums: super::checksums::ChecksumStore,
+    pub digests: super::digests::Digests,
     pub state: Mutex<StateFile>,
     pub reserve: super::Reserve,
     /// True on ext4 and XFS, where the fsync of an object also commits its earlier directory entry
@@ -198,6 +199,13 @@ impl Inner {
             .is_ok()
         {
             tracing::error!(brick = %self.path.display(), %what, %error, "disk failure: the brick accepts no more changes");
+        }
+    }
+
+    /// Like [`Inner::fail`], for an error that may also be a lack of space, descriptors or memory.
+    pub fn fail_unless_transient(&self, what: &str, error: Errno) {
+        if is_disk_failure(error) {
+            self.fail(what, error);
         }
     }
 
@@ -375,7 +383,7 @@ pub(super) fn is_full(error: Errno) -> bool {
 }
 
 /// Returns whether `error` means that the process or host is out of descriptors or memory.
-fn is_exhausted(error: Errno) -> bool {
+pub(super) fn is_exhausted(error: Errno) -> bool {
     matches!(error, Errno::MFILE | Errno::NFILE | Errno::NOMEM)
 }
 

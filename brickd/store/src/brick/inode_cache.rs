@@ -12,6 +12,7 @@ use mortar_proto::data::Time;
 use mortar_sys::{HashMap, HashSet, Mutex, MutexGuard};
 
 use super::descriptor_budget::DescriptorBudget;
+use super::digests::{BlockSums, Digest};
 use super::disk_format::{ObjectXattr, WriteBackFields, clamp_time};
 use super::write_behind::SequentialWrites;
 
@@ -26,6 +27,8 @@ const SHARD_OBJECTS_MAX: usize = CACHED_INODES_MAX / SHARDS;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Dirty {
     Clean,
+    /// The array of the file's checksums.
+    Sums,
     /// ctime and change counters, which are stored in `trusted.mortar`.
     Attributes,
     /// mtime as well.
@@ -46,6 +49,9 @@ pub(super) struct CachedInode {
     pub growth: super::growth::Growth,
     pub stream: SequentialWrites,
     pub losses: super::lost_ranges::LossCounter,
+    pub sums: Mutex<BlockSums>,
+    /// Held while the data of the file and its sums change.
+    pub changing: Mutex<()>,
 }
 
 /// The mutable metadata of a cached inode, which may be newer than on disk.
@@ -164,7 +170,7 @@ impl InodeState {
 
     /// Builds the value of the `trusted.mortar` xattr from this state. `at_ms` is the time of the
     /// write-back.
-    pub fn stored(&self, gfid: Gfid, at_ms: u64) -> ObjectXattr {
+    pub fn stored(&self, gfid: Gfid, digest: Option<Digest>, at_ms: u64) -> ObjectXattr {
         let written = WriteBackFields {
             ctime: self.ctime,
             data_counter: self.data_counter,
@@ -178,6 +184,7 @@ impl InodeState {
             atime: self.atime,
             project: self.project,
             born: self.born,
+            digest,
         }
     }
 }
@@ -195,6 +202,8 @@ impl CachedInode {
             stream: SequentialWrites::default(),
             growth: Default::default(),
             losses: Default::default(),
+            sums: Mutex::default(),
+            changing: Mutex::default(),
         }
     }
 

@@ -2,7 +2,8 @@
 //! until they are overwritten.
 //!
 //! A range is lost when the source of a heal or range copy cannot read it, when a change partially
-//! overwrites an unreadable block, or when the replicas differ and none is known to be correct.
+//! overwrites an unreadable block, when a block does not match its checksum and cannot be repaired, or
+//! when the replicas differ and none is known to be correct.
 //! Other replicas may still have the data; the primary repairs it like any bad block.
 //!
 //! The xattr `trusted.mortar.lost` holds the start and end of each range, in ascending order. Each
@@ -86,6 +87,10 @@ impl LostRanges {
     pub fn first_in(&self, range: &Range<u64>) -> Option<&Range<u64>> {
         let overlaps = |lost: &&Range<u64>| lost.start.max(range.start) < lost.end.min(range.end);
         self.0.iter().find(overlaps)
+    }
+
+    pub fn overlaps(&self, range: &Range<u64>) -> bool {
+        self.first_in(range).is_some()
     }
 
     fn insert(&mut self, range: Range<u64>) {
@@ -183,10 +188,19 @@ impl<'a> FileLosses<'a> {
 
     /// Durably records `range` as lost, so that reads of it fail. The data on disk is not modified.
     pub fn record(self, range: Range<u64>) -> Result<(), Errno> {
+        self.record_all(vec![range])
+    }
+
+    /// Like [`FileLosses::record`], for any number of ranges in ascending order.
+    pub fn record_all(self, lost: Vec<Range<u64>>) -> Result<(), Errno> {
+        let (Some(first), Some(last)) = (lost.first(), lost.last()) else {
+            return Ok(());
+        };
+        let range = first.start..last.end;
         tracing::warn!(gfid = %self.gfid, ?range, "data lost on this replica: reads of the range fail with EIO until it is repaired or \
              overwritten");
         let mut ranges = self.ranges()?;
-        ranges.insert(range);
+        lost.into_iter().for_each(|it| ranges.insert(it));
         self.store(ranges)?;
         self.counter.fetch_add(1, Ordering::SeqCst);
         durable::sync_file(self.fd.as_fd())
@@ -196,11 +210,16 @@ impl<'a> FileLosses<'a> {
     /// truncated. Does nothing if no part of it was lost. Otherwise syncs the new data first, so
     /// that a crash cannot expose the old content as valid, and then syncs the record.
     pub fn clear(self, range: Range<u64>) -> Result<(), Errno> {
+        self.clear_all(&[range])
+    }
+
+    /// Like [`FileLosses::clear`], for any number of ranges.
+    pub fn clear_all(self, regained: &[Range<u64>]) -> Result<(), Errno> {
         let mut ranges = self.ranges()?;
-        if ranges.first_in(&range).is_none() {
+        if !regained.iter().any(|it| ranges.overlaps(it)) {
             return Ok(());
         }
-        ranges.remove(&range);
+        regained.iter().for_each(|it| ranges.remove(it));
         durable::sync_file(self.fd.as_fd())?;
         self.store(ranges)?;
         // A later fdatasync would not cover the xattr.

@@ -305,6 +305,7 @@ fn write_initial_metadata(path: &Path, file: &VolumeFile) -> Result<(), Errno> {
         written: None,
         rdev: None,
         atime: None,
+        digest: None,
     };
     xattr::set(
         XattrTarget::Fd(root.as_fd()),

@@ -16,6 +16,7 @@ use rustix::io::Errno;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::SpaceClass;
+use super::digests::{File, Source};
 use super::disk_format::{EntryName, HandleName};
 use super::durable::{OPEN, OPEN_DIR};
 use super::handle::{Target, each_entry, gfid_of};
@@ -43,6 +44,7 @@ impl Inner {
             self.stat(&target)
                 .map(|it| (it, it.st_size.max(0).cast_unsigned()))
         })?;
+        let size = inode.sums.lock().size(size);
         // A leaked file is about to be freed.
         if stat.st_nlink == 1
             && !inode.is_dir()
@@ -130,8 +132,12 @@ impl Inner {
         let (kept, range) = (into.len(), offset..offset.saturating_add(len.into()));
         let ((), end) = inode.growth.observe(|| {
             into.truncate(kept);
-            let read = || read_into(&fd, offset, len as usize, into);
-            FileLosses::of(&inode, &fd).checked_read(range.clone(), read)?;
+            self.read_verified(
+                File::new(&inode, &fd),
+                range.clone(),
+                Source::PageCache,
+                into,
+            )?;
             Ok::<_, Errno>(((), offset.saturating_add((into.len() - kept) as u64)))
         })?;
         into.truncate(kept + end.saturating_sub(offset) as usize);
@@ -144,17 +150,17 @@ impl Inner {
     }
 
     /// Reads the 4 KiB block at the aligned `offset` of the file `gfid`, or less at the end of the
-    /// file. Bypasses the page cache where possible. Fails with EIO if the block overlaps a range
-    /// that this replica has recorded as lost.
+    /// file. Bypasses the page cache where possible. Fails with EIO if the block is damaged, and cannot
+    /// be repaired.
     pub fn read_block(&self, gfid: Gfid, offset: u64) -> Result<Vec<u8>, Errno> {
         let (inode, fd) = self.file(gfid)?;
-        let block = offset..offset.saturating_add(BLOCK_BYTES);
-        FileLosses::of(&inode, &fd).checked_read(block, || self.read_direct(gfid, offset))
+        let (block, mut bytes) = (offset..offset.saturating_add(BLOCK_BYTES), Vec::new());
+        self.read_verified(File::new(&inode, &fd), block, Source::Disk, &mut bytes)?;
+        Ok(bytes)
     }
 
     /// Reads the 4 KiB block at the aligned `offset` of the file `gfid`, or less at the end of the
-    /// file. Uses O_DIRECT where supported. Unlike `read_block`, does not check whether the block's
-    /// data is recorded as lost.
+    /// file. Uses O_DIRECT where supported. Unlike `read_block`, verifies nothing.
     pub fn read_direct(&self, gfid: Gfid, offset: u64) -> Result<Vec<u8>, Errno> {
         #[repr(align(4096))]
         struct Aligned([u8; BLOCK_BYTES as usize]);
@@ -194,25 +200,41 @@ impl Inner {
             .map(Bytes::from)
     }
 
+    /// A lost range counts as data, and so does a hole that has a checksum. Otherwise they would be copied
+    /// as zeros.
     pub fn seek(&self, gfid: Gfid, offset: u64, hole: bool) -> Result<u64, Errno> {
         let (inode, fd) = self.file(gfid)?;
-        // A lost range counts as data; otherwise it would be copied as zeros.
-        let lost = FileLosses::of(&inode, &fd).ranges()?;
-        if hole {
-            let mut at = seek(&fd, offset, true)?;
-            while let Some(range) = lost.first_in(&(at..at + 1)) {
-                at = match seek(&fd, range.end, true) {
-                    Err(Errno::NXIO) => return Ok(range.end),
-                    other => other?,
-                };
-            }
-            return Ok(at);
+        let (file, lost) = (
+            File::new(&inode, &fd),
+            FileLosses::of(&inode, &fd).ranges()?,
+        );
+        let size_on_disk = rustix::fs::fstat(&*fd)?.st_size.max(0).cast_unsigned();
+        let size = inode.sums.lock().size(size_on_disk);
+        if offset >= size {
+            return Err(Errno::NXIO);
         }
-        let first_lost = lost.first_in(&(offset..u64::MAX));
-        match (seek(&fd, offset, false), first_lost) {
-            (Ok(data), Some(range)) => Ok(data.min(range.start.max(offset))),
-            (Err(Errno::NXIO), Some(range)) => Ok(range.start.max(offset)),
-            (data, _) => data,
+        let seek_or = |at, default| match seek(&fd, at, hole) {
+            Err(Errno::NXIO) => Ok(default),
+            found => found.map(|it| it.min(size)),
+        };
+        if !hole {
+            let data = seek_or(offset, size)?;
+            let data = lost
+                .first_in(&(offset..data))
+                .map_or(data, |it| it.start.max(offset));
+            let data = self.first_false_hole(file, offset..data)?.unwrap_or(data);
+            return (data < size).then_some(data).ok_or(Errno::NXIO);
+        }
+        let mut at = offset;
+        loop {
+            let start = seek_or(at, at)?;
+            at = match lost.first_in(&(start..start + 1)) {
+                Some(range) => range.end.min(size),
+                None => self.end_of_summed_data(file, start)?.min(size),
+            };
+            if at == start || at == size {
+                return Ok(at);
+            }
         }
     }
 
@@ -293,8 +315,9 @@ impl Inner {
     }
 
     pub fn next_extent(&self, gfid: Gfid, offset: u64) -> Result<Option<(u64, u64, bool)>, Errno> {
-        let (_, fd) = self.file(gfid)?;
+        let (inode, fd) = self.file(gfid)?;
         let size = rustix::fs::fstat(&fd)?.st_size.max(0).cast_unsigned();
+        let size = inode.sums.lock().size(size);
         if offset >= size {
             return Ok(None);
         }
@@ -315,7 +338,7 @@ impl Inner {
     }
 
     /// Returns the xxh3 checksum of `len` bytes of the file `gfid` at `offset`, stopping at the end
-    /// of the file. Fails with EIO if this replica has recorded part of the range as lost.
+    /// of the file. Fails with EIO if part of the range is damaged, and cannot be repaired.
     pub fn checksum(&self, gfid: Gfid, offset: u64, len: u64) -> Result<u64, Errno> {
         let (inode, fd) = self.file(gfid)?;
         inode.state().may_have_checksums = true;
@@ -326,8 +349,13 @@ impl Inner {
             buffer.clear();
             let part = (len - done).min(SUM_BYTES as u64) as usize;
             let at = offset + done;
-            let read = || read_into(&fd, at, part, &mut buffer);
-            FileLosses::of(&inode, &fd).checked_read(at..at.saturating_add(part as u64), read)?;
+            let range = at..at.saturating_add(part as u64);
+            self.read_verified(
+                File::new(&inode, &fd),
+                range,
+                Source::PageCache,
+                &mut buffer,
+            )?;
             sum.update(&buffer);
             done += buffer.len() as u64;
             if buffer.len() < part {
@@ -507,7 +535,12 @@ fn seek(fd: &OwnedFd, offset: u64, hole: bool) -> Result<u64, Errno> {
     )
 }
 
-fn read_into(fd: &OwnedFd, offset: u64, len: usize, into: &mut Vec<u8>) -> Result<(), Errno> {
+pub(super) fn read_into(
+    fd: &OwnedFd,
+    offset: u64,
+    len: usize,
+    into: &mut Vec<u8>,
+) -> Result<(), Errno> {
     DiskAccess::Read.begin(fd, offset, len as u64)?;
     into.reserve(len);
     let mut done = 0;

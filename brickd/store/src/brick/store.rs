@@ -15,6 +15,7 @@ use mortar_proto::data::{
 };
 use mortar_proto::registry::Epoch;
 
+use super::BrickDigests;
 use super::reserve::{SpaceClass, free_space_of};
 use crate::steps::BLOCK_BYTES;
 
@@ -430,6 +431,10 @@ pub trait HealSource: Store {
     /// that reads of it fail with EIO. Returns false on an error, and by default.
     fn has_lost_range(&self, _gfid: Gfid, _range: std::ops::Range<u64>) -> bool {
         false
+    }
+    /// Returns the checksums with which the store verifies its reads. The default implementation has none.
+    fn digests(&self) -> Option<BrickDigests<'_>> {
+        None
     }
     /// Returns the xxh3 checksum of `len` bytes of the file `gfid` at `offset`.
     fn checksum(&self, gfid: Gfid, offset: u64, len: u64) -> Result<u64, BrickError>;

@@ -117,6 +117,7 @@ impl Inner {
                     Site::LeakedFile.record(gfid);
                     rustix::fs::unlinkat(self.handle.as_fd(), name.c_str(), AtFlags::empty())?;
                     self.inode_cache.remove(gfid);
+                    self.digests.arrays.remove(self.private.as_fd(), gfid)?;
                 }
                 Ok::<_, Errno>(())
             })?;

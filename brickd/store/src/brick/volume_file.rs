@@ -8,8 +8,8 @@
 //! `trusted.mortar` may be of version 2 ([`super::disk_format`]); 0.1.0 would treat such files as
 //! strays, and therefore rejects the brick. The file is rewritten before the first change of each
 //! incarnation, which upgrades a version 1 brick automatically. Version 3 is written before the first
-//! object gets a quota project, for the same reason, version 4 before the first snapshot, and
-//! version 5 before the first folder of a snapshot is divided.
+//! object gets a quota project, for the same reason, version 4 before the first snapshot,
+//! version 5 before the first folder of a snapshot is divided, and version 6 before the first digest.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
@@ -24,6 +24,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::BrickIdentity;
 use super::clock_range::ClockRange;
+use super::digests::Doubt;
 use super::durable;
 use super::store::StoredState;
 
@@ -36,6 +37,8 @@ const VERSION_PROJECTS: u32 = 3;
 const VERSION_HISTORY: u32 = 4;
 /// Format version of a brick whose snapshots may have divided folders.
 const VERSION_DIVIDED_FOLDERS: u32 = 5;
+/// Format version of a brick whose files may have digests.
+const VERSION_DIGESTS: u32 = 6;
 /// Maximum number of projects whose usage is saved. A brick with more recounts at every start.
 const SAVED_PROJECTS_MAX: usize = 16_384;
 /// Oldest format version that this release reads.
@@ -121,6 +124,18 @@ pub(super) struct VolumeFile {
     /// Set in version 5.
     #[prost(bool, tag = "25")]
     pub has_divided_folders: bool,
+    /// Set in version 6.
+    #[prost(bool, tag = "26")]
+    pub has_digests: bool,
+    /// Every file had a digest at the last sync.
+    #[prost(bool, tag = "27")]
+    pub is_fully_covered: bool,
+    /// The files whose checksums an unclean stop may have outdated.
+    #[prost(message, optional, tag = "28")]
+    pub doubt: Option<Doubt>,
+    /// The page cache of the incarnation that wrote the file; 0 if unknown.
+    #[prost(fixed64, tag = "29")]
+    pub page_cache: u64,
     /// See [`StoredState::stopped_without_locks`].
     #[prost(bool, tag = "30")]
     pub stopped_without_locks: bool,
@@ -231,7 +246,7 @@ impl VolumeFile {
         };
         let sum = u64::from_le_bytes(header.get(16..24)?.try_into().ok()?);
         let whole = header.starts_with(MAGIC)
-            && (VERSION_OLDEST..=VERSION_DIVIDED_FOLDERS).contains(&number(8)?)
+            && (VERSION_OLDEST..=VERSION_DIGESTS).contains(&number(8)?)
             && number(12)? as usize == message.len()
             && sum == xxh3_64(message);
         let file = whole.then(|| VolumeFile::decode(message).ok())??;
@@ -240,6 +255,7 @@ impl VolumeFile {
 
     fn version(&self) -> u32 {
         match (self.has_history, &self.usage) {
+            _ if self.has_digests => VERSION_DIGESTS,
             _ if self.has_divided_folders => VERSION_DIVIDED_FOLDERS,
             (true, _) => VERSION_HISTORY,
             (false, Some(_)) => VERSION_PROJECTS,
@@ -437,6 +453,28 @@ impl StateFile {
                 },
             ),
         }
+    }
+
+    /// Raises the format version. Older releases would take a file with a digest for a foreign one.
+    pub fn allow_digests(&mut self, private: BorrowedFd<'_>) -> Result<(), Errno> {
+        let next = VolumeFile {
+            has_digests: true,
+            ..self.file.clone()
+        };
+        self.replace(private, next)
+    }
+
+    pub fn end_doubt(&mut self, private: BorrowedFd<'_>) -> Result<(), Errno> {
+        let next = VolumeFile {
+            doubt: None,
+            ..self.file.clone()
+        };
+        self.replace(private, next)
+    }
+
+    /// Keeps for the next write of `.mortar/volume` whether every file has a digest.
+    pub fn record_coverage(&mut self, is_fully_covered: bool) {
+        self.file.is_fully_covered = is_fully_covered && self.file.has_digests;
     }
 
     /// Keeps `usage` for the next write of `.mortar/volume`.

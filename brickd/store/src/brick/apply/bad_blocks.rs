@@ -3,16 +3,14 @@
 //!
 //! The primary orders such a change only if some replica can read the block.
 
-use std::ops::Range;
-
-use mortar_common::Gfid;
 use mortar_common::destruction::Site;
 use mortar_proto::data::CopyRangeStep;
 use mortar_proto::data::change::Step;
 use rustix::io::Errno;
 
-use super::required_gfid;
-use super::write::punch;
+use super::write::{punch, size_of_file};
+use super::{ChangeStamp, required_gfid};
+use crate::brick::digests::{Edit, File, Source};
 use crate::brick::durable;
 use crate::brick::inner::Inner;
 use crate::brick::lost_ranges::FileLosses;
@@ -46,41 +44,46 @@ impl Inner {
     }
 
     /// Copies a file range block by block, tolerating bad blocks in the source. For each unreadable
-    /// block, the destination is zero-filled and recorded as lost, so that reads of it fail with
-    /// EIO. Fails with EIO if more than 128 blocks are unreadable, and with ERANGE if the source is
-    /// too short.
-    pub(super) fn copy_readable(&self, step: &CopyRangeStep) -> Result<(), Errno> {
-        let from = required_gfid(step.from)?;
+    /// block, the destination is recorded as lost, so that reads of it fail with EIO. Fails with EIO if
+    /// the disk cannot read more than 128 blocks, and with ERANGE if the source is too short.
+    pub(super) fn copy_readable(
+        &self,
+        stamp: ChangeStamp,
+        step: &CopyRangeStep,
+    ) -> Result<(), Errno> {
+        let (source, from) = self.file(required_gfid(step.from)?)?;
         let (inode, to) = self.file(required_gfid(step.to)?)?;
-        let losses = FileLosses::of(&inode, &to);
+        let (source, file) = (File::new(&source, &from), File::new(&inode, &to));
         let (mut done, mut bad_blocks) = (0, 0);
         while done < step.len {
-            let (source, target) = (step.from_offset + done, step.to_offset + done);
-            let len = (BLOCK_BYTES - source % BLOCK_BYTES).min(step.len - done);
-            match self.read_within_block(from, source..source + len) {
-                Ok(bytes) => {
-                    durable::write_all(&to, target, &bytes)?;
-                    losses.clear(target..target + len)?;
+            let (offset, target) = (step.from_offset + done, step.to_offset + done);
+            let (len, mut bytes) = (
+                (BLOCK_BYTES - offset % BLOCK_BYTES).min(step.len - done),
+                Vec::new(),
+            );
+            match self.read_verified(source, offset..offset + len, Source::Disk, &mut bytes) {
+                // The source file is shorter here than on the primary.
+                Ok(()) if (bytes.len() as u64) < len => return Err(Errno::RANGE),
+                Ok(()) => {
+                    let write = || durable::write_all(&to, target, &bytes);
+                    self.edit(file, Edit::Write(target, &bytes), stamp.number, write)?;
                 }
                 Err(Errno::IO) if bad_blocks < COPIED_BAD_BLOCKS_MAX => {
-                    bad_blocks += 1;
-                    losses.record(target..target + len)?;
-                    durable::write_all(&to, target, &vec![0; len as usize])?;
+                    let block = self.read_direct(source.inode.gfid, offset - offset % BLOCK_BYTES);
+                    bad_blocks += usize::from(block.is_err());
+                    self.lose(file, target..target + len)?;
+                    let (range, size_min) = (0..0, target + len);
+                    self.edit(file, Edit::Zero { range, size_min }, stamp.number, || {
+                        match size_of_file(&to)? < size_min {
+                            true => rustix::fs::ftruncate(&to, size_min),
+                            false => Ok(()),
+                        }
+                    })?;
                 }
                 Err(error) => return Err(error),
             }
             done += len;
         }
         Ok(())
-    }
-
-    fn read_within_block(&self, gfid: Gfid, range: Range<u64>) -> Result<Vec<u8>, Errno> {
-        let (inode, fd) = self.file(gfid)?;
-        let skipped = range.start % BLOCK_BYTES;
-        let read = || self.read_direct(gfid, range.start - skipped);
-        let block = FileLosses::of(&inode, &fd).checked_read(range.clone(), read)?;
-        let wanted = block.get(skipped as usize..(skipped + range.end - range.start) as usize);
-        // The source file is shorter here than on the primary.
-        wanted.map(<[u8]>::to_vec).ok_or(Errno::RANGE)
     }
 }

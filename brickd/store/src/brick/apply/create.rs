@@ -8,11 +8,12 @@ use mortar_common::Gfid;
 use mortar_common::ProjectId;
 use mortar_common::placement::policy::PlacementPolicy;
 use mortar_proto::data::{CreateStep, Time};
-use mortar_sys::DiskAccess;
+use mortar_sys::{DiskAccess, Mutex};
 use rustix::fs::{AtFlags, FileType, Gid, Mode, OFlags, RenameFlags, Uid};
 use rustix::io::Errno;
 
 use super::{ChangeStamp, EntryCreated, required_gfid};
+use crate::brick::digests::{BlockSums, Digest};
 use crate::brick::disk_format::{self, EntryName, HandleName, INERT_DEVICE, clamp_time};
 use crate::brick::durable::{self, OPEN, OPEN_DIR};
 use crate::brick::handle::Target;
@@ -203,7 +204,11 @@ impl Inner {
             Some(fd) => Target::Fd(Arc::new(fd)),
             None => Target::Handle(handle),
         };
-        let presence = match self.init_object(new, &target) {
+        let sums = match new.file_type() {
+            libc::S_IFREG => self.sums_of_new_file(new.content),
+            _ => BlockSums::default(),
+        };
+        let presence = match self.init_object(new, &target, sums.digest()) {
             Ok(presence) => presence,
             Err(error) => {
                 self.drop_handle(new.gfid)?;
@@ -216,22 +221,31 @@ impl Inner {
         };
         let state = new.initial_state(presence);
         let mut inode = CachedInode::new(new.gfid, new.file_type(), state, descriptor);
-        inode.losses = LossCounter::of_new_file();
+        (inode.losses, inode.sums) = (LossCounter::of_new_file(), Mutex::new(sums));
         Ok(inode)
     }
 
     /// Sets the owner, mode, ACLs, placement policy, gfid xattr, content and timestamps of a new
     /// object. Returns a bitmask of the kinds of xattr that the object now has, for the inode
     /// cache.
-    fn init_object(&self, new: &NewObject<'_>, target: &Target) -> Result<u32, Errno> {
+    fn init_object(
+        &self,
+        new: &NewObject<'_>,
+        target: &Target,
+        digest: Option<Digest>,
+    ) -> Result<u32, Errno> {
         if (new.uid, new.gid) != (0, 0) {
             self.set_owner(target, Some(new.uid), Some(new.gid))?;
         }
         if new.file_type() != libc::S_IFLNK {
             self.set_permissions(target, new.permissions())?;
         }
+        // A file must not be shorter than its digest.
+        if let (Target::Fd(fd), [_, ..]) = (target, new.content) {
+            durable::write_all(fd, 0, new.content)?;
+        }
         let state = new.initial_state(0);
-        let encoded = state.stored(new.gfid, disk_clock_ms()).encode();
+        let encoded = state.stored(new.gfid, digest, disk_clock_ms()).encode();
         let presence = self.with_xattr_target(target, |of| {
             xattr::set(of, disk_format::XATTR, encoded.bytes())?;
             for (name, value) in [(ACL_ACCESS, new.acl_access), (ACL_DEFAULT, new.acl_default)] {
@@ -250,9 +264,6 @@ impl Inner {
             }
             xattr::presence(of)
         })?;
-        if let (Target::Fd(fd), [_, ..]) = (target, new.content) {
-            durable::write_all(fd, 0, new.content)?;
-        }
         self.set_times(target, Some(new.atime), Some(state.mtime))?;
         Ok(presence)
     }
@@ -332,7 +343,7 @@ impl Inner {
         let opened = rustix::fs::openat(&self.txn, name.gfid_c_str(), OPEN_DIR, Mode::empty())?;
         let fd = Arc::new(opened);
         let target = Target::Fd(Arc::clone(&fd));
-        let presence = self.init_object(new, &target)?;
+        let presence = self.init_object(new, &target, None)?;
         drop(target);
         make_handle(fd.as_fd())?;
         let state = new.initial_state(presence);

@@ -11,14 +11,14 @@ use rustix::fs::{AtFlags, Mode};
 use rustix::io::Errno;
 
 use super::create::NewObject;
-use super::write::punch;
+use super::write::{punch, size_of_file};
 use super::{ChangeStamp, required_gfid};
+use crate::brick::digests::{Edit, File};
 use crate::brick::disk_format::{self, HandleName, clamp_time};
 use crate::brick::durable;
 use crate::brick::handle::Target;
 use crate::brick::inner::Inner;
 use crate::brick::inode_cache::{CachedInode, Dirty, InodeState};
-use crate::brick::lost_ranges::FileLosses;
 use crate::brick::{SpaceClass, preallocation, xattr};
 
 impl Inner {
@@ -62,8 +62,11 @@ impl Inner {
         };
         if inode.is_file() {
             let fd = self.descriptor(&inode)?;
-            rustix::fs::ftruncate(&fd, object.size)?;
-            FileLosses::of(&inode, &fd).clear(object.size..u64::MAX)?;
+            let (file, truncate) = (File::new(&inode, &fd), || {
+                rustix::fs::ftruncate(&fd, object.size)
+            });
+            self.edit(file, Edit::Resize(object.size), 0, truncate)?;
+            self.settle_first_blocks(file)?;
             preallocate(&fd)?;
         }
         let target = self.target(&inode)?;
@@ -190,24 +193,35 @@ impl Inner {
     pub(super) fn heal_data(&self, step: &HealDataStep, payload: &[u8]) -> Result<(), Errno> {
         let (inode, fd) = self.file(required_gfid(step.gfid)?)?;
         let end = step.offset.checked_add(step.len).ok_or(Errno::FBIG)?;
-        let losses = FileLosses::of(&inode, &fd);
+        let (file, range) = (File::new(&inode, &fd), step.offset..end);
         if step.lost {
-            return losses.record(step.offset..end);
+            return self.lose(file, range);
         }
         if step.hole {
-            let size = rustix::fs::fstat(&fd)?.st_size.max(0).cast_unsigned();
-            if step.offset < size {
-                punch(&fd, step.offset, step.len)?;
-            }
-            if end > size {
-                rustix::fs::ftruncate(&fd, end)?;
-            }
+            self.edit(
+                file,
+                Edit::Zero {
+                    range,
+                    size_min: end,
+                },
+                0,
+                || {
+                    let size = size_of_file(&fd)?;
+                    if step.offset < size {
+                        punch(&fd, step.offset, step.len)?;
+                    }
+                    match end > size {
+                        true => rustix::fs::ftruncate(&fd, end),
+                        false => Ok(()),
+                    }
+                },
+            )?;
         } else if payload.len() as u64 == step.len {
-            durable::write_all(&fd, step.offset, payload)?;
+            let write = || durable::write_all(&fd, step.offset, payload);
+            self.edit(file, Edit::Write(step.offset, payload), 0, write)?;
         } else {
             return Err(Errno::INVAL);
         }
-        losses.clear(step.offset..end)?;
         // The write updated the on-disk timestamps; the cached ones are the source's and must be
         // written back.
         self.update(&inode, |state| state.mark_dirty(Dirty::Times));

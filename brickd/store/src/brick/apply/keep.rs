@@ -14,6 +14,7 @@ use rustix::io::Errno;
 
 use super::{ChangeStamp, required_gfid};
 use crate::brick::ballast::BallastUse;
+use crate::brick::digests::Digest;
 use crate::brick::disk_format::{EntryName, HandleName, ObjectXattr, XATTR, XATTR_BYTES_MAX};
 use crate::brick::inner::Inner;
 use crate::brick::inode_cache::Touch;
@@ -53,6 +54,11 @@ impl Inner {
     }
 
     pub(super) fn keep(&self, stamp: ChangeStamp, step: &KeepStep) -> Result<(), Errno> {
+        let gfids = [required_gfid(step.gfid)?, required_gfid(step.kept)?];
+        self.while_renaming(gfids, || self.stage_and_install(stamp, step))
+    }
+
+    fn stage_and_install(&self, stamp: ChangeStamp, step: &KeepStep) -> Result<(), Errno> {
         let (gfid, kept, folder) = (
             required_gfid(step.gfid)?,
             required_gfid(step.kept)?,
@@ -109,6 +115,11 @@ impl Inner {
         );
         let len = xattr::get(file, XATTR, &mut buffer)?;
         let stored = ObjectXattr::decode(&buffer[..len], self.number_at_open).ok_or(Errno::IO)?;
+        if stored.digest.is_some_and(Digest::has_array) {
+            self.digests
+                .arrays
+                .rename(self.private.as_fd(), stored.gfid, gfid)?;
+        }
         xattr::set(file, XATTR, ObjectXattr { gfid, ..stored }.encode().bytes())?;
         let (handle, (_, dir)) = (HandleName::of(gfid), self.dir(folder)?);
         let _creating = self.link_locks.begin_transition(gfid);

@@ -206,7 +206,10 @@ impl Inner {
         let kept = required_gfid(step.kept)?;
         let is_staged = |name: &CStr| parse_staged_keep(name).is_some_and(|it| it.0 == kept);
         match names_in(&self.txn)?.iter().find(|it| is_staged(it)) {
-            Some(staged) => self.unstage_kept(staged, kept, required_gfid(step.gfid)?),
+            Some(staged) => {
+                let owner = required_gfid(step.gfid)?;
+                self.while_renaming([owner, kept], || self.unstage_kept(staged, kept, owner))
+            }
             None => Ok(()),
         }
     }
@@ -236,6 +239,9 @@ impl Inner {
         let len = xattr::get(file, XATTR, &mut buffer)?;
         let stored =
             ObjectXattr::decode(&buffer[..len], self.number_at_open).ok_or(Errno::INVAL)?;
+        self.digests
+            .arrays
+            .rename(self.private.as_fd(), kept, owner)?;
         let restored = ObjectXattr {
             gfid: owner,
             ..stored

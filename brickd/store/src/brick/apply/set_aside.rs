@@ -38,6 +38,7 @@ impl Inner {
                 Err(error) => return Err(error),
             }
             self.drop_handle(gfid)?;
+            self.digests.arrays.remove(self.private.as_fd(), gfid)?;
             moved += 1;
         }
         self.invalidate_usage();
@@ -89,6 +90,7 @@ impl Inner {
                 if let Some(child) = self.gfid_at(dir.as_fd(), name.c_str())? {
                     self.listings.invalidate(child);
                     self.drop_handle(child)?;
+                    self.digests.arrays.remove(self.private.as_fd(), child)?;
                 }
             }
         }

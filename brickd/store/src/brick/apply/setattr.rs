@@ -8,11 +8,11 @@ use rustix::fs::Mode;
 use rustix::io::Errno;
 
 use super::{ChangeStamp, required_gfid};
+use crate::brick::digests::{Edit, File};
 use crate::brick::disk_format::clamp_time;
 use crate::brick::handle::Target;
 use crate::brick::inner::Inner;
 use crate::brick::inode_cache::{CachedInode, Touch};
-use crate::brick::lost_ranges::FileLosses;
 use crate::brick::xattr;
 
 impl Inner {
@@ -31,8 +31,13 @@ impl Inner {
         let inode = self.cached_inode(gfid)?;
         if let Some(size) = step.size {
             let (inode, fd) = self.file(gfid)?;
-            rustix::fs::ftruncate(&fd, size)?;
-            FileLosses::of(&inode, &fd).clear(size..u64::MAX)?;
+            let truncate = || rustix::fs::ftruncate(&fd, size);
+            self.edit(
+                File::new(&inode, &fd),
+                Edit::Resize(size),
+                stamp.number,
+                truncate,
+            )?;
             self.clear_capability_bit(&inode);
         }
         let target = self.target(&inode)?;

@@ -9,6 +9,7 @@ use rustix::fs::{AtFlags, Mode, OFlags, Stat};
 use rustix::io::Errno;
 
 use super::{ChangeStamp, Occupant, required_gfid};
+use crate::brick::digests::SMALL_BYTES_MAX;
 use crate::brick::disk_format::{EntryName, HandleName};
 use crate::brick::durable::{OPEN, OPEN_DIR};
 use crate::brick::handle::each_entry;
@@ -213,7 +214,14 @@ impl Inner {
             true => self.pin_for_reclaim(gfid, stat),
             false => None,
         };
+        let may_have_array = match self.inode_cache.find(gfid) {
+            Ok(inode) => inode.sums.lock().may_have_array(),
+            Err(_) => stat.st_size.cast_unsigned() > SMALL_BYTES_MAX || self.is_in_doubt(gfid),
+        };
         self.inode_cache.remove(gfid);
+        if may_have_array {
+            self.digests.arrays.remove(self.private.as_fd(), gfid)?;
+        }
         if stat.st_mode & libc::S_IFMT != libc::S_IFREG || blocks <= FREE_WHOLE_BYTES_MAX {
             self.drop_handle(gfid)?;
             self.queue_reclaim(kept);

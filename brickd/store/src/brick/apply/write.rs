@@ -9,6 +9,7 @@ use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 
 use super::{ChangeStamp, required_gfid};
+use crate::brick::digests::{Edit, File};
 use crate::brick::inner::{Inner, is_full};
 use crate::brick::inode_cache::{CachedInode, Touch};
 use crate::brick::lost_ranges::FileLosses;
@@ -37,13 +38,13 @@ impl Inner {
             durable::write_all(&fd, step.offset, payload)
                 .or_else(|error| self.fail_partial(error, stamp, (&inode, &fd), size))
         };
-        match size {
+        let edit = Edit::Write(step.offset, payload);
+        self.edit(File::new(&inode, &fd), edit, stamp.number, || match size {
             Some(size) if size < step.offset.saturating_add(step.len.into()) => {
-                inode.growth.extend(size, write)?
+                inode.growth.extend(size, write)
             }
-            Some(_) | None => write()?,
-        }
-        FileLosses::of(&inode, &fd).clear(step.offset..step.offset + u64::from(step.len))?;
+            Some(_) | None => write(),
+        })?;
         self.track_write(&inode.stream, &fd, step.offset, payload.len() as u64);
         self.clear_privileges(&inode, &fd, step.new_mode, step.drop_capability)?;
         if !payload.is_empty() {
@@ -58,9 +59,12 @@ impl Inner {
 
     pub(super) fn fallocate(&self, stamp: ChangeStamp, step: &FallocateStep) -> Result<(), Errno> {
         let (inode, fd) = self.file(required_gfid(step.gfid)?)?;
+        let (file, range) = (
+            File::new(&inode, &fd),
+            step.offset..step.offset.saturating_add(step.len),
+        );
         if step.lose {
-            FileLosses::of(&inode, &fd)
-                .record(step.offset..step.offset.saturating_add(step.len))?;
+            self.lose(file, range)?;
             self.touch(&inode, Touch::Content, stamp.time, stamp.number);
             return Ok(());
         }
@@ -78,14 +82,26 @@ impl Inner {
             self.touch(&inode, Touch::Allocation, stamp.time, stamp.number);
             return reserved;
         }
-        let size = size_of_file(&fd)?;
-        match rustix::fs::fallocate(&fd, mode, step.offset, step.len) {
-            Err(Errno::OPNOTSUPP) => emulate_fallocate(&fd, mode, step.offset, step.len),
-            done => done,
-        }
-        .or_else(|error| self.fail_partial(error, stamp, (&inode, &fd), Some(size)))?;
-        if mode.intersects(FallocateFlags::PUNCH_HOLE | FallocateFlags::ZERO_RANGE) {
-            FileLosses::of(&inode, &fd).clear(step.offset..step.offset.saturating_add(step.len))?;
+        let allocate = || {
+            let size = size_of_file(&fd)?;
+            match rustix::fs::fallocate(&fd, mode, step.offset, step.len) {
+                Err(Errno::OPNOTSUPP) => emulate_fallocate(&fd, mode, step.offset, step.len),
+                done => done,
+            }
+            .or_else(|error| self.fail_partial(error, stamp, (&inode, &fd), Some(size)))
+        };
+        let zeroes = mode.intersects(FallocateFlags::PUNCH_HOLE | FallocateFlags::ZERO_RANGE);
+        let edit = Edit::Zero {
+            size_min: if mode.contains(FallocateFlags::KEEP_SIZE) {
+                0
+            } else {
+                range.end
+            },
+            range: if zeroes { range } else { 0..0 },
+        };
+        match mode == FallocateFlags::KEEP_SIZE {
+            true => allocate()?,
+            false => self.edit(file, edit, stamp.number, allocate)?,
         }
         self.clear_privileges(&inode, &fd, step.new_mode, step.drop_capability)?;
         let what = if mode == FallocateFlags::KEEP_SIZE {
@@ -101,13 +117,19 @@ impl Inner {
         let (source, from) = self.file(required_gfid(step.from)?)?;
         let (inode, to) = self.file(required_gfid(step.to)?)?;
         let read = step.from_offset..step.from_offset.saturating_add(step.len);
-        let size = size_of_file(&to)?;
-        match FileLosses::of(&source, &from).checked_read(read, || copy(&from, &to, step)) {
-            Ok(()) => {
-                FileLosses::of(&inode, &to).clear(step.to_offset..step.to_offset + step.len)?
-            }
-            Err(Errno::IO) => self.copy_readable(step)?,
-            Err(error) => return self.fail_partial(error, stamp, (&inode, &to), Some(size)),
+        let (source, target) = (File::new(&source, &from), File::new(&inode, &to));
+        let blocks = self.blocks_to_copy(source, read.clone(), (target, step.to_offset));
+        let copied = blocks.and_then(|blocks| {
+            self.edit(target, Edit::Copy(blocks), stamp.number, || {
+                let size = size_of_file(&to)?;
+                FileLosses::of(source.inode, &from)
+                    .checked_read(read, || copy(&from, &to, step))
+                    .or_else(|error| self.fail_partial(error, stamp, (&inode, &to), Some(size)))
+            })
+        });
+        match copied {
+            Err(Errno::IO) => self.copy_readable(stamp, step)?,
+            copied => copied?,
         }
         self.clear_privileges(&inode, &to, step.new_mode, step.drop_capability)?;
         self.touch(&inode, Touch::Content, stamp.time, stamp.number);
@@ -136,7 +158,7 @@ impl Inner {
     }
 }
 
-fn size_of_file(fd: &OwnedFd) -> Result<u64, Errno> {
+pub(super) fn size_of_file(fd: &OwnedFd) -> Result<u64, Errno> {
     Ok(rustix::fs::fstat(fd)?.st_size.max(0).cast_unsigned())
 }
 

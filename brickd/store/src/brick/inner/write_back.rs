@@ -10,6 +10,7 @@ use rustix::io::Errno;
 
 use super::{Inner, disk_clock_ms, is_exhausted, is_full};
 use crate::brick::ballast::BallastUse;
+use crate::brick::digests::Digest;
 use crate::brick::handle::Target;
 use crate::brick::inode_cache::{CachedInode, Dirty, InodeState};
 use crate::brick::store::BrickError;
@@ -36,7 +37,7 @@ impl Inner {
         inode
     }
 
-    /// Writes an inode's cached timestamps and version counters to the backing file, without
+    /// Writes an inode's cached timestamps, version counters and checksums to the disk, without
     /// syncing. Does nothing if the inode is clean or has been freed.
     pub fn write_back(&self, inode: &CachedInode) -> Result<(), Errno> {
         self.write_back_state(inode, &mut inode.state())
@@ -56,8 +57,44 @@ impl Inner {
         if state.dirty == Dirty::Clean || state.freed {
             return Ok(());
         }
+        if self.write_back_sums(inode.gfid, &mut inode.sums.lock())? {
+            state.mark_dirty(Dirty::Attributes);
+        }
+        self.write_back_attributes(inode, state)
+    }
+
+    /// Like [`Inner::write_back`], but leaves the array of checksums for later. Syncing that too would double
+    /// the cost of an fsync.
+    pub fn write_back_attributes(
+        &self,
+        inode: &CachedInode,
+        state: &mut InodeState,
+    ) -> Result<(), Errno> {
+        if state.dirty == Dirty::Clean || state.freed {
+            return Ok(());
+        }
+        let sums = inode.sums.lock();
+        let (digest, lacks_sums) = (sums.digest(), sums.needs_write_back());
+        drop(sums);
+        if state.dirty > Dirty::Sums {
+            self.store_attributes(inode, state, digest)?;
+        }
+        state.dirty = if lacks_sums {
+            Dirty::Sums
+        } else {
+            Dirty::Clean
+        };
+        Ok(())
+    }
+
+    fn store_attributes(
+        &self,
+        inode: &CachedInode,
+        state: &InodeState,
+        digest: Option<Digest>,
+    ) -> Result<(), Errno> {
         let target = self.target(inode)?;
-        let encoded = state.stored(inode.gfid, disk_clock_ms()).encode();
+        let encoded = state.stored(inode.gfid, digest, disk_clock_ms()).encode();
         self.retry_with_ballast(BallastUse::Metadata, || {
             if state.dirty == Dirty::Times {
                 self.set_times(&target, None, Some(state.mtime))?;
@@ -65,9 +102,7 @@ impl Inner {
             self.with_xattr_target(&target, |of| {
                 xattr::set(of, disk_format::XATTR, encoded.bytes())
             })
-        })?;
-        state.dirty = Dirty::Clean;
-        Ok(())
+        })
     }
 
     /// Sets the on-disk atime and mtime of `target`; `None` leaves a timestamp unchanged.
@@ -166,7 +201,7 @@ impl Inner {
                 drop(state);
                 return durable::sync_data(fd.as_fd()).map_err(|_| Errno::IO);
             }
-            self.write_back_state(&inode, &mut state)?;
+            self.write_back_attributes(&inode, &mut state)?;
             state.unsynced = false;
         }
         durable::sync_file(fd.as_fd()).map_err(|_| Errno::IO)
@@ -189,11 +224,13 @@ impl Inner {
             is_counting: true,
             ..self.accounting.totals()
         };
-        let is_sweep_pending = self.is_sweep_pending();
+        let (is_sweep_pending, is_fully_covered) =
+            (self.is_sweep_pending(), self.is_fully_covered());
         let mut state = self.state.lock();
         let unsynced = self.change_times.lock().end_sync(state.unsynced_times());
         synced?;
         state.record_usage(usage);
+        state.record_coverage(is_fully_covered);
         // After another crash, the sweep must start from the same time.
         if !is_sweep_pending {
             state.record_sync(unsynced);

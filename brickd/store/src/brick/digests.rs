@@ -1,0 +1,240 @@
+//! Checksums of file data. The brick verifies whatever it returns, and repairs it from another replica.
+//!
+//! Each 4 KiB block has a *sum*. The *digest* in `trusted.mortar` holds the file's size, and for a small
+//! file the checksum of its sums. The sums of a larger file are an *array* in `.mortar/digest`. A file
+//! without a digest is not verified, until a scrub *covers* it.
+//!
+//! Sums reach the disk with the inode's write-back, and cost no sync of their own. So after an unclean stop,
+//! the recently changed files are *in doubt*: a mismatch may just be an outdated sum. The brick then
+//! *adopts* its own bytes, unless a replica that has every acknowledged change can supply the block.
+//!
+//! Reads take no lock, and only a mismatch is checked again under the file's `changing` lock. Lock order:
+//! `changing`, inode state, sums, open arrays.
+
+mod arrays;
+mod cover;
+mod donors;
+mod doubt;
+mod edit;
+mod repair;
+mod small_files;
+mod sums;
+mod table;
+mod verify;
+
+use std::ops::Range;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use mortar_common::Gfid;
+use mortar_proto::control::{ChecksumState, Coverage};
+use mortar_proto::data::{Cover, RawBlocks};
+use mortar_sys::{HashSet, Mutex};
+use rustix::io::Errno;
+
+use super::inner::Inner;
+use super::inode_cache::CachedInode;
+use super::lost_ranges::FileLosses;
+use super::volume_file::VolumeFile;
+use super::{Brick, BrickError};
+
+pub use cover::COVERED;
+pub use donors::{Donation, Donors, Standing};
+pub use doubt::LastStop;
+pub(super) use doubt::{Doubt, raise_doubt};
+pub(super) use edit::{Edit, NewBlocks};
+pub(super) use sums::{Digest, SMALL_BYTES_MAX};
+pub(super) use table::BlockSums;
+pub(super) use verify::Source;
+
+/// Maximum number of repaired files that are told apart. Each further repair counts as another file.
+const REPAIRED_FILES_MAX: usize = 4_096;
+
+/// Whether changes keep the checksums of their files (`features.bitrot`).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Checksumming {
+    /// They do.
+    On,
+    /// A change removes the checksums of its file, and new files get none.
+    Off,
+}
+
+/// An open regular file.
+#[derive(Clone, Copy)]
+pub(super) struct File<'a> {
+    pub inode: &'a CachedInode,
+    pub fd: &'a OwnedFd,
+}
+
+impl<'a> File<'a> {
+    pub fn new(inode: &'a CachedInode, fd: &'a OwnedFd) -> Self {
+        File { inode, fd }
+    }
+
+    fn gfid(self) -> Gfid {
+        self.inode.gfid
+    }
+
+    fn losses(self) -> FileLosses<'a> {
+        FileLosses::of(self.inode, self.fd)
+    }
+
+    fn size_on_disk(self) -> Result<u64, Errno> {
+        Ok(rustix::fs::fstat(self.fd)?.st_size.max(0).cast_unsigned())
+    }
+}
+
+/// The state of a brick's checksums that belongs to no single file.
+pub(super) struct Digests {
+    /// The brick has the format for digests.
+    is_allowed: AtomicBool,
+    is_enabled: AtomicBool,
+    census: Mutex<cover::Census>,
+    pub arrays: arrays::Arrays,
+    doubt: doubt::DoubtState,
+    donors: Mutex<Option<Arc<dyn Donors>>>,
+    counters: Mutex<Counters>,
+}
+
+#[derive(Default)]
+struct Counters {
+    repaired: HashSet<Gfid>,
+    totals: ChecksumState,
+}
+
+impl Digests {
+    pub fn new(file: &VolumeFile, doubt: doubt::DoubtState) -> Self {
+        Digests {
+            is_allowed: AtomicBool::new(file.has_digests),
+            is_enabled: AtomicBool::new(true),
+            census: Mutex::new(cover::Census::of(file)),
+            arrays: arrays::Arrays::default(),
+            doubt,
+            donors: Mutex::default(),
+            counters: Mutex::default(),
+        }
+    }
+
+    fn is_allowed(&self) -> bool {
+        self.is_allowed.load(Ordering::Acquire)
+    }
+
+    fn are_kept(&self) -> bool {
+        self.is_allowed() && self.is_enabled.load(Ordering::Relaxed)
+    }
+}
+
+impl Inner {
+    /// Returns the sums of a new regular file with this `content`.
+    pub(super) fn sums_of_new_file(&self, content: &[u8]) -> BlockSums {
+        if self.digests.are_kept() && content.len() as u64 <= SMALL_BYTES_MAX {
+            return BlockSums::of_small_file(content);
+        }
+        self.note_uncovered();
+        BlockSums::default()
+    }
+
+    fn count_repair(&self, gfid: Gfid, blocks: u64, unreadable_blocks: u64) {
+        let Counters { repaired, totals } = &mut *self.digests.counters.lock();
+        let is_known = repaired.contains(&gfid);
+        if repaired.len() < REPAIRED_FILES_MAX {
+            repaired.insert(gfid);
+        }
+        totals.repaired_files += u64::from(!is_known);
+        totals.repaired_blocks += blocks;
+        totals.unreadable_blocks += unreadable_blocks;
+    }
+
+    fn count_adoption(&self, gfid: Gfid, blocks: u64) {
+        tracing::debug!(%gfid, blocks, "hashed blocks again whose checksums an unclean stop had outdated");
+        self.digests.counters.lock().totals.adopted_blocks += blocks;
+    }
+}
+
+/// The checksums of a brick, as its replica controls them.
+#[derive(Clone, Copy)]
+pub struct BrickDigests<'a>(pub(super) &'a Brick);
+
+#[expect(clippy::missing_errors_doc, reason = "all errors are the disk's")]
+impl BrickDigests<'_> {
+    /// Raises the brick's format, so that older releases reject it. From then on, new files have digests.
+    pub fn allow(self) -> Result<(), BrickError> {
+        let inner = &self.0.inner;
+        if !inner.digests.is_allowed() {
+            let raise = || inner.state.lock().allow_digests(inner.private.as_fd());
+            self.0.write_metadata("writing .mortar/volume", raise)?;
+            inner.digests.is_allowed.store(true, Ordering::Release);
+        }
+        Ok(())
+    }
+
+    /// Returns whether [`BrickDigests::allow`] has ever succeeded on this brick.
+    pub fn is_allowed(self) -> bool {
+        self.0.inner.digests.is_allowed()
+    }
+
+    /// Sets whether changes keep the checksums of their files.
+    pub fn set_checksumming(self, wanted: Checksumming) {
+        let is_enabled = &self.0.inner.digests.is_enabled;
+        is_enabled.store(wanted == Checksumming::On, Ordering::Relaxed);
+    }
+
+    /// Sets where the brick fetches the blocks that it cannot verify.
+    pub fn set_donors(self, donors: Arc<dyn Donors>) {
+        *self.0.inner.digests.donors.lock() = Some(donors);
+    }
+
+    /// Returns the blocks in `range` for another replica. Waits for no change, and repairs nothing.
+    pub fn raw_blocks(self, gfid: Gfid, range: Range<u64>) -> Result<RawBlocks, BrickError> {
+        let blocks = self.0.inner.raw_blocks(gfid, range);
+        blocks.map_err(|error| self.0.read_error(error, gfid))
+    }
+
+    /// Runs one step of a scrub that gives digests to old files. See [`Cover`].
+    pub fn cover(self, step: &Cover) -> Result<u64, BrickError> {
+        let covered = self.0.inner.cover(step);
+        covered.map_err(|error| self.0.read_error(error, step.gfid.unwrap_or_default()))
+    }
+
+    /// Returns how the brick stopped before it was opened.
+    pub fn last_stop(self) -> LastStop {
+        self.0.inner.digests.doubt.last_stop
+    }
+
+    /// Returns whether some files may have outdated sums.
+    pub fn is_in_doubt(self) -> bool {
+        self.0.inner.digests.doubt.exists()
+    }
+
+    /// Verifies all files that are in doubt, and ends the doubt. Calls `may_continue` before each read,
+    /// and gives up when it returns `false`.
+    pub fn settle_doubt(self, may_continue: &dyn Fn() -> bool) -> Result<(), BrickError> {
+        self.0.inner.settle_doubt(may_continue)
+    }
+
+    /// Ends the doubt without reading anything, if it stems from the last stop alone. Since then, the replica
+    /// must only have been healed, until it was in sync: that has rewritten or read every outdated sum.
+    pub fn end_doubt_after_heal(self) -> Result<(), BrickError> {
+        self.0.inner.end_doubt_after_heal()
+    }
+
+    /// Returns the coverage and the counters.
+    pub fn state(self) -> ChecksumState {
+        let (inner, digests) = (&self.0.inner, &self.0.inner.digests);
+        let coverage = if !digests.is_allowed() {
+            Coverage::None
+        } else if !digests.are_kept() {
+            Coverage::Disabled
+        } else if !inner.is_fully_covered() {
+            Coverage::Partial
+        } else {
+            Coverage::Complete
+        };
+        ChecksumState {
+            coverage: coverage.into(),
+            is_in_doubt: digests.doubt.exists(),
+            ..digests.counters.lock().totals
+        }
+    }
+}

@@ -1,0 +1,152 @@
+//! Gives digests to the files that lack one, as a scrub finds their replicas equal. Hashing alone would certify
+//! old damage.
+
+use std::collections::BTreeMap;
+use std::os::fd::AsFd;
+
+use mortar_proto::data::{Cover, CoverStage};
+use rustix::io::Errno;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::File;
+use super::sums::{SMALL_BYTES_MAX, sums_of};
+use super::table::{BlockSums, Extent};
+use crate::brick::ballast::BallastUse;
+use crate::brick::inner::Inner;
+use crate::brick::read::read_into;
+use crate::brick::volume_file::VolumeFile;
+use crate::steps::BLOCK_BYTES;
+
+/// The reply for a file, or a brick, that needs no more sums.
+pub const COVERED: u64 = u64::MAX;
+/// Maximum number of bytes that one step hashes.
+const STEP_BYTES_MAX: u64 = 8 << 20;
+
+/// Whether all files of a brick have digests.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Census {
+    Complete,
+    Incomplete,
+    /// A pass of a scrub is running, and has missed no file so far.
+    Running,
+}
+
+impl Census {
+    pub fn of(file: &VolumeFile) -> Self {
+        let is_unused = file.last_number == 0 && file.number_ceiling == 0;
+        match file.is_fully_covered || is_unused {
+            true => Census::Complete,
+            false => Census::Incomplete,
+        }
+    }
+}
+
+impl Inner {
+    pub(in crate::brick) fn is_fully_covered(&self) -> bool {
+        *self.digests.census.lock() == Census::Complete
+    }
+
+    pub(super) fn note_uncovered(&self) {
+        *self.digests.census.lock() = Census::Incomplete;
+    }
+
+    /// A file that changes its gfid may evade the pass.
+    pub(super) fn note_renamed(&self) {
+        let mut census = self.digests.census.lock();
+        if *census == Census::Running {
+            *census = Census::Incomplete;
+        }
+    }
+
+    pub(super) fn cover(&self, step: &Cover) -> Result<u64, Errno> {
+        if !self.digests.are_kept() {
+            return Ok(COVERED);
+        }
+        let advance_census = |from, to| {
+            let mut census = self.digests.census.lock();
+            if *census == from {
+                *census = to;
+            }
+            Ok(if *census == Census::Complete {
+                COVERED
+            } else {
+                0
+            })
+        };
+        match step.stage() {
+            CoverStage::CoverBegin => return advance_census(Census::Incomplete, Census::Running),
+            CoverStage::CoverEnd => return advance_census(Census::Running, Census::Complete),
+            CoverStage::CoverQuery | CoverStage::CoverRange => {}
+        }
+        let (inode, fd) = match self.file(step.gfid.ok_or(Errno::INVAL)?) {
+            Err(Errno::NOENT | Errno::ISDIR | Errno::INVAL) => return Ok(COVERED),
+            file => file?,
+        };
+        let end = || match inode.sums.lock().covered() {
+            None => 0,
+            Some((len, Extent::Prefix)) => len,
+            Some((_, Extent::Whole)) => COVERED,
+        };
+        if step.stage() == CoverStage::CoverRange {
+            let _changing = inode.changing.lock();
+            if end() != COVERED {
+                self.cover_range(File::new(&inode, &fd), end(), step)?;
+            }
+        }
+        Ok(end())
+    }
+
+    /// Extends the sums of `file` from `covered` bytes on, unless it differs from what the scrub has seen.
+    fn cover_range(&self, file: File<'_>, covered: u64, step: &Cover) -> Result<(), Errno> {
+        let end = step.offset.saturating_add(step.len);
+        let is_valid = step.len <= STEP_BYTES_MAX
+            && step.offset.is_multiple_of(BLOCK_BYTES)
+            && (end == step.size
+                || (SMALL_BYTES_MAX + 1..step.size).contains(&end)
+                    && end.is_multiple_of(BLOCK_BYTES));
+        if !is_valid || (step.size <= SMALL_BYTES_MAX && (step.offset, end) != (0, step.size)) {
+            return Err(Errno::INVAL);
+        }
+        let is_adjacent = step.hole_offset <= covered && (covered < end || end == step.size);
+        if !is_adjacent
+            || file.size_on_disk()? != step.size
+            || file.losses().ranges()?.overlaps(&(0..end))
+        {
+            return Ok(());
+        }
+        let mut bytes = Vec::new();
+        read_into(file.fd, step.offset, step.len as usize, &mut bytes)?;
+        if xxh3_64(&bytes) != step.sum {
+            return Ok(());
+        }
+        if step.size <= SMALL_BYTES_MAX {
+            self.change_sums(file.inode, |it| *it = BlockSums::of_small_file(&bytes));
+            return Ok(());
+        }
+        // No span makes a crash doubt these sums, so they must be durable before the digest claims them.
+        let first = covered / BLOCK_BYTES;
+        let sums = (step.offset / BLOCK_BYTES..).zip(sums_of(&bytes));
+        let sums = BTreeMap::from_iter(sums.filter(|it| it.0 >= first));
+        if self.write_back_sums(file.gfid(), &mut file.inode.sums.lock())? {
+            // The file has lost the sums that it had.
+            self.change_sums(file.inode, |_| ());
+            return Ok(());
+        }
+        self.retry_with_ballast(BallastUse::UserData, || {
+            let array = self
+                .digests
+                .arrays
+                .create(self.private.as_fd(), file.gfid())?;
+            array.truncate(first)?;
+            array.write(&sums)?;
+            array.sync()
+        })?;
+        let extent = if end == step.size {
+            Extent::Whole
+        } else {
+            Extent::Prefix
+        };
+        self.change_sums(file.inode, |it| it.extend(end, extent));
+        Ok(())
+    }
+}

@@ -1,0 +1,94 @@
+//! The other replicas, as sources for a repair, and what this brick gives to them.
+
+use std::ops::Range;
+
+use mortar_common::Gfid;
+use mortar_proto::data::{BlockState, RawBlock, RawBlocks};
+use rustix::io::Errno;
+
+use super::File;
+use super::sums::{SMALL_BYTES_MAX, blocks_of, bytes_of, sum_of};
+use super::table::Lookup;
+use crate::brick::inner::Inner;
+
+/// Maximum number of bytes in one fetch.
+pub(super) const FETCH_BYTES_MAX: u64 = SMALL_BYTES_MAX;
+
+/// What is known about another replica's copy of some blocks.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Standing {
+    /// It may lack acknowledged changes.
+    Stale,
+    /// It has every acknowledged change, and may have applied later ones.
+    InSync,
+    /// It has every acknowledged change, and has been sent no other.
+    Current,
+}
+
+/// Another replica's copy of some blocks.
+pub struct Donation {
+    /// How current the copy is.
+    pub standing: Standing,
+    /// The copy.
+    pub blocks: RawBlocks,
+}
+
+impl Donation {
+    /// Returns the block number `at` of those that were asked for, if the donor could read it.
+    pub(super) fn block(&self, at: usize) -> Option<&RawBlock> {
+        let block = self.blocks.blocks.get(at);
+        block.filter(|it| it.state() != BlockState::BlockUnreadable)
+    }
+}
+
+/// Fetches blocks from the other replicas of the set.
+pub trait Donors: Send + Sync {
+    /// Returns the copies that the reachable replicas have of `bytes` in the file `gfid`. It is called with
+    /// conflict keys held, and while changes are applied, so it must wait for neither.
+    fn fetch(&self, gfid: Gfid, bytes: Range<u64>) -> Vec<Donation>;
+}
+
+impl Inner {
+    pub(super) fn fetch(&self, gfid: Gfid, bytes: Range<u64>) -> Vec<Donation> {
+        let donors = self.digests.donors.lock().clone();
+        donors.map_or_else(Vec::new, |it| it.fetch(gfid, bytes))
+    }
+
+    pub(super) fn raw_blocks(&self, gfid: Gfid, bytes: Range<u64>) -> Result<RawBlocks, Errno> {
+        if bytes.end.saturating_sub(bytes.start) > FETCH_BYTES_MAX {
+            return Err(Errno::INVAL);
+        }
+        let (inode, fd) = self.file(gfid)?;
+        let file = File::new(&inode, &fd);
+        self.try_load(file)?;
+        let size_on_disk = file.size_on_disk()?;
+        let size = inode.sums.lock().size(size_on_disk);
+        let blocks = blocks_of(&(bytes.start..bytes.end.min(size)));
+        let sums = match self.look_up(&inode, blocks.clone())? {
+            Lookup::Found(expected) => expected.sums,
+            Lookup::Absent | Lookup::Unloaded(_) => Vec::new(),
+        };
+        let own = self.own_blocks(file, blocks.clone(), size)?;
+        let lost = file.losses().ranges()?;
+        let raw = own.into_iter().zip(blocks).enumerate();
+        let raw = raw.map(|(at, (data, index))| {
+            let is_lost = lost.overlaps(&bytes_of(&(index..index + 1), size));
+            let state = match &data {
+                None => BlockState::BlockUnreadable,
+                Some(data) if !is_lost && sums.get(at) == Some(&sum_of(data)) => {
+                    BlockState::BlockVerified
+                }
+                Some(_) => BlockState::BlockUnverified,
+            };
+            RawBlock {
+                state: state.into(),
+                data: data.unwrap_or_default(),
+            }
+        });
+        Ok(RawBlocks {
+            blocks: raw.collect(),
+            size,
+            has_page_cache: self.digests.is_allowed() && self.digests.doubt.has_page_cache(),
+        })
+    }
+}

@@ -1,0 +1,304 @@
+//! The doubt in which an unclean stop leaves the sums of recently changed files.
+//!
+//! Those files are in the dirty time spans. `.mortar/volume` keeps a copy of the spans, so that the doubt
+//! outlasts them, and further restarts. It is stored with the first epoch, before any span is dropped. The
+//! doubt ends with a sync, after every sum that may be outdated has been read or rewritten.
+
+use std::os::fd::AsFd;
+use std::path::Path;
+
+use mortar_common::Gfid;
+use mortar_sys::{Mutex, RwLock, is_planted};
+use rustix::io::Errno;
+
+use super::File;
+use super::sums::{Digest, SMALL_BYTES_MAX};
+use super::table::BlockSums;
+use super::verify::Source;
+use crate::brick::ballast::BallastUse;
+use crate::brick::disk_format::ObjectXattr;
+use crate::brick::inner::Inner;
+use crate::brick::inode_cache::{CachedInode, Dirty};
+use crate::brick::store::{BrickError, DIRTY_SPANS_MAX, handle_bucket};
+use crate::brick::volume_file::VolumeFile;
+use crate::brick::{PageCacheId, Span};
+
+/// Number of bytes that are verified at a time.
+const VERIFIED_BYTES: u64 = 1 << 20;
+
+/// The stored form of the doubt.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(in crate::brick) struct Doubt {
+    /// The codes of the spans whose files are in doubt.
+    #[prost(uint32, repeated, tag = "1")]
+    spans: Vec<u32>,
+    /// One of the stops may have lost unsynced writes.
+    #[prost(bool, tag = "2")]
+    may_lack_writes: bool,
+    /// The size of a file with at most this data counter was durable at all of them.
+    #[prost(uint64, tag = "3")]
+    synced: u64,
+}
+
+/// How a brick stopped.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum LastStop {
+    /// Cleanly, or at least without a certain loss of its page cache.
+    MayHaveAllWrites,
+    /// With the loss of its page cache.
+    PowerLoss,
+}
+
+pub(in crate::brick) struct DoubtState {
+    pub(super) last_stop: LastStop,
+    /// The doubt stems from the last stop alone.
+    is_new: bool,
+    doubt: RwLock<Option<Doubt>>,
+    /// Read-locked while a file changes its gfid, which may hide it from a walk.
+    renaming: RwLock<()>,
+    /// The gfids of such files, while a walk runs.
+    renamed: Mutex<Option<Vec<Gfid>>>,
+}
+
+/// Adds the effect of the last stop to `file`, before its crash recovery. `spans` are the dirty time spans, or
+/// `None` if they are unknown, as on a copied brick.
+pub(in crate::brick) fn raise_doubt(
+    file: &mut VolumeFile,
+    path: &Path,
+    spans: Option<Vec<u32>>,
+    is_copied: bool,
+) -> DoubtState {
+    let page_cache = PageCacheId::current(path).map_or(0, |it| it.id());
+    let has_page_cache = page_cache != 0 && page_cache == file.page_cache && !is_copied;
+    let is_unclean =
+        file.has_digests && (file.running || is_copied) && !is_planted("trust-sums-after-crash");
+    let is_new = is_unclean && file.doubt.is_none();
+    if is_planted("forget-earlier-doubt") {
+        file.doubt = None;
+    }
+    if is_unclean {
+        let epoch = file.epoch.as_ref().map_or(0, |it| it.number);
+        // A heal gives its files the counters of their source.
+        let was_healed = file.entered.is_some() || file.healed_in >= epoch || is_copied;
+        let synced = if was_healed { 0 } else { file.synced };
+        let doubt = file.doubt.get_or_insert(Doubt {
+            synced,
+            ..Doubt::default()
+        });
+        doubt.synced = doubt.synced.min(synced);
+        let all = || vec![Span::ALL.code()];
+        doubt
+            .spans
+            .extend(spans.filter(|_| !is_copied).unwrap_or_else(all));
+        doubt.spans.sort_unstable();
+        doubt.spans.dedup();
+        if doubt.spans.len() > DIRTY_SPANS_MAX as usize {
+            doubt.spans = all();
+        }
+    }
+    // What a killed process has written may still have been unsynced, even after a restart without changes.
+    if let Some(doubt) = &mut file.doubt {
+        doubt.may_lack_writes |= !has_page_cache;
+    }
+    let has_lost_power = file.running && !has_page_cache && page_cache != 0 && file.page_cache != 0;
+    file.page_cache = page_cache;
+    DoubtState {
+        last_stop: match has_lost_power && PageCacheId::is_exact(path) {
+            true => LastStop::PowerLoss,
+            false => LastStop::MayHaveAllWrites,
+        },
+        is_new,
+        doubt: RwLock::new(file.doubt.clone()),
+        renaming: RwLock::default(),
+        renamed: Mutex::default(),
+    }
+}
+
+impl Doubt {
+    fn contains(&self, bucket: u32) -> bool {
+        let mut spans = self.spans.iter();
+        spans.any(|it| Span::from_code(*it).contains(bucket))
+    }
+}
+
+impl DoubtState {
+    pub(super) fn exists(&self) -> bool {
+        self.doubt.read().is_some()
+    }
+
+    pub(super) fn has_page_cache(&self) -> bool {
+        self.doubt
+            .read()
+            .as_ref()
+            .is_none_or(|it| !it.may_lack_writes)
+    }
+
+    fn contains(&self, bucket: u32) -> bool {
+        self.doubt
+            .read()
+            .as_ref()
+            .is_some_and(|it| it.contains(bucket))
+    }
+}
+
+impl Inner {
+    pub(in crate::brick) fn is_in_doubt(&self, gfid: Gfid) -> bool {
+        self.digests.doubt.contains(handle_bucket(gfid))
+    }
+
+    /// Returns the sums of a regular file that is loaded into the cache, and whether its size was adopted.
+    pub(in crate::brick) fn sums_from_disk(
+        &self,
+        stored: &ObjectXattr,
+        size_on_disk: u64,
+    ) -> (BlockSums, bool) {
+        let doubt = self.digests.doubt.doubt.read();
+        let doubt = doubt
+            .as_ref()
+            .filter(|it| it.contains(handle_bucket(stored.gfid)));
+        let data_counter = stored.written.map_or(0, |it| it.data_counter);
+        let may_be_shorter = doubt
+            .is_some_and(|it| it.may_lack_writes && (it.synced == 0 || data_counter > it.synced));
+        let is_adopted = match stored.digest {
+            None => false,
+            Some(Digest::Small { size, .. } | Digest::Large { size }) => {
+                doubt.is_some() && size_on_disk > size || may_be_shorter && size_on_disk < size
+            }
+            Some(Digest::Prefix { len }) => may_be_shorter && size_on_disk < len,
+        };
+        let digest = match is_adopted {
+            true => Some(Digest::of_size(size_on_disk)),
+            false => stored.digest,
+        };
+        (BlockSums::of_digest(digest, doubt.is_some()), is_adopted)
+    }
+
+    /// Queues the size that [`Inner::sums_from_disk`] has adopted for write-back. It is not durable before the
+    /// next sync, which its counter must show after another power loss.
+    pub(in crate::brick) fn keep_adopted_size(&self, inode: &CachedInode) {
+        let doubt = self.digests.doubt.doubt.read().as_ref().map(|it| it.synced);
+        self.update(inode, |state| {
+            state.data_counter = state.data_counter.max(doubt.map_or(0, |it| it + 1));
+            state.mark_dirty(Dirty::Attributes);
+        });
+    }
+
+    /// Runs `rename`, which moves a file between the `gfids`.
+    pub(in crate::brick) fn while_renaming<T>(
+        &self,
+        gfids: [Gfid; 2],
+        rename: impl FnOnce() -> T,
+    ) -> T {
+        let _renaming = self.digests.doubt.renaming.read();
+        if self.is_in_doubt(gfids[0])
+            && let Some(renamed) = &mut *self.digests.doubt.renamed.lock()
+        {
+            renamed.extend(gfids);
+        }
+        self.note_renamed();
+        rename()
+    }
+
+    /// Verifies the sums that a file in doubt may have had in its digest. A heal rewrites only the blocks that
+    /// have changed, but their move to the array may be lost as well.
+    pub(in crate::brick) fn settle_first_blocks(&self, file: File<'_>) -> Result<(), Errno> {
+        if !self.is_in_doubt(file.gfid()) || is_planted("trust-moved-sums") {
+            return Ok(());
+        }
+        self.verify_range(file, 0..SMALL_BYTES_MAX)
+    }
+
+    /// A block that stays unreadable is no error.
+    fn verify_range(&self, file: File<'_>, range: std::ops::Range<u64>) -> Result<(), Errno> {
+        if file.inode.sums.lock().covered().is_none()
+            || self
+                .try_read(file, range.clone(), Source::PageCache, &mut Vec::new())
+                .is_ok()
+        {
+            return Ok(());
+        }
+        let _changing = file.inode.changing.lock();
+        self.repair(file, range)
+    }
+
+    pub(super) fn settle_doubt(&self, may_continue: &dyn Fn() -> bool) -> Result<(), BrickError> {
+        let verified = self.verify_files_in_doubt(may_continue);
+        *self.digests.doubt.renamed.lock() = None;
+        match verified {
+            Ok(()) => {}
+            Err(Errno::CANCELED) => return Ok(()),
+            Err(error) => {
+                return Err(
+                    self.error(error, || "verifying files after an unclean stop".to_owned())
+                );
+            }
+        }
+        self.end_doubt()
+    }
+
+    fn verify_files_in_doubt(&self, may_continue: &dyn Fn() -> bool) -> Result<(), Errno> {
+        let state = &self.digests.doubt;
+        let take_renamed = || {
+            let _none = state.renaming.write();
+            state.renamed.lock().replace(Vec::new()).unwrap_or_default()
+        };
+        take_renamed();
+        for bucket in self.buckets()?.into_iter().filter(|it| state.contains(*it)) {
+            let mut gfids = self.handles_in(bucket, usize::MAX)?.into_iter();
+            gfids.try_for_each(|it| self.settle_file(it, may_continue))?;
+        }
+        loop {
+            let renamed = take_renamed();
+            if renamed.is_empty() {
+                return Ok(());
+            }
+            for gfid in renamed {
+                self.settle_file(gfid, may_continue)?;
+            }
+        }
+    }
+
+    fn settle_file(&self, gfid: Gfid, may_continue: &dyn Fn() -> bool) -> Result<(), Errno> {
+        let settle = || {
+            let (inode, fd) = self.file(gfid)?;
+            let mut offset = 0;
+            while may_continue() {
+                let len = inode.sums.lock().covered().map_or(0, |it| it.0);
+                let start = match self.seek(gfid, offset, false) {
+                    Err(Errno::NXIO) => len,
+                    start => start?,
+                };
+                if start >= len {
+                    // The write-back removes an array that is left over.
+                    self.update(&inode, |state| state.mark_dirty(Dirty::Sums));
+                    return self.verify_range(File::new(&inode, &fd), len.saturating_sub(1)..len);
+                }
+                offset = start.saturating_add(VERIFIED_BYTES);
+                self.verify_range(File::new(&inode, &fd), start..offset)?;
+            }
+            Err(Errno::CANCELED)
+        };
+        match settle() {
+            // It is gone, or no regular file.
+            Err(Errno::NOENT | Errno::ISDIR | Errno::INVAL) => Ok(()),
+            outcome => outcome,
+        }
+    }
+
+    pub(super) fn end_doubt_after_heal(&self) -> Result<(), BrickError> {
+        match self.digests.doubt.is_new && self.digests.doubt.exists() {
+            true => self.end_doubt(),
+            false => Ok(()),
+        }
+    }
+
+    fn end_doubt(&self) -> Result<(), BrickError> {
+        self.sync_all()?;
+        let store = || self.state.lock().end_doubt(self.private.as_fd());
+        self.retry_with_ballast(BallastUse::Metadata, store)
+            .map_err(|error| self.error(error, || "writing .mortar/volume".to_owned()))?;
+        *self.digests.doubt.doubt.write() = None;
+        tracing::info!(brick = %self.path.display(), "the checksums are up to date again after the unclean stop");
+        Ok(())
+    }
+}

@@ -1,0 +1,250 @@
+//! Replaces the blocks that do not match their sums.
+//!
+//! A repair changes only this replica, and only to what it should already have. So it needs no conflict
+//! key and no change number, and works in every role. Bytes that match a nonzero sum are right, whichever
+//! replica has them. Any other bytes need a replica that is current and verifies them. If there is neither,
+//! the primary may still order a write of what an in-sync replica has.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use mortar_common::destruction::Site;
+use mortar_proto::data::{BlockState, Presence};
+use mortar_sys::is_planted;
+use rustix::io::Errno;
+
+use super::File;
+use super::donors::{Donation, FETCH_BYTES_MAX, Standing};
+use super::sums::{Sum, blocks_of, bytes_of, pieces, sum_of};
+use super::table::{Expected, Lookup, Wanted};
+use crate::brick::apply::punch;
+use crate::brick::durable;
+use crate::brick::inner::Inner;
+use crate::brick::inode_cache::Dirty;
+use crate::brick::xattr::{self, XattrTarget};
+use crate::steps::BLOCK_BYTES;
+
+/// A block that cannot be returned as it is.
+struct Suspect {
+    index: u64,
+    bytes: Range<u64>,
+    sum: Sum,
+    /// Whether bytes that have this sum are right.
+    is_sum_proof: bool,
+    /// `None` if the disk cannot read it.
+    own: Option<Bytes>,
+    is_lost: bool,
+}
+
+/// What becomes of a [`Suspect`].
+enum Verdict {
+    /// Its own bytes match the sum after all.
+    Intact,
+    Replace(Bytes),
+    /// Its own bytes are newer than the sum.
+    Adopt(Sum),
+    Lose,
+    /// It stays unreadable.
+    Leave,
+}
+
+impl Suspect {
+    fn len(&self) -> usize {
+        (self.bytes.end - self.bytes.start) as usize
+    }
+
+    /// Returns the bytes of this block, which is number `at` in `donation`, if they can be trusted.
+    fn take_from(&self, donation: &Donation, at: usize, is_in_doubt: bool) -> Option<Bytes> {
+        let block = donation.block(at)?;
+        let is_stale = donation.standing == Standing::Stale && !is_planted("trust-stale-donor");
+        // The sum may be as old as the donor's bytes.
+        if is_in_doubt && (is_stale || block.data.len() < self.len()) {
+            return None;
+        }
+        let mut bytes = block.data.to_vec();
+        bytes.resize(self.len(), 0);
+        let sum = sum_of(&bytes);
+        // After a crash, the donor may lack both the block and its sum.
+        let is_current = donation.standing == Standing::Current
+            && block.state() == BlockState::BlockVerified
+            && block.data.len() == self.len()
+            && !(is_in_doubt && sum == 0);
+        (self.is_sum_proof && sum == self.sum || is_current).then(|| bytes.into())
+    }
+
+    fn verdict(&self, donated: Option<Bytes>, is_in_doubt: bool) -> Verdict {
+        let own = self.own.as_deref().map(sum_of);
+        match (own, donated) {
+            _ if self.is_sum_proof && own == Some(self.sum) => Verdict::Intact,
+            (_, Some(bytes)) => Verdict::Replace(bytes),
+            (Some(own), None) if !self.is_lost && is_in_doubt => Verdict::Adopt(own),
+            (Some(_), None) if !self.is_lost => Verdict::Lose,
+            (Some(_) | None, None) => Verdict::Leave,
+        }
+    }
+}
+
+impl Inner {
+    /// Repairs or adopts each block in `range` that does not match its sum, or else records it as lost. The
+    /// caller holds the file's `changing` lock.
+    pub(super) fn repair(&self, file: File<'_>, range: Range<u64>) -> Result<(), Errno> {
+        self.restore_size(file)?;
+        self.load_small_file(file)?;
+        let len = file.inode.sums.lock().covered().map_or(0, |it| it.0);
+        let blocks = blocks_of(&(range.start..range.end.min(len)));
+        for piece in pieces(blocks, FETCH_BYTES_MAX / BLOCK_BYTES) {
+            if let Lookup::Found(expected) = self.look_up(file.inode, piece)? {
+                self.repair_piece(file, &expected)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Extends a file that was truncated on the disk. Its missing data counts as lost, so that no doubt makes
+    /// the brick adopt the zeros.
+    pub(super) fn restore_size(&self, file: File<'_>) -> Result<(), Errno> {
+        let Some((len, _)) = file.inode.sums.lock().covered() else {
+            return Ok(());
+        };
+        let size_on_disk = file.size_on_disk()?;
+        if size_on_disk >= len {
+            return Ok(());
+        }
+        tracing::warn!(brick = %self.path.display(), gfid = %file.gfid(), size = len, size_on_disk, "a file was truncated on this brick, outside of Mortar");
+        let mut missing = blocks_of(&(size_on_disk..len));
+        let mut lost = Vec::new();
+        if file.inode.sums.lock().unloaded().is_some() {
+            missing = 0..0;
+            self.change_sums(file.inode, |it| it.mark_damaged());
+        }
+        while let Some(start) = self.find_sum(file.inode, missing.clone(), Wanted::Nonzero)? {
+            let end = self.find_sum(file.inode, start..missing.end, Wanted::Zero)?;
+            missing.start = end.unwrap_or(missing.end);
+            lost.push(bytes_of(&(start..missing.start), len));
+        }
+        self.sync_sums(file)?;
+        file.losses().record_all(lost)?;
+        self.unseen(file, || rustix::fs::ftruncate(file.fd, len))
+    }
+
+    fn repair_piece(&self, file: File<'_>, expected: &Expected) -> Result<(), Errno> {
+        let suspects = self.suspects(file, expected)?;
+        let (Some(first), Some(last)) = (suspects.first(), suspects.last()) else {
+            return Ok(());
+        };
+        let (gfid, is_in_doubt) = (file.gfid(), self.is_in_doubt(file.gfid()));
+        let donations = self.fetch(gfid, first.bytes.start..last.bytes.end);
+        let (mut replaced, mut regained, mut lost, mut adopted) =
+            (Vec::new(), Vec::new(), Vec::new(), 0);
+        for suspect in &suspects {
+            let at = (suspect.index - first.index) as usize;
+            let mut donated = donations.iter();
+            let donated = donated.find_map(|it| suspect.take_from(it, at, is_in_doubt));
+            match suspect.verdict(donated, is_in_doubt) {
+                Verdict::Intact => regained.push(suspect.bytes.clone()),
+                Verdict::Replace(bytes) => replaced.push((suspect, bytes)),
+                Verdict::Adopt(sum) => {
+                    self.change_sums(file.inode, |it| it.set(suspect.index, sum));
+                    adopted += 1;
+                }
+                Verdict::Lose => lost.push(suspect.bytes.clone()),
+                Verdict::Leave => {}
+            }
+        }
+        if adopted > 0 {
+            self.count_adoption(gfid, adopted);
+        }
+        if !lost.is_empty() {
+            self.sync_sums(file)?;
+            file.losses().record_all(lost)?;
+        }
+        if !replaced.is_empty() {
+            self.replace_blocks(file, &replaced, is_in_doubt)?;
+        }
+        regained.extend(replaced.iter().map(|it| it.0.bytes.clone()));
+        file.losses().clear_all(&regained)
+    }
+
+    fn suspects(&self, file: File<'_>, expected: &Expected) -> Result<Vec<Suspect>, Errno> {
+        let own = self.own_blocks(file, expected.blocks(), expected.len)?;
+        let lost = file.losses().ranges()?;
+        let all = expected.blocks().zip(&expected.sums).zip(own);
+        let all = all.map(|((index, sum), own)| {
+            let bytes = bytes_of(&(index..index + 1), expected.len);
+            let is_lost = lost.overlaps(&bytes);
+            Suspect {
+                index,
+                bytes,
+                sum: *sum,
+                is_sum_proof: *sum != 0 || expected.vouches_for_zeros() && !is_lost,
+                own,
+                is_lost,
+            }
+        });
+        let is_suspect = |it: &Suspect| it.is_lost || it.own.as_deref().map(sum_of) != Some(it.sum);
+        Ok(all.filter(is_suspect).collect())
+    }
+
+    /// Durably overwrites the suspects. A crash on the way leaves a mismatch, as before.
+    fn replace_blocks(
+        &self,
+        file: File<'_>,
+        replaced: &[(&Suspect, Bytes)],
+        is_in_doubt: bool,
+    ) -> Result<(), Errno> {
+        let gfid = file.gfid();
+        let unreadable = Vec::from_iter(replaced.iter().filter(|it| it.0.own.is_none()));
+        match unreadable.is_empty() {
+            true => Site::DifferingRange.record(gfid),
+            false => Site::BadBlock.record(gfid),
+        }
+        self.unseen(file, || {
+            for (suspect, bytes) in replaced {
+                // The kernel reads a block before it overwrites a part of it.
+                if suspect.own.is_none() && suspect.len() < BLOCK_BYTES as usize {
+                    punch(file.fd, suspect.bytes.start, BLOCK_BYTES)?;
+                }
+                durable::write_all(file.fd, suspect.bytes.start, bytes)?;
+                self.change_sums(file.inode, |it| it.set(suspect.index, sum_of(bytes)));
+            }
+            Ok(())
+        })?;
+        self.sync_sums(file)
+            .inspect_err(|error| self.fail_unless_transient("syncing a repaired file", *error))?;
+        for (suspect, _) in &unreadable {
+            if self.read_direct(gfid, suspect.bytes.start) == Err(Errno::IO) {
+                let what = format!(
+                    "a bad block of file {gfid} is still unreadable after it was rewritten"
+                );
+                self.fail(&what, Errno::IO);
+                return Err(Errno::IO);
+            }
+        }
+        let (brick, blocks) = (self.path.display(), replaced.len() as u64);
+        if is_in_doubt && unreadable.is_empty() && replaced.iter().all(|it| !it.0.is_lost) {
+            tracing::info!(%brick, %gfid, blocks, "replaced blocks that an unclean stop had left unverified with those of another replica");
+        } else {
+            tracing::warn!(%brick, %gfid, blocks, "damaged blocks of a file were repaired from another replica: check this brick's disk");
+            self.count_repair(gfid, blocks, unreadable.len() as u64);
+        }
+        Ok(())
+    }
+
+    /// Runs `change` on the data of `file`, and restores the mtime and the capabilities that it clears.
+    fn unseen(
+        &self,
+        file: File<'_>,
+        change: impl FnOnce() -> Result<(), Errno>,
+    ) -> Result<(), Errno> {
+        let target = XattrTarget::Fd(std::os::fd::AsFd::as_fd(file.fd));
+        let has_capability = || file.inode.state().presence & Presence::Capability as u32 != 0;
+        let capability = has_capability().then(|| xattr::get_all(target, xattr::CAPABILITY));
+        let changed = change();
+        self.update(file.inode, |state| state.mark_dirty(Dirty::Times));
+        self.restore_mtime(file.inode);
+        if let Some(Ok(value)) = capability.filter(|_| has_capability()) {
+            xattr::set(target, xattr::CAPABILITY, &value)?;
+        }
+        changed
+    }
+}

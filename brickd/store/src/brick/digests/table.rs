@@ -1,0 +1,484 @@
+//! The sums of one cached file, and their write-back.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::os::fd::AsFd;
+
+use mortar_common::Gfid;
+use rustix::io::Errno;
+
+use super::File;
+use super::sums::{Condition, Digest, SMALL_BYTES_MAX, Sum, blocks_of, crc_of, sums_of};
+use crate::brick::ballast::BallastUse;
+use crate::brick::durable;
+use crate::brick::inner::{Inner, is_exhausted};
+use crate::brick::inode_cache::{CachedInode, Dirty};
+use crate::steps::BLOCK_BYTES;
+
+/// A file with more unwritten sums is written back at once. The periodic syncs bound their total.
+const PENDING_SUMS_MAX: usize = 65_536;
+/// The same for the number of cleared ranges.
+const CLEARED_MAX: usize = 64;
+/// Number of sums that a search reads at a time.
+const SEARCHED_SUMS: u64 = 1_024;
+
+/// The checksums of a file, which may be newer than on disk.
+#[derive(Default)]
+pub(in crate::brick) struct BlockSums {
+    table: Table,
+    /// The number of bytes that are covered.
+    len: u64,
+    /// The size to which the file is being truncated.
+    shrinks_to: Option<u64>,
+    /// Whether an array may exist on disk.
+    may_have_array: bool,
+}
+
+#[derive(Default)]
+enum Table {
+    /// The file has no digest.
+    #[default]
+    Absent,
+    /// A small file that has not been read yet, or that does not match.
+    Unloaded(SmallDigest),
+    Inline(Vec<Sum>),
+    Array(Extent, Unwritten),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct SmallDigest {
+    pub size: u64,
+    pub crc: u32,
+    pub condition: Condition,
+}
+
+/// How much of a file its sums cover.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Extent {
+    Whole,
+    Prefix,
+}
+
+/// The changes that an array lacks. They apply in the order of the fields.
+struct Unwritten {
+    /// The entries from this index on count as zeros.
+    stored: u64,
+    tail: Tail,
+    cleared: Vec<Range<u64>>,
+    sums: BTreeMap<u64, Sum>,
+}
+
+/// What an array has beyond its valid entries.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Tail {
+    Nothing,
+    /// A crash may have undone its truncation.
+    Unknown,
+    /// The file's size has changed, so the tail must go.
+    Obsolete,
+}
+
+impl Unwritten {
+    fn over(stored: u64, tail: Tail) -> Self {
+        Unwritten {
+            stored,
+            tail,
+            cleared: Vec::new(),
+            sums: BTreeMap::new(),
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.tail != Tail::Obsolete && self.cleared.is_empty() && self.sums.is_empty()
+    }
+}
+
+/// The state of a file's checksums at one moment.
+pub(super) enum Lookup {
+    Absent,
+    Unloaded(SmallDigest),
+    Found(Expected),
+}
+
+/// The sums of consecutive blocks.
+pub(super) struct Expected {
+    pub first: u64,
+    pub sums: Vec<Sum>,
+    /// The number of bytes that the file's sums cover.
+    pub len: u64,
+    pub extent: Extent,
+}
+
+impl Expected {
+    pub fn blocks(&self) -> Range<u64> {
+        self.first..self.first + self.sums.len() as u64
+    }
+
+    /// Returns whether a sum of 0 proves that a block has only zeros. That of an array may be a lost write.
+    pub fn vouches_for_zeros(&self) -> bool {
+        self.extent == Extent::Whole && self.len <= SMALL_BYTES_MAX
+    }
+}
+
+impl BlockSums {
+    pub(super) fn of_small_file(content: &[u8]) -> Self {
+        BlockSums {
+            table: Table::Inline(sums_of(content).collect()),
+            len: content.len() as u64,
+            ..BlockSums::default()
+        }
+    }
+
+    pub(super) fn of_digest(digest: Option<Digest>, is_in_doubt: bool) -> Self {
+        let array = |extent, len: u64| {
+            let unwritten = Unwritten::over(len.div_ceil(BLOCK_BYTES), Tail::Unknown);
+            (Table::Array(extent, unwritten), len)
+        };
+        let (table, len) = match digest {
+            None => (Table::Absent, 0),
+            Some(Digest::Small { size: 0, .. }) => (Table::Inline(Vec::new()), 0),
+            Some(Digest::Small {
+                size,
+                crc,
+                condition,
+            }) => {
+                let digest = SmallDigest {
+                    size,
+                    crc,
+                    condition,
+                };
+                (Table::Unloaded(digest), size)
+            }
+            Some(Digest::Large { size }) => array(Extent::Whole, size),
+            Some(Digest::Prefix { len }) => array(Extent::Prefix, len),
+        };
+        BlockSums {
+            table,
+            len,
+            shrinks_to: None,
+            may_have_array: is_in_doubt || digest.is_some_and(Digest::has_array),
+        }
+    }
+
+    pub fn digest(&self) -> Option<Digest> {
+        let small = |crc, condition| Digest::Small {
+            size: self.len,
+            crc,
+            condition,
+        };
+        Some(match (&self.table, self.shrinks_to) {
+            (Table::Absent, _) => return None,
+            (_, Some(size)) => Digest::of_size(size),
+            (Table::Unloaded(digest), None) => small(digest.crc, digest.condition),
+            (Table::Inline(sums), None) => small(crc_of(self.len, sums), Condition::Unknown),
+            (Table::Array(Extent::Whole, _), None) => Digest::Large { size: self.len },
+            (Table::Array(Extent::Prefix, _), None) => Digest::Prefix { len: self.len },
+        })
+    }
+
+    /// Returns the number of covered bytes, or `None` without a digest.
+    pub(super) fn covered(&self) -> Option<(u64, Extent)> {
+        match self.table {
+            Table::Absent => None,
+            Table::Unloaded(_) | Table::Inline(_) => Some((self.len, Extent::Whole)),
+            Table::Array(extent, _) => Some((self.len, extent)),
+        }
+    }
+
+    /// Returns the size of the file, whatever has happened to its `size_on_disk`.
+    pub fn size(&self, size_on_disk: u64) -> u64 {
+        match self.covered() {
+            None => size_on_disk,
+            Some((len, Extent::Whole)) => len,
+            Some((len, Extent::Prefix)) => len.max(size_on_disk),
+        }
+    }
+
+    pub(super) fn unloaded(&self) -> Option<SmallDigest> {
+        match self.table {
+            Table::Unloaded(digest) => Some(digest),
+            Table::Absent | Table::Inline(_) | Table::Array(..) => None,
+        }
+    }
+
+    /// Returns whether this is a small file that is known not to match its digest.
+    pub fn is_damaged(&self) -> bool {
+        self.unloaded()
+            .is_some_and(|it| it.condition == Condition::Damaged)
+    }
+
+    pub fn may_have_array(&self) -> bool {
+        self.may_have_array
+    }
+
+    /// Sets the sums of a small file, unless it has changed since it had the `digest`.
+    pub(super) fn load(&mut self, digest: SmallDigest, sums: Vec<Sum>) {
+        if self.unloaded() == Some(digest) {
+            self.table = Table::Inline(sums);
+        }
+    }
+
+    pub(super) fn mark_damaged(&mut self) {
+        if let Table::Unloaded(digest) = &mut self.table {
+            digest.condition = Condition::Damaged;
+        }
+    }
+
+    pub(super) fn remove(&mut self) {
+        (self.table, self.len) = (Table::Absent, 0);
+    }
+
+    pub(super) fn set_shrinking(&mut self, size: Option<u64>) {
+        self.shrinks_to = size;
+    }
+
+    /// Ignores a block that is not covered.
+    pub(super) fn set(&mut self, index: u64, sum: Sum) {
+        match &mut self.table {
+            _ if index >= self.len.div_ceil(BLOCK_BYTES) => {}
+            Table::Absent | Table::Unloaded(_) => {}
+            Table::Inline(sums) => sums[index as usize] = sum,
+            Table::Array(_, unwritten) => _ = unwritten.sums.insert(index, sum),
+        }
+    }
+
+    /// Sets the sums of `blocks` to 0.
+    pub(super) fn clear(&mut self, blocks: Range<u64>) {
+        let blocks = blocks.start..blocks.end.min(self.len.div_ceil(BLOCK_BYTES));
+        match &mut self.table {
+            Table::Array(_, unwritten) if blocks.end > blocks.start + SEARCHED_SUMS => {
+                unwritten.sums.retain(|it, _| !blocks.contains(it));
+                unwritten.cleared.push(blocks);
+            }
+            _ => blocks.for_each(|it| self.set(it, 0)),
+        }
+    }
+
+    /// Makes the sums cover a whole file of `size` bytes. New blocks are holes. If a large file becomes
+    /// small, `kept` must be its first sums.
+    pub(super) fn resize(&mut self, size: u64, kept: Vec<Sum>) {
+        let blocks = size.div_ceil(BLOCK_BYTES);
+        let inline = |mut sums: Vec<Sum>| {
+            sums.resize(blocks as usize, 0);
+            Table::Inline(sums)
+        };
+        self.table = match std::mem::take(&mut self.table) {
+            Table::Absent => return,
+            Table::Inline(sums) if size <= SMALL_BYTES_MAX => inline(sums),
+            Table::Unloaded(_) | Table::Array(..) if size <= SMALL_BYTES_MAX => inline(kept),
+            Table::Unloaded(_) => Table::Array(Extent::Whole, Unwritten::over(0, Tail::Obsolete)),
+            Table::Inline(sums) => {
+                let mut unwritten = Unwritten::over(0, Tail::Obsolete);
+                unwritten.sums.extend((0..).zip(sums));
+                Table::Array(Extent::Whole, unwritten)
+            }
+            Table::Array(_, mut unwritten) => {
+                if unwritten.tail == Tail::Unknown || blocks < unwritten.stored {
+                    unwritten.tail = Tail::Obsolete;
+                }
+                if size < self.len {
+                    unwritten.stored = unwritten.stored.min(blocks);
+                    unwritten.sums.split_off(&blocks);
+                }
+                Table::Array(Extent::Whole, unwritten)
+            }
+        };
+        self.len = size;
+    }
+
+    /// Makes the sums of a large file cover `len` bytes. The array must have them, durably.
+    pub(super) fn extend(&mut self, len: u64, extent: Extent) {
+        let unwritten = Unwritten::over(len.div_ceil(BLOCK_BYTES), Tail::Unknown);
+        (self.table, self.len) = (Table::Array(extent, unwritten), len);
+        self.may_have_array = true;
+    }
+
+    /// Returns whether the array on disk is out of date.
+    pub fn needs_write_back(&self) -> bool {
+        match &self.table {
+            Table::Array(_, unwritten) => !unwritten.is_empty(),
+            Table::Absent | Table::Unloaded(_) | Table::Inline(_) => self.may_have_array,
+        }
+    }
+
+    pub(super) fn is_over_limit(&self) -> bool {
+        matches!(&self.table, Table::Array(_, it)
+            if it.sums.len() > PENDING_SUMS_MAX || it.cleared.len() > CLEARED_MAX)
+    }
+}
+
+/// What a search among the sums looks for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Wanted {
+    Zero,
+    Nonzero,
+}
+
+impl Inner {
+    /// Returns the sums of those `blocks` that are covered. An array that the disk cannot read counts as zeros.
+    pub(super) fn look_up(&self, inode: &CachedInode, blocks: Range<u64>) -> Result<Lookup, Errno> {
+        let sums = inode.sums.lock();
+        let count = sums.len.div_ceil(BLOCK_BYTES);
+        let blocks = blocks.start.min(count)..blocks.end.min(count);
+        let (first, len) = (blocks.start, sums.len);
+        let found = |sums, extent| {
+            Ok(Lookup::Found(Expected {
+                first,
+                sums,
+                len,
+                extent,
+            }))
+        };
+        let (extent, unwritten) = match &sums.table {
+            Table::Absent => return Ok(Lookup::Absent),
+            Table::Unloaded(digest) => return Ok(Lookup::Unloaded(*digest)),
+            Table::Inline(all) => {
+                let some = all[first as usize..blocks.end as usize].to_vec();
+                return found(some, Extent::Whole);
+            }
+            Table::Array(extent, unwritten) => (*extent, unwritten),
+        };
+        let mut wanted = vec![0; (blocks.end - first) as usize];
+        let newer = Vec::from_iter(
+            unwritten
+                .sums
+                .range(blocks.clone())
+                .map(|(at, it)| (*at, *it)),
+        );
+        let stored = blocks.end.min(unwritten.stored).saturating_sub(first) as usize;
+        let cleared = unwritten.cleared.clone();
+        drop(sums);
+        if stored > 0
+            && newer.len() < wanted.len()
+            && let Some(array) = self.digests.arrays.open(self.private.as_fd(), inode.gfid)?
+        {
+            match array.read(first, &mut wanted[..stored]) {
+                Ok(()) | Err(Errno::IO) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        for range in cleared {
+            (range.start.max(first)..range.end.min(blocks.end))
+                .for_each(|it| wanted[(it - first) as usize] = 0);
+        }
+        for (index, sum) in newer {
+            wanted[(index - first) as usize] = sum;
+        }
+        found(wanted, extent)
+    }
+
+    /// Returns the first of `blocks` that is covered and has the `wanted` kind of sum. A small file that does
+    /// not match its digest counts as data throughout.
+    pub(super) fn find_sum(
+        &self,
+        inode: &CachedInode,
+        mut blocks: Range<u64>,
+        wanted: Wanted,
+    ) -> Result<Option<u64>, Errno> {
+        while !blocks.is_empty() {
+            let end = blocks.end.min(blocks.start + SEARCHED_SUMS);
+            let expected = match self.look_up(inode, blocks.start..end)? {
+                Lookup::Absent => return Ok(None),
+                Lookup::Unloaded(digest) => {
+                    let is_inside = blocks_of(&(0..digest.size)).contains(&blocks.start);
+                    return Ok((is_inside && wanted == Wanted::Nonzero).then_some(blocks.start));
+                }
+                Lookup::Found(expected) => expected,
+            };
+            let is_wanted = |sum: &Sum| (*sum == 0) == (wanted == Wanted::Zero);
+            if let Some(at) = expected.sums.iter().position(is_wanted) {
+                return Ok(Some(blocks.start + at as u64));
+            }
+            blocks.end = blocks.end.min(expected.len.div_ceil(BLOCK_BYTES));
+            blocks.start = match wanted {
+                Wanted::Nonzero if end < blocks.end => self.next_stored_sum(inode, end)?,
+                Wanted::Nonzero | Wanted::Zero => end,
+            };
+        }
+        Ok(None)
+    }
+
+    /// Returns the first block from `first` on whose sum may be other than 0.
+    fn next_stored_sum(&self, inode: &CachedInode, first: u64) -> Result<u64, Errno> {
+        let newer = match &inode.sums.lock().table {
+            Table::Array(_, it) => it.sums.range(first..).next().map(|it| *it.0),
+            Table::Absent | Table::Unloaded(_) | Table::Inline(_) => Some(first),
+        };
+        let array = self.digests.arrays.open(self.private.as_fd(), inode.gfid)?;
+        let stored = array.map(|it| it.next_stored(first)).transpose()?.flatten();
+        Ok(newer.into_iter().chain(stored).min().unwrap_or(u64::MAX))
+    }
+
+    /// Updates the sums of `inode`, and queues them for write-back.
+    pub(super) fn change_sums(&self, inode: &CachedInode, change: impl FnOnce(&mut BlockSums)) {
+        self.update(inode, |state| {
+            change(&mut inode.sums.lock());
+            state.mark_dirty(Dirty::Attributes);
+        });
+    }
+
+    /// Brings the array of `gfid` up to date, without a sync. If the disk refuses that, the file loses its
+    /// digest instead: the brick could otherwise not be synced any more. Returns whether it has.
+    pub(in crate::brick) fn write_back_sums(
+        &self,
+        gfid: Gfid,
+        sums: &mut BlockSums,
+    ) -> Result<bool, Errno> {
+        if !sums.needs_write_back() {
+            return Ok(false);
+        }
+        let mut is_removed = false;
+        if let Table::Array(_, unwritten) = &mut sums.table {
+            sums.may_have_array = true;
+            let write = || self.write_array(gfid, unwritten);
+            match self.retry_with_ballast(BallastUse::UserData, write) {
+                Ok(()) => return Ok(false),
+                Err(error) if is_exhausted(error) => return Err(error),
+                Err(error) => {
+                    tracing::warn!(brick = %self.path.display(), %gfid, %error, "cannot store the checksums of a file: it is not verified \
+                         until the next scrub");
+                    sums.remove();
+                    self.note_uncovered();
+                    is_removed = true;
+                }
+            }
+        }
+        self.digests.arrays.remove(self.private.as_fd(), gfid)?;
+        sums.may_have_array = false;
+        Ok(is_removed)
+    }
+
+    fn write_array(&self, gfid: Gfid, unwritten: &mut Unwritten) -> Result<(), Errno> {
+        let (arrays, private) = (&self.digests.arrays, self.private.as_fd());
+        let array = match unwritten.sums.is_empty() {
+            true => arrays.open(private, gfid)?,
+            false => Some(arrays.create(private, gfid)?),
+        };
+        let mut tail = unwritten.tail;
+        if let Some(array) = array {
+            if tail == Tail::Obsolete {
+                array.truncate(unwritten.stored)?;
+                tail = Tail::Nothing;
+            }
+            let mut cleared = unwritten.cleared.iter();
+            cleared.try_for_each(|it| array.clear(it))?;
+            array.write(&unwritten.sums)?;
+        } else {
+            tail = Tail::Nothing;
+        }
+        let end = unwritten.sums.last_key_value().map_or(0, |it| it.0 + 1);
+        *unwritten = Unwritten::over(unwritten.stored.max(end), tail);
+        Ok(())
+    }
+
+    /// Makes the data and the sums of `file` durable.
+    pub(super) fn sync_sums(&self, file: File<'_>) -> Result<(), Errno> {
+        self.write_back(file.inode)?;
+        let array = self
+            .digests
+            .arrays
+            .open(self.private.as_fd(), file.gfid())?;
+        array.map_or(Ok(()), |it| it.sync())?;
+        durable::sync_file(file.fd.as_fd())
+    }
+}

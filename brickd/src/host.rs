@@ -464,6 +464,7 @@ impl BrickHost {
             timing: self
                 .timing
                 .with_timeouts(options.ping_timeout_ms, options.stall_timeout_ms),
+            bitrot: options.bitrot,
         };
         let ports = ports::SetPorts::new(self, &setting);
         let replica = Replica::start(
@@ -492,6 +493,7 @@ impl BrickHost {
         let options = Options::of(volume);
         replica.set_silence_timeout(options.silence_timeout_ms);
         replica.enable_heal(options.self_heal);
+        replica.set_bitrot(options.bitrot);
         self.scrub_if_due(replica, brickd_options::scrub_interval(volume));
         let open = self
             .bricks

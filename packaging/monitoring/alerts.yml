@@ -48,6 +48,12 @@ groups:
         annotations:
           summary: "Volume {{ $labels.volume }} has files with unreadable blocks or checksum mismatches"
           description: "'mortar volume heal {{ $labels.volume }} info' lists them."
+      - alert: MortarDiskDamagesData
+        expr: increase(mortar_brick_repaired_files_total[1d]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "Damaged data on {{ $labels.brick }} was repaired from another replica"
+          description: "Check that disk. 'mortar volume bitrot {{ $labels.volume }} scrub status' shows the counts."
       - alert: MortarCopyNotInSync
         expr: mortar_brick_in_sync == 0 and mortar_brick_started == 1
         for: 15m

@@ -43,7 +43,8 @@ pub async fn run(name: String, words: &[String], session: &Session<'_>) -> Resul
         HealAction::HealFull => launch_report(&name, "full self heal", done),
         HealAction::HealEnable => toggle_report("Enable", &name, done),
         HealAction::HealDisable => toggle_report("Disable", &name, done),
-        HealAction::HealSplitLatestMtime
+        HealAction::HealAccept
+        | HealAction::HealSplitLatestMtime
         | HealAction::HealSplitBiggerFile
         | HealAction::HealSplitSourceBrick => match done.failed {
             true => Err(Failure(done.message)),

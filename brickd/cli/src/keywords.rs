@@ -139,6 +139,14 @@ pub fn heal(words: &[String]) -> Result<VolumeHealRequest, Failure> {
     match strs(words)[..] {
         [] => plain(HealAction::HealLaunch),
         ["full"] => plain(HealAction::HealFull),
+        ["accept", path] => Ok(VolumeHealRequest {
+            action: HealAction::HealAccept.into(),
+            argument: (*path).to_owned(),
+            ..Default::default()
+        }),
+        ["accept"] => Err(Failure(
+            "'accept' takes the path of a damaged file or directory".to_owned(),
+        )),
         ["enable"] => plain(HealAction::HealEnable),
         ["disable"] => plain(HealAction::HealDisable),
         ["info"] => plain(HealAction::HealInfo),

@@ -12,6 +12,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 
 mod bench;
+mod bitrot;
 mod check;
 mod claims;
 mod consequences;

@@ -60,6 +60,7 @@ pub async fn run(command: VolumeCommand, session: &Session<'_>) -> Result<Report
             rebalance::run(name, &words, watch, session).await
         }
         VolumeCommand::Heal { name, words } => heal::run(name, &words, session).await,
+        VolumeCommand::Bitrot { name, words } => super::bitrot::run(name, &words, session).await,
         VolumeCommand::Profile { name, words } => profile::run(&name, &words, session).await,
         VolumeCommand::Quota { name, words } => super::quota::run(&name, &words, session).await,
         VolumeCommand::GeoReplication { words, token, wait } => {

@@ -41,6 +41,7 @@ mod xattr;
 
 use std::sync::Arc;
 
+use brickd_store::brick::Prospect;
 use brickd_store::brick::store::{BrickError, Store};
 use mortar_common::{FsError, Gfid, Pointer, ProjectId, SessionId};
 use mortar_proto::OpClass;
@@ -114,8 +115,12 @@ impl From<BrickError> for PlanError {
     fn from(error: BrickError) -> Self {
         match error {
             BrickError::Refused { error, .. } => PlanError::Refused(error),
+            BrickError::DamagedDirectory(_, Prospect::Unrepairable) => {
+                PlanError::Refused(FsError::Io)
+            }
             BrickError::Disk { .. }
             | BrickError::Unreadable(_)
+            | BrickError::DamagedDirectory(_, Prospect::Unknown)
             | BrickError::Exhausted { .. }
             | BrickError::NotThisBrick(_)
             | BrickError::Emptied(_) => PlanError::Brick(error),

@@ -124,6 +124,15 @@ const SPLIT_UNIT: Spec = Spec {
          one replica's whole state, for data such as databases that must not be mixed.",
 };
 
+/// The option that `volume bitrot VOLUME enable|disable` sets.
+pub const BITROT: Spec = Spec {
+    key: "features.bitrot",
+    kind: Kind::Switch,
+    min: 0,
+    max: 1,
+    default: "on",
+    description: "Whether the bricks keep checksums of files and directories, with which they verify every read.",
+};
 const SCRUB_FREQUENCY: Spec = Spec {
     key: "features.scrub-freq",
     kind: Kind::Keyword(&[
@@ -267,6 +276,7 @@ pub const TABLE: &[Spec] = &[
     SELF_HEAL,
     FAVORITE_CHILD,
     SPLIT_UNIT,
+    BITROT,
     SCRUB_FREQUENCY,
     PLACEMENT,
     PRIMARY_PLACEMENT,
@@ -348,6 +358,15 @@ pub enum SelfHeal {
     Off,
 }
 
+/// Whether the bricks keep checksums.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Bitrot {
+    /// Every change updates them.
+    On,
+    /// A change removes those of its file or directory.
+    Off,
+}
+
 /// Whether clients may buffer writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteBehind {
@@ -380,6 +399,8 @@ pub struct Options {
     pub reserve_percent: u64,
     /// `cluster.self-heal-daemon`.
     pub self_heal: SelfHeal,
+    /// `features.bitrot`.
+    pub bitrot: Bitrot,
     /// `cluster.favorite-child-policy`.
     pub favorite_child: FavoriteChildPolicy,
     /// `cluster.split-unit`.
@@ -416,6 +437,10 @@ impl Options {
                 SelfHeal::On
             } else {
                 SelfHeal::Off
+            },
+            bitrot: match value(&BITROT) {
+                1 => Bitrot::On,
+                _ => Bitrot::Off,
             },
             favorite_child: match value(&FAVORITE_CHILD) {
                 1 => FavoriteChildPolicy::Size,

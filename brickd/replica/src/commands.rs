@@ -139,6 +139,7 @@ impl Replica {
         {
             self.lock_grace.on_eviction();
         }
+        self.adapt_verification(role);
         let last = self.newest_change_number();
         let (heal_tracker, incarnation) = (&self.heal_tracker, self.setting.incarnation);
         if let Err(failure) =

@@ -15,6 +15,7 @@
 
 mod cleanup;
 mod divergence;
+mod omissions;
 mod retried_requests;
 mod standalone;
 mod syncs;
@@ -40,6 +41,7 @@ use self::divergence::SuspectedDivergence;
 use self::retried_requests::RetriedRequests;
 use super::core::Role;
 
+pub use self::omissions::Omission;
 pub use self::retried_requests::Ordered;
 
 /// Tracks the sync progress, heal log and standalone log of every partner replica.
@@ -47,6 +49,8 @@ pub struct HealTracker {
     me: BrickId,
     store: Arc<dyn HealSource>,
     page_cache_id: PageCacheId,
+    /// The epoch in which this replica was in sync when it last stopped.
+    stopped_in: Option<EpochRef>,
     dirty_spans: DirtySpans,
     /// Returns a brick's display name for log messages.
     name_of: NameOf,
@@ -81,6 +85,8 @@ struct Partner {
     /// The changes that the partner is missing; `None` if it is in sync as far as this replica
     /// knows.
     heal_log: Option<Arc<HealLog>>,
+    /// The partner was in sync when this replica stopped, and its heal log has every change since.
+    has_log_since_common_stop: bool,
     /// The changes made here since the partner's eviction, which it cannot have. Used only with two
     /// voters.
     standalone_log: Option<Arc<HealLog>>,
@@ -131,11 +137,14 @@ impl HealTracker {
     /// The identity of the local page cache (boot id and mount id) is given as `writer` instead of
     /// being read from the system.
     pub fn with_page_cache(store: Arc<dyn HealSource>, me: BrickId, writer: PageCacheId) -> Self {
+        let stored = store.stored_state();
+        let was_in_sync = stored.entered.is_none() && !stored.copied && !stored.emptied;
         HealTracker {
             me,
+            stopped_in: was_in_sync.then(|| stored.last_entered()),
             dirty_spans: DirtySpans::new(Arc::clone(&store) as Arc<dyn Store>),
             inner: Mutex::new(Inner {
-                partners: partners_from_stored_state(&store.stored_state()),
+                partners: partners_from_stored_state(&stored),
                 ..Inner::default()
             }),
             store,
@@ -271,6 +280,7 @@ impl HealTracker {
             partner.healing_after = None;
             partner.divergence = None;
             partner.heal_log = None;
+            partner.has_log_since_common_stop = false;
         }
         let written = self.store.record_files()?;
         for name in bricks.iter().map(|brick| HealLog::file_name(*brick)) {
@@ -302,6 +312,7 @@ impl HealTracker {
         let partner = inner.partners.entry(brick_id).or_default();
         partner.healing_after = None;
         partner.divergence = None;
+        partner.has_log_since_common_stop = false;
         partner.retried = RetriedRequests::default();
         let log = [partner.heal_log.take(), partner.standalone_log.take()];
         self.delete_logs(brick_id, log);
@@ -327,6 +338,8 @@ impl HealTracker {
             .is_some_and(|after| partner.synced >= after);
         let log = match &partner.heal_log {
             Some(log) => {
+                partner.has_log_since_common_stop &=
+                    recent.comparison_generation().is_none() || partner.healing_after.is_none();
                 log.on_target_lost(&recent)?;
                 Arc::clone(log)
             }
@@ -341,6 +354,7 @@ impl HealTracker {
                 if !fully_tracked {
                     log.require_comparison(CompareScope::DirtySpans)?;
                 }
+                partner.has_log_since_common_stop = self.stopped_in == Some(epoch);
                 partner.heal_log = Some(Arc::clone(&log));
                 log
             }
@@ -458,6 +472,7 @@ impl HealTracker {
             return;
         };
         partner.tracked_after = None;
+        partner.has_log_since_common_stop &= recent.comparison_generation().is_none();
         if let Some(log) = &partner.heal_log
             && let Err(failure) = log.on_target_lost(&recent)
         {

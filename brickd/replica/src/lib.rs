@@ -20,6 +20,7 @@ mod epochs;
 mod handover;
 pub mod heal_tracker;
 mod heartbeats;
+mod integrity;
 pub mod link;
 mod ports;
 pub mod primary;
@@ -33,7 +34,7 @@ use std::time::Duration;
 
 use brickd_namespace::session_state::SessionTable;
 use brickd_namespace::write_tracker::WriteTracker;
-use brickd_options::ClientActivity;
+use brickd_options::{Bitrot, ClientActivity};
 use brickd_store::brick::{BrickError, HealSource};
 use mortar_common::{BrickId, Gfid, Incarnation, VolumeId};
 use mortar_proto::control::CopyReason;
@@ -93,6 +94,8 @@ pub struct ReplicaSettings {
     pub brick_dir: std::path::PathBuf,
     /// The volume's heartbeat interval, lease duration and timeouts.
     pub timing: Timing,
+    /// `features.bitrot`, until [`Replica::set_bitrot`] changes it.
+    pub bitrot: Bitrot,
 }
 
 /// A running replica: one brick in its role as a member of a replica set.
@@ -128,6 +131,7 @@ pub struct Replica {
     /// another lock.
     scrub: Mutex<Option<Arc<brickd_repair::heal::scrub::Scrub>>>,
     bad_blocks: primary::scrub::BadBlocks,
+    integrity: integrity::Integrity,
     conflicts: Conflicts,
     /// Never locked together with another lock.
     merge_wait: Mutex<MergeWait>,
@@ -199,6 +203,7 @@ impl Replica {
             heal_driver: HealDriver::default(),
             scrub: Mutex::default(),
             bad_blocks: Default::default(),
+            integrity: Default::default(),
             conflicts: Conflicts::default(),
             merge_wait: Mutex::default(),
             merge_read_epoch: AtomicU64::new(0),
@@ -217,6 +222,8 @@ impl Replica {
             store,
             ports,
         });
+        replica.connect_donors();
+        replica.set_bitrot(replica.setting.bitrot);
         let siblings = replica.ports.siblings();
         commands.extend(replica.lock_core().siblings(siblings, now_ms()));
         if let Some(view) = view {

@@ -32,7 +32,7 @@ pub(crate) mod pending;
 pub(crate) mod quota;
 pub(crate) mod recover;
 pub(crate) mod refusals;
-mod replica_client;
+pub(crate) mod replica_client;
 pub(crate) mod replication;
 pub mod scrub;
 pub(crate) mod serve;

@@ -49,6 +49,7 @@ pub(super) fn start(replica: &Arc<Replica>) {
         replica.forget_replaced();
         replica.store_recorded_syncs();
         replica.store_damaged_files();
+        replica.maintain_checksums();
         replica.trim_dirty_spans();
     });
 }

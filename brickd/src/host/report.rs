@@ -14,7 +14,7 @@ use mortar_common::BrickId;
 use mortar_common::destruction::Site;
 use mortar_common::placement::SetIndex;
 use mortar_proto::control::{
-    BrickHeal, BrickState, CopyReason, CopyRole, Done, HealAction, VolumeHealReply,
+    BrickHeal, BrickState, CopyReason, CopyRole, Done, HealAction, HealEntry, VolumeHealReply,
     VolumeHealRequest,
 };
 use mortar_proto::registry::{self as reg, View, Volume};
@@ -102,6 +102,7 @@ fn describe_replica(state: &mut BrickState, distributor: &Distributor) {
     state.incarnation = replica.setting().incarnation.0;
     state.online = true;
     state.lacks_journal = replica.store().lacks_journal();
+    state.checksums = Some(replica.checksum_state());
     state.quota_version = replica.quota_enforcer().version();
     if role == Role::Primary {
         state.usage = replica.usage_report(distributor).stored;
@@ -260,6 +261,9 @@ pub(super) fn heal(host: &BrickHost, request: &VolumeHealRequest) -> VolumeHealR
     if is_file_resolution(request.action()) {
         return host.resolve_split_brain(request);
     }
+    if request.action() == HealAction::HealAccept {
+        return accept(host, volume, &request.argument);
+    }
     let trusted = authoritative_bricks(host, volume, request.brick_id);
     let mut paths = VolumePaths::new(host, volume, PATHS_TIMEOUT);
     for replica in local_replicas(host, volume) {
@@ -271,7 +275,10 @@ pub(super) fn heal(host: &BrickHost, request: &VolumeHealRequest) -> VolumeHealR
             }
             // These set a volume option, which the bricks pick up from the registry.
             HealAction::HealEnable | HealAction::HealDisable => {}
-            HealAction::HealInfo | HealAction::HealInfoSplitBrain => {
+            HealAction::HealScrub => {
+                host.scrub(&replica, brickd_repair::heal::scrub::ScrubScope::All)
+            }
+            HealAction::HealInfo | HealAction::HealInfoSplitBrain | HealAction::HealInfoDamaged => {
                 let mut report = report(host, volume, &replica);
                 // The volume's names may differ from those of a fenced replica.
                 if !report.closed {
@@ -287,7 +294,8 @@ pub(super) fn heal(host: &BrickHost, request: &VolumeHealRequest) -> VolumeHealR
                 replica.choose_as_survivor();
             }
             HealAction::HealSplitTrust => {}
-            HealAction::HealSplitLatestMtime
+            HealAction::HealAccept
+            | HealAction::HealSplitLatestMtime
             | HealAction::HealSplitBiggerFile
             | HealAction::HealSplitSourceBrick => {}
         }
@@ -295,6 +303,39 @@ pub(super) fn heal(host: &BrickHost, request: &VolumeHealRequest) -> VolumeHealR
     VolumeHealReply {
         done: Some(Done::default()),
         bricks,
+    }
+}
+
+/// Accepts the damaged object that `heal info` lists under the path or gfid `name`. The message is empty if no
+/// primary on this host lists it.
+fn accept(host: &BrickHost, volume: &Volume, name: &str) -> VolumeHealReply {
+    let mut paths = VolumePaths::new(host, volume, PATHS_TIMEOUT);
+    let name = name.strip_prefix("gfid:").unwrap_or(name);
+    let is_named = |it: &&HealEntry| {
+        it.gfid == name || !it.path.is_empty() && Path::new(&it.path) == Path::new(name)
+    };
+    let outcome = local_replicas(host, volume)
+        .into_iter()
+        .find_map(|replica| {
+            let mut report = replica.heal_report();
+            use_volume_paths(&mut paths, SetIndex(replica.setting().set), &mut report);
+            let entry = report
+                .entries
+                .iter()
+                .filter(|it| it.damaged)
+                .find(is_named)?;
+            Some(replica.accept(entry.gfid.parse().ok()?))
+        });
+    let done = outcome.map(|outcome| Done {
+        failed: outcome.is_err(),
+        message: match outcome {
+            Ok(()) => format!("{name} is accepted as it is: check its content"),
+            Err(error) => format!("{name} is not accepted yet ({error}): repeat the command"),
+        },
+    });
+    VolumeHealReply {
+        done: Some(done.unwrap_or_default()),
+        bricks: Vec::new(),
     }
 }
 

@@ -14,6 +14,7 @@ use brickd_replica::primary::scrub::{
 };
 use mortar_common::placement::SetIndex;
 use mortar_common::{BrickId, Gfid};
+use mortar_proto::control::Coverage;
 use mortar_proto::data::SplitWork;
 use mortar_proto::registry::Volume;
 use tracing::warn;
@@ -24,6 +25,9 @@ use super::BrickHost;
 const PASS_INTERVAL: Duration = Duration::from_secs(86_400);
 /// Delay of the first pass after a brickd start or a failover, when heals need the disks.
 const FIRST_PASS_DELAY: Duration = Duration::from_secs(3_600);
+/// The same two times while some objects have no checksums.
+const FIRST_COVERAGE_DELAY: Duration = Duration::from_secs(60);
+const COVERAGE_INTERVAL: Duration = Duration::from_secs(3_600);
 /// Minimum number of passes per scrub interval, which matters for short intervals.
 const PASSES_PER_INTERVAL: u32 = 6;
 
@@ -37,11 +41,16 @@ impl BrickHost {
     /// and each checks only the objects that were last checked more than `interval` ago
     /// (`features.scrub-freq`).
     ///
-    /// Only resets the schedule if `interval` is `None` (scrubbing is off), or if `replica` is not
-    /// a primary with an in-sync backup.
+    /// A pass also gives checksums to the objects that have none, even if `interval` is `None` (scrubbing
+    /// is off). Only resets the schedule unless `replica` is the primary of a set that is in sync.
     pub(super) fn scrub_if_due(&self, replica: &Arc<Replica>, interval: Option<Duration>) {
         let (me, (role, epoch)) = (replica.setting().me, replica.role());
-        let serves = role == Role::Primary && epoch.in_sync.len() > 1;
+        let coverage = replica.store().digests().map(|it| it.state().coverage());
+        let is_partial = coverage == Some(Coverage::Partial);
+        let can_verify =
+            epoch.in_sync.len() > 1 || is_partial || coverage == Some(Coverage::Complete);
+        let serves = role == Role::Primary && can_verify && replica.is_fully_replicated();
+        let interval = interval.or(is_partial.then_some(Duration::MAX));
         let mut schedule = self.scrubs.lock();
         let Some(interval) = interval.filter(|_| serves) else {
             schedule.0.remove(&me);
@@ -51,6 +60,11 @@ impl BrickHost {
             .0
             .entry(me)
             .or_insert((mortar_sys::now(), FIRST_PASS_DELAY));
+        let wait = match wait {
+            _ if !is_partial => wait,
+            FIRST_PASS_DELAY => FIRST_COVERAGE_DELAY,
+            _ => COVERAGE_INTERVAL,
+        };
         if since.elapsed() >= wait.min(interval / PASSES_PER_INTERVAL) {
             schedule.0.insert(me, (mortar_sys::now(), PASS_INTERVAL));
             drop(schedule);

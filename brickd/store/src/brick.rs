@@ -73,6 +73,7 @@ use mortar_sys::{Mutex, RwLock};
 use rustix::io::Errno;
 
 use ballast::{Ballast, BallastUse};
+use digests::Occasion;
 use dirty_spans::DirtySpanFile;
 use inner::{Inner, ObjectLocks, disk_clock_ms};
 use inode_cache::InodeCache;
@@ -83,7 +84,9 @@ use records::Records;
 use volume_file::StateFile;
 use write_behind::WriteBehindQueue;
 
-pub use digests::{BrickDigests, COVERED, Checksumming, Donation, Donors, LastStop, Standing};
+pub use digests::{
+    BrickDigests, COVERED, Checksumming, Donation, Donors, LastStop, Prospect, Standing, total_of,
+};
 pub use inner::SharedDisk;
 pub use objects::Objects;
 pub use page_cache_id::PageCacheId;
@@ -398,6 +401,9 @@ impl Store for Brick {
 
     fn lookup(&self, parent: Gfid, name: &[u8]) -> Result<Object, BrickError> {
         let found = self.inner.lookup(parent, name);
+        if matches!(found, Err(Errno::NOENT)) {
+            self.inner.check_directory(parent, Occasion::Lookup)?;
+        }
         found.map_err(|error| {
             self.inner
                 .error(error, || ErrorContext::Lookup(parent, name.into()))
@@ -427,15 +433,22 @@ impl Store for Brick {
 
     fn read_dir(&self, page: &ReadDir) -> Result<ReadDirPage, BrickError> {
         let gfid = page.gfid.unwrap_or_default();
-        self.inner
-            .read_dir(page)
-            .map_err(|error| self.object_error(error, "readdir", gfid))
+        let listed = self.inner.read_dir(page);
+        let listed = listed.map_err(|error| self.object_error(error, "readdir", gfid))?;
+        let occasion = match (page.after_hash, page.after_name.is_empty()) {
+            (0, true) => Occasion::Listing,
+            _ => Occasion::Lookup,
+        };
+        self.inner.check_directory(gfid, occasion).map(|()| listed)
     }
 
     fn is_empty_dir(&self, gfid: Gfid) -> Result<bool, BrickError> {
-        self.inner
-            .is_empty_dir(gfid)
-            .map_err(|error| self.object_error(error, "readdir", gfid))
+        let is_empty = self.inner.is_empty_dir(gfid);
+        let is_empty = is_empty.map_err(|error| self.object_error(error, "readdir", gfid))?;
+        if is_empty {
+            self.inner.check_directory(gfid, Occasion::Decision)?;
+        }
+        Ok(is_empty)
     }
 
     fn parent_of_dir(&self, gfid: Gfid) -> Result<Gfid, BrickError> {

@@ -155,10 +155,14 @@ impl<'a> Episodes<'a> {
             true => Duration::from_millis(2_500),
             false => Duration::from_secs(1),
         });
-        self.pools().for_each(Pool::wait_healed);
+        match kind {
+            Kind::Damage => world.pool.wait_in_sync(),
+            _ => self.pools().for_each(Pool::wait_healed),
+        }
         // A logged change that only some disks refuse cannot be undone.
         let may_evict = strike != Strike::Nothing
             || kind.may_evict()
+            || activity.has_damaged_name()
             || kind == Kind::Refusals && logger.is_some();
         assert!(
             may_evict || evictions() == evictions_before,
@@ -290,7 +294,8 @@ impl<'a> Episodes<'a> {
                 _ => None,
             },
             // A replica that refuses a logged change leaves its set.
-            may_lack_replicas: kind == Kind::Refusals && logger.is_some(),
+            may_lack_replicas: kind == Kind::Refusals && logger.is_some()
+                || activity.has_damaged_name(),
         };
         std::thread::scope(|scope| {
             let work = scope.spawn(|| {

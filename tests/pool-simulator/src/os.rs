@@ -2,6 +2,7 @@
 
 pub mod applications;
 pub mod bad_blocks;
+pub mod damage;
 pub mod disk;
 pub mod group_quota;
 pub mod incidents;

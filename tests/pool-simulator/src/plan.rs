@@ -208,6 +208,7 @@ impl Plan {
             | Theme::Refusals
             | Theme::Takeovers
             | Theme::Snapshots
+            | Theme::Damage
             | Theme::Jobs => Vec::new(),
         };
         let mut parts = Vec::from_iter(VOLUME_OPTIONS.map(Part::VolumeOption));
@@ -254,7 +255,9 @@ impl Plan {
             }
             // A lock and its data are mostly in different sets.
             Theme::Takeovers => (random.pick(&[1, 2, 2, 2, 2, 3]), false),
-            Theme::Failovers | Theme::Sites | Theme::Jobs => (random.pick(&[1, 1, 2]), false),
+            Theme::Failovers | Theme::Sites | Theme::Jobs | Theme::Damage => {
+                (random.pick(&[1, 1, 2]), false)
+            }
             Theme::Durability | Theme::Refusals | Theme::Geo => (random.pick(&[1, 2, 2, 3]), false),
             Theme::Snapshots => (
                 random.pick(&[1, 2, 2, 3]),

@@ -37,6 +37,7 @@ pub struct Pool {
 }
 
 /// A brick of the volume. It is displayed as `HOST:/PATH`.
+#[derive(Clone)]
 pub struct Replica {
     pub host: Host,
     pub path: PathBuf,
@@ -372,6 +373,19 @@ impl Pool {
     /// Blocks until all replicas are in sync.
     pub fn wait_healed(&self) {
         eventually("all replicas are healed", || self.check_healed())
+    }
+
+    /// Like [`Pool::wait_healed`], but some files may be listed as damaged.
+    pub fn wait_in_sync(&self) {
+        eventually("all replicas are in sync", || {
+            self.check_healed().or_else(|info| {
+                let is_connected = info.matches("Status: Connected").count() == self.bricks().len();
+                let status = self.volume("status v")?;
+                (is_connected && !info.contains("not in sync") && !status.contains("heal"))
+                    .then_some(())
+                    .ok_or(info)
+            })
+        })
     }
 
     /// Returns the output of `heal info` unless all replicas are in sync.

@@ -167,6 +167,7 @@ pub(super) async fn of(command: &VolumeCommand, session: &Session<'_>) -> Option
         | VolumeCommand::Get { .. }
         | VolumeCommand::Reset { .. }
         | VolumeCommand::Rebalance { .. }
+        | VolumeCommand::Bitrot { .. }
         | VolumeCommand::Profile { .. }
         | VolumeCommand::Check { .. } => None,
     }

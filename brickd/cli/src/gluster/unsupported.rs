@@ -32,16 +32,11 @@ const fn top_level(command: &'static str, alternative: &'static str) -> Unsuppor
     }
 }
 
-const COMMANDS: [UnsupportedCommand; 12] = [
+const COMMANDS: [UnsupportedCommand; 11] = [
     volume("top", "'mortar top NAME' shows the activity of each client"),
     volume(
         "inode-quota",
         "'mortar volume quota NAME enable' also enables limit-objects",
-    ),
-    volume(
-        "bitrot",
-        "scrubs run automatically at the interval set by the option features.scrub-freq; 'mortar \
-         volume heal NAME full' starts one now",
     ),
     volume(
         "clear-locks",

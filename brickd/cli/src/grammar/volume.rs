@@ -194,13 +194,24 @@ pub enum VolumeCommand {
     },
     /// Heal replicas that have missed changes, or show pending heals
     #[command(
-        override_usage = "mortar volume heal <NAME> [full|enable|disable|info [summary|split-brain]|split-brain {latest-mtime FILE|bigger-file FILE|source-brick HOST:BRICK [FILE]}|statistics heal-count]"
+        override_usage = "mortar volume heal <NAME> [full|enable|disable|accept PATH|info [summary|split-brain]|split-brain {latest-mtime FILE|bigger-file FILE|source-brick HOST:BRICK [FILE]}|statistics heal-count]"
     )]
     Heal {
         /// Volume name
         name: String,
         /// The action; without one, heal the entries in the heal log
         #[arg(value_name = "WORDS")]
+        words: Vec<String>,
+    },
+    /// Turn the checksums of files on or off, start a scrub, or show what was repaired
+    #[command(
+        override_usage = "mortar volume bitrot <NAME> {enable|disable|scrub {status|ondemand}|scrub-frequency <INTERVAL>}"
+    )]
+    Bitrot {
+        /// Volume name
+        name: String,
+        /// The action
+        #[arg(value_name = "WORDS", required = true)]
         words: Vec<String>,
     },
     /// End the sessions of one mount, which frees its file locks; it reconnects by itself

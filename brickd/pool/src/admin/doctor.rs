@@ -213,8 +213,24 @@ fn volume_findings(
         health::quota_problems(known)
             .chain(health::snapshot_problems(&volume.status))
             .chain(health::mount_problems(&volume.status))
+            .chain(health::damage_without_replicas(
+                &volume.status,
+                &volume.heals,
+            ))
             .map(|it| fault(&format!("{name}: {it}"), "")),
     );
+    for issue in volume
+        .status
+        .bricks
+        .iter()
+        .filter_map(health::repaired_damage)
+    {
+        let cure = format!(
+            "check that disk and the host's memory, and run 'mortar volume bitrot {name} scrub ondemand'. A \
+             restart of the brick clears this report"
+        );
+        findings.push(hint(&format!("{name}: {issue}"), &cure));
+    }
     for issue in volume.heals.iter().flat_map(health::heal_problems) {
         let which = match issue.ends_with("in conflict") {
             true => "info split-brain",

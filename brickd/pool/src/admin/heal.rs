@@ -52,7 +52,12 @@ impl AdminService {
         // permanently lost predecessor.
         let names_a_source =
             action == HealAction::HealSplitSourceBrick && request.argument.is_empty();
-        if !is_replicated && !names_a_source {
+        // A single brick has checksums too.
+        let concerns_damage = matches!(
+            action,
+            HealAction::HealAccept | HealAction::HealScrub | HealAction::HealInfoDamaged
+        );
+        if !is_replicated && !names_a_source && !concerns_damage {
             return Err(Refusal(format!(
                 "This command is supported for only volume of replicated type. Volume {name} is \
                  not of type replicate"
@@ -191,8 +196,9 @@ impl AdminService {
         if volume.status() != VolumeStatus::VolumeStarted {
             return Err(Refusal(format!("Volume {name} is not started")));
         }
-        let launches = matches!(action, HealAction::HealLaunch | HealAction::HealFull);
-        if launches && Options::of(volume).self_heal == SelfHeal::Off {
+        let heals = matches!(action, HealAction::HealLaunch | HealAction::HealFull);
+        let launches = heals || action == HealAction::HealScrub;
+        if heals && Options::of(volume).self_heal == SelfHeal::Off {
             return Err(Refusal(format!(
                 "Self-heal-daemon is disabled. Heal will not be triggered on volume {name}"
             )));
@@ -206,6 +212,9 @@ impl AdminService {
             .into_iter()
             .map(|peer| async move { (peer, self.heal_on(peer, request.clone()).await) });
         let replies = join_all(requests).await;
+        if action == HealAction::HealAccept {
+            return summarize_accept(name, &request.argument, replies);
+        }
         let message = match launches {
             true => summarize_launch(&replies)?,
             false => stale_warning.unwrap_or_default(),
@@ -259,6 +268,20 @@ fn summarize_launch(replies: &PeerHealReplies<'_>) -> Result<String, Refusal> {
     } else {
         Ok(message)
     }
+}
+
+/// Returns the reply of the peer that has listed `path` as damaged.
+fn summarize_accept(
+    volume: &str,
+    path: &str,
+    replies: PeerHealReplies<'_>,
+) -> Result<VolumeHealReply, Refusal> {
+    let mut all = replies.into_iter().filter_map(|it| it.1.ok());
+    all.find(|it| it.done.as_ref().is_some_and(|it| !it.message.is_empty())).ok_or_else(|| {
+        Refusal(format!(
+            "No primary lists {path} as damaged: give a path as 'mortar volume heal {volume} info' shows it"
+        ))
+    })
 }
 
 /// Combines the peers' heal replies into one report per brick, in volume order. A brick whose host

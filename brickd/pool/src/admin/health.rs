@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use mortar_common::name::{QUARANTINE_DIR, REMOTE_DIR};
-use mortar_proto::control::{BrickHeal, BrickState, CopyRole, PeerState, VolumeStatusReply};
+use mortar_proto::control::{
+    BrickHeal, BrickState, CopyRole, Coverage, PeerState, VolumeStatusReply,
+};
 use mortar_proto::data::LogStatus;
 use mortar_proto::registry::{QuotaState, Volume};
 
@@ -29,6 +31,16 @@ pub fn role_name(role: CopyRole) -> &'static str {
         CopyRole::CopyBackup => "backup",
         CopyRole::CopyPrimary => "primary",
         CopyRole::CopyOut => "out",
+    }
+}
+
+/// Returns the status word for how many of a brick's files have checksums.
+pub fn coverage_name(coverage: Coverage) -> &'static str {
+    match coverage {
+        Coverage::None => "none",
+        Coverage::Disabled => "disabled",
+        Coverage::Partial => "partial",
+        Coverage::Complete => "complete",
     }
 }
 
@@ -222,11 +234,46 @@ pub fn volume_problems(status: &VolumeStatusReply, heals: &[BrickHeal]) -> Vec<S
             .map(|(message, _)| message),
     );
     let found = found.chain(heals.iter().flat_map(heal_problems));
+    let found = found.chain(damage_without_replicas(status, heals));
     let found = found
         .chain(status.volume.iter().flat_map(quota_problems))
         .chain(snapshot_problems(status))
         .chain(mount_problems(status));
     found.map(|problem| format!("{name}: {problem}")).collect()
+}
+
+/// Returns a problem message, with its fix, for each brick that has damaged objects and no report in `heals`.
+pub fn damage_without_replicas(status: &VolumeStatusReply, heals: &[BrickHeal]) -> Vec<String> {
+    let volume = status.volume.as_ref().map_or("?", |it| it.name.as_str());
+    let of_brick = |brick: &BrickState| {
+        let count = brick
+            .checksums
+            .map(|it| it.damaged_objects)
+            .filter(|it| *it > 0)?;
+        let name = brick_name(&brick.host, &brick.path);
+        Some(format!(
+            "{name} has {count} damaged files or directories: 'mortar volume bitrot {volume} scrub status' lists them"
+        ))
+    };
+    Vec::from_iter(
+        status
+            .bricks
+            .iter()
+            .filter(|_| heals.is_empty())
+            .filter_map(of_brick),
+    )
+}
+
+/// Returns a message if damage on the disk of `brick` has been repaired since the brick started.
+pub fn repaired_damage(brick: &BrickState) -> Option<String> {
+    let files = brick
+        .checksums
+        .map(|it| it.repaired_files)
+        .filter(|it| *it > 0)?;
+    let (name, disk) = (brick_name(&brick.host, &brick.path), &brick.device);
+    Some(format!(
+        "{files} files were damaged on {name} (disk {disk}), and were repaired from another replica"
+    ))
 }
 
 /// Returns the problem messages for a brick of a started volume: why it is not serving normally,

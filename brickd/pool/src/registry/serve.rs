@@ -322,6 +322,7 @@ impl Pool for RegistryService {
             HealAction::HealInfo
             | HealAction::HealInfoSummary
             | HealAction::HealInfoSplitBrain
+            | HealAction::HealInfoDamaged
             | HealAction::HealCount => Arc::clone(&self.reports).acquire_owned().await.ok(),
             HealAction::HealLaunch
             | HealAction::HealFull
@@ -330,7 +331,9 @@ impl Pool for RegistryService {
             | HealAction::HealSplitLatestMtime
             | HealAction::HealSplitBiggerFile
             | HealAction::HealSplitSourceBrick
-            | HealAction::HealSplitTrust => None,
+            | HealAction::HealSplitTrust
+            | HealAction::HealScrub
+            | HealAction::HealAccept => None,
         };
         self.with_bricks(move |bricks| {
             let reply = bricks.heal(&request);

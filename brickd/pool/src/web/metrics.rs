@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use mortar_proto::control::{BrickHeal, BrickState, CopyRole};
+use mortar_proto::control::{BrickHeal, BrickState, CopyRole, Coverage};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::Counter;
@@ -81,7 +81,7 @@ fn serves(brick: &BrickMetrics) -> bool {
 }
 
 /// The per-brick gauges.
-const GAUGES: [MetricSpec; 19] = [
+const GAUGES: [MetricSpec; 20] = [
     MetricSpec {
         name: "brick_started",
         help: "Whether the brick's volume is started, 0 or 1",
@@ -97,9 +97,19 @@ const GAUGES: [MetricSpec; 19] = [
     },
     MetricSpec {
         name: "brick_unreadable_files",
-        help: "Files with a bad block that could not be repaired",
+        help: "Damaged files and directories that could not be repaired",
         unit: None,
         of: |copy| copy.heal.as_ref().map(|heal| heal.unreadable),
+    },
+    MetricSpec {
+        name: "brick_checksums_complete",
+        help: "Whether all files and directories of the brick have checksums, 0 or 1",
+        unit: None,
+        of: |copy| {
+            copy.state
+                .checksums
+                .map(|it| (it.coverage() == Coverage::Complete).into())
+        },
     },
     MetricSpec {
         name: "brick_in_sync",
@@ -200,7 +210,25 @@ const GAUGES: [MetricSpec; 19] = [
 ];
 
 /// The per-brick counters. They reset when brickd restarts or another brick becomes primary.
-const COUNTERS: [MetricSpec; 4] = [
+const COUNTERS: [MetricSpec; 7] = [
+    MetricSpec {
+        name: "brick_repaired_files",
+        help: "Files whose damaged blocks on this brick were replaced from another replica",
+        unit: None,
+        of: |copy| copy.state.checksums.map(|it| it.repaired_files),
+    },
+    MetricSpec {
+        name: "brick_repaired_blocks",
+        help: "The 4 KiB blocks that were replaced in those files",
+        unit: None,
+        of: |copy| copy.state.checksums.map(|it| it.repaired_blocks),
+    },
+    MetricSpec {
+        name: "brick_adopted_blocks",
+        help: "Blocks that were hashed again because an unclean stop had outdated their checksums",
+        unit: None,
+        of: |copy| copy.state.checksums.map(|it| it.adopted_blocks),
+    },
     MetricSpec {
         name: "brick_read",
         help: "Bytes that clients have read from the brick",

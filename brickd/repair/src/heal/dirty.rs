@@ -187,6 +187,8 @@ pub struct DirtyRecords {
     /// For a log of changes made without quorum: the ranges of creation time that contain every
     /// object modified without a record of its own.
     within: Option<Vec<Span>>,
+    /// Records were dropped to bound the memory.
+    has_overflowed: bool,
 }
 
 impl DirtyRecords {
@@ -411,6 +413,13 @@ impl DirtyRecords {
             .map(|(range, _)| range.start.max(from)..range.end)
     }
 
+    /// Returns whether `bytes` of the file `gfid` have a record, sent or not, or may have had one.
+    pub fn may_list(&self, gfid: Gfid, bytes: &Range<u64>) -> bool {
+        let object = self.objects.get(&gfid);
+        self.has_overflowed && self.comparison_generation.is_some()
+            || object.is_some_and(|it| it.ranges.overlapping(bytes).next().is_some())
+    }
+
     /// Returns whether nothing is left to heal: no dirty records remain, and no scan for unrecorded
     /// differences is outstanding.
     pub fn is_empty(&self) -> bool {
@@ -570,6 +579,7 @@ impl DirtyRecords {
         }
         if self.count > enough {
             self.objects.clear();
+            self.has_overflowed = true;
             (self.count, self.listings, self.links) = (0, 0, PendingLinks::default());
             self.require_comparison(self.scope, record);
         }

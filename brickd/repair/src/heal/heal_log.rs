@@ -146,6 +146,11 @@ impl HealLog {
         self.partner
     }
 
+    /// Returns the last epoch in which the partner replica was in sync.
+    pub fn evicted_from(&self) -> EpochRef {
+        self.lock().journal.evicted_from()
+    }
+
     /// Returns the incarnation (process instance id) that the partner replica had when it was
     /// evicted, if recorded.
     pub fn incarnation(&self) -> Option<Incarnation> {

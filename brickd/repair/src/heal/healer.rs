@@ -8,6 +8,7 @@
 //! same position among client changes. A new small file is sent whole, together with its entry.
 
 mod compare;
+mod damaged_directories;
 mod deleted;
 mod entries;
 mod file_data;
@@ -17,6 +18,7 @@ mod small_files;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::{Duration, Instant};
 
+use brickd_store::brick::BrickError;
 use mortar_common::Gfid;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::result::Ok as Answer;
@@ -121,7 +123,7 @@ pub struct Healer<'a> {
     short_of_space: bool,
     /// Objects needed by the object being healed that the target lacks and has no free inode for.
     lacking_inode: HashSet<Gfid>,
-    /// Files with a bad block on the source, with the time of the last attempt.
+    /// Files and directories that are damaged on the source, with the time of the last attempt.
     unreadable: HashMap<Gfid, Instant>,
     /// Number of blocks that this heal has recorded as lost on the target.
     lost_blocks: u32,
@@ -197,7 +199,17 @@ impl<'a> Healer<'a> {
             self.short_of_space = false;
             for gfid in batch {
                 self.check_stopped()?;
-                self.heal_dirty_object(gfid)?;
+                match self.heal_dirty_object(gfid) {
+                    Err(HealError::Source(BrickError::DamagedDirectory(directory, _))) => {
+                        if directory != gfid || !self.keep_names_if_intact(gfid)? {
+                            self.unreadable.insert(gfid, mortar_sys::now());
+                        }
+                        self.heal_log().record_progress(self.attempt, |dirty| {
+                            dirty.set_attributes_sent(gfid, DirtyState::Pending)
+                        });
+                    }
+                    healed => healed?,
+                }
                 self.sync_if_due()?;
                 self.trim_target_cache();
             }

@@ -79,6 +79,11 @@ impl Journal {
         partner.to_string()
     }
 
+    /// Returns the last epoch in which the partner replica was in sync.
+    pub fn evicted_from(&self) -> EpochRef {
+        self.header.epoch.unwrap_or_default()
+    }
+
     /// Durably creates the partner replica's heal log file with the records in `dirty`, replacing
     /// any existing file. The header stores `eviction` and `writer`, the local boot and mount ids.
     ///

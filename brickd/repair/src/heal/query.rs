@@ -21,8 +21,8 @@ const ORPHANS_PER_REPLY: usize = 4_096;
 /// The offset returned when a file has no more data.
 pub const NO_DATA: u64 = u64::MAX;
 
-/// Serves one heal or scrub request from the local brick. All are reads, except the one that stores
-/// scrub checksums. Returns `None` if `op` is not such a request.
+/// Serves one heal or scrub request from the local brick. All are reads, except those that store
+/// checksums. Returns `None` if `op` is not such a request.
 ///
 /// Failures are returned as an errno in the result. A stat of a missing object yields an empty
 /// result instead. Blocks on disk I/O.
@@ -41,6 +41,10 @@ pub fn serve_query(brick: &dyn HealSource, op: &Op) -> Option<data::Result> {
             brick.store_checksums(sums);
             Ok(data::Result::default())
         }
+        Ask::Cover(step) => brick.digests()?.cover(step).map(|end| data::Result {
+            ok: Some(Answer::Offset(end)),
+            ..Default::default()
+        }),
         _ => return None,
     };
     Some(served.unwrap_or_else(|error| data::Result {
@@ -89,7 +93,10 @@ pub fn with_labels(
 /// [`object_sum`], but also ignores values that may lag on a replica that was killed: change
 /// counters, atime, ctime and a directory's mtime.
 pub fn scrub_sum(step: &HealObjectStep) -> u64 {
-    let mut step = step.clone();
+    let mut step = HealObjectStep {
+        names: None,
+        ..step.clone()
+    };
     if let Some(object) = &mut step.object {
         (object.data_counter, object.attr_counter) = (0, 0);
         (object.atime, object.ctime) = (None, None);
@@ -162,6 +169,13 @@ pub fn sum_query(gfid: Gfid, offset: u64, len: u64) -> Op {
             len,
             from_disk: false,
         })),
+    }
+}
+
+/// Builds one step of a scrub that gives checksums to objects. The reply is an offset.
+pub fn cover_query(step: data::Cover) -> Op {
+    Op {
+        op: Some(Ask::Cover(step)),
     }
 }
 

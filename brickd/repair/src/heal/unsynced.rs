@@ -176,6 +176,20 @@ impl UnsyncedChanges {
         dirty
     }
 
+    /// Returns whether `partner` may not have synced a change of `bytes` in the file `gfid`.
+    pub fn may_list(&self, partner: BrickId, gfid: Gfid, bytes: &std::ops::Range<u64>) -> bool {
+        let confirmed = self.partners.get(&partner);
+        let Some(confirmed) = confirmed.filter(|it| **it >= self.untracked_up_to) else {
+            return true;
+        };
+        let object = self.objects.get(&gfid);
+        object.is_some_and(|it| {
+            it.ranges
+                .overlapping(bytes)
+                .any(|(_, number)| number > *confirmed)
+        })
+    }
+
     /// Returns the number of unsynced objects, directory entries and byte ranges tracked. At
     /// [`SYNC_THRESHOLD`] or more, all replicas should sync.
     pub fn len(&self) -> usize {

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use brickd_options::{RebalanceThrottle, SelfHeal};
 use brickd_repair::heal::{CompareScope, HealControl, HealError, HealLog, Healer, Progress};
-use brickd_store::brick::DeletionCheck;
+use brickd_store::brick::{BrickError, DeletionCheck};
 use mortar_common::BrickId;
 use mortar_proto::control::{BrickHeal, HealEntry};
 use mortar_sys::{Mutex, MutexGuard, Signal};
@@ -160,7 +160,9 @@ impl Replica {
             {
                 info!(copy = name, bytes, marks = count, "heal ended");
             }
-            HealError::Stopped | HealError::TargetLost(_) => {
+            HealError::Stopped
+            | HealError::TargetLost(_)
+            | HealError::Source(BrickError::DamagedDirectory(..)) => {
                 info!(copy = name, bytes, marks = count, "heal interrupted");
                 self.stop_heal(target);
                 self.event(|core, now| core.heal_failed(target, now));

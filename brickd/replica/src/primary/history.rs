@@ -110,6 +110,9 @@ impl Replica {
 
     /// Durably notes that this brick is about to serve although its files may be from different moments.
     pub(crate) fn distrust_history(&self) -> Result<(), BrickError> {
+        self.store
+            .digests()
+            .map_or(Ok(()), |it| it.doubt_everything())?;
         match self.object_exists(Gfid::HISTORY) {
             true => self.store.replace_records(DISTRUST_RECORD, &[vec![1]]),
             false => Ok(()),

@@ -5,8 +5,10 @@
 //! object's conflict key, once all earlier changes are applied on every replica. A difference that
 //! remains cannot be due to a change in flight.
 
+mod accept;
 mod bad_blocks;
 mod content;
+mod cover;
 mod damaged;
 mod directory;
 mod error;
@@ -145,7 +147,7 @@ impl Replica {
     }
 
     /// Sets up a scrub (a comparison of the replicas) for the caller to run. Returns `None` unless
-    /// this replica is the primary of a set of several replicas that are all in sync.
+    /// this replica is the primary of a set whose replicas are all in sync. A single replica needs checksums.
     ///
     /// Only one scrub runs at a time. If a scrub is already running:
     /// - a new scheduled scrub (`ScrubScope::Due`) is skipped, and `None` is returned;
@@ -154,7 +156,8 @@ impl Replica {
     pub fn begin_scrub(self: &Arc<Self>, extent: ScrubScope) -> Option<Scrubber<'_>> {
         let (role, epoch) = self.role();
         let bricks = self.ports.bricks();
-        let whole = bricks.len() > 1 && epoch.in_sync.len() == bricks.len();
+        let has_checksums = self.store.digests().is_some_and(|it| it.is_allowed());
+        let whole = (bricks.len() > 1 || has_checksums) && epoch.in_sync.len() == bricks.len();
         if role != Role::Primary || !whole {
             return None;
         }
@@ -249,8 +252,14 @@ impl<'a> Scrubber<'a> {
                 compared?;
             }
             libc::S_IFDIR => {
-                let names = self.differing_names(gfid)?.map(Mismatch::Name).collect();
-                self.recheck(gfid, names, &mut findings, versions)?;
+                let names = self
+                    .differing_names(gfid)
+                    .map(|it| it.map(Mismatch::Name).collect());
+                match names.and_then(|names| self.recheck(gfid, names, &mut findings, versions)) {
+                    // The replica that does not verify it has listed it as damaged.
+                    Err(ScrubError::Unreadable) => return Ok(Compared::Faulty(findings.stored)),
+                    rechecked => rechecked?,
+                }
             }
             _ => {}
         }

@@ -286,8 +286,11 @@ impl Replica {
         request
             .ops
             .iter()
-            .map(
-                |op| match brickd_repair::heal::serve_query(&*self.store, op) {
+            .map(|op| {
+                match self
+                    .serve_repair(op)
+                    .or_else(|| brickd_repair::heal::serve_query(&*self.store, op))
+                {
                     Some(result) => result,
                     None if let Some(OpKind::AloneMarks(query)) = &op.op => {
                         self.serve_standalone_log(query)
@@ -298,8 +301,8 @@ impl Replica {
                         output,
                     )
                     .unwrap_or_else(|error| plan::error_reply(error.fs_error())),
-                },
-            )
+                }
+            })
             .map(|result| size.add(&result).map(|()| result))
             .collect()
     }

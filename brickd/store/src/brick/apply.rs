@@ -30,6 +30,7 @@ use mortar_proto::data::{Change, Time, UnlinkStep};
 use rustix::io::Errno;
 
 use super::ballast::BallastUse;
+use super::digests::EntryChange;
 use super::disk_format::EntryName;
 use super::inner::Inner;
 use super::inode_cache::Touch;
@@ -174,6 +175,8 @@ impl Inner {
         gfid: Gfid,
         make: impl Fn() -> Result<(), Errno>,
     ) -> Result<EntryCreated, Errno> {
+        let inode = self.cached_inode(parent)?;
+        let make = || self.change_entries([EntryChange::Add(&inode, name)], &make);
         match make() {
             Ok(()) => return Ok(EntryCreated::Now),
             Err(Errno::EXIST) => {}

@@ -22,6 +22,7 @@ pub(super) struct Tasks {
     pub write_behind: Task,
     sweep: Task,
     pub recount: Task,
+    pub verification: Task,
 }
 
 impl Inner {
@@ -38,6 +39,7 @@ impl Inner {
         start(&self.tasks.write_behind, Inner::start_due_writebacks);
         start(&self.tasks.sweep, Inner::finish_sweep);
         start(&self.tasks.recount, Inner::recount_if_due);
+        start(&self.tasks.verification, Inner::verify_queued_directories);
         let (inner, mut listings_from_ms) = (Arc::clone(self), self.now_ms());
         self.tasks.housekeeping.start(move || {
             let now_ms = inner.now_ms();
@@ -62,6 +64,7 @@ impl Inner {
             write_behind,
             sweep,
             recount,
+            verification,
         } = &self.tasks;
         for task in [
             housekeeping,
@@ -70,6 +73,7 @@ impl Inner {
             write_behind,
             sweep,
             recount,
+            verification,
         ] {
             task.cancel();
         }

@@ -1,4 +1,5 @@
-//! Checksums of file data. The brick verifies whatever it returns, and repairs it from another replica.
+//! Checksums of files and directories. The brick verifies whatever it returns, and repairs file data from
+//! another replica.
 //!
 //! Each 4 KiB block has a *sum*. The *digest* in `trusted.mortar` holds the file's size, and for a small
 //! file the checksum of its sums. The sums of a larger file are an *array* in `.mortar/digest`. A file
@@ -13,6 +14,7 @@
 
 mod arrays;
 mod cover;
+mod directories;
 mod donors;
 mod doubt;
 mod edit;
@@ -22,6 +24,7 @@ mod sums;
 mod table;
 mod verify;
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
@@ -40,10 +43,12 @@ use super::volume_file::VolumeFile;
 use super::{Brick, BrickError};
 
 pub use cover::COVERED;
+pub(super) use directories::{EntryChange, Occasion, Schedule};
+pub use directories::{Prospect, total_of};
 pub use donors::{Donation, Donors, Standing};
 pub use doubt::LastStop;
 pub(super) use doubt::{Doubt, raise_doubt};
-pub(super) use edit::{Edit, NewBlocks};
+pub(super) use edit::Edit;
 pub(super) use sums::{Digest, SMALL_BYTES_MAX};
 pub(super) use table::BlockSums;
 pub(super) use verify::Source;
@@ -93,6 +98,9 @@ pub(super) struct Digests {
     census: Mutex<cover::Census>,
     pub arrays: arrays::Arrays,
     doubt: doubt::DoubtState,
+    directories: directories::Directories,
+    /// The files whose repair is retried, with the number of attempts that are left.
+    repairs: Mutex<BTreeMap<Gfid, u8>>,
     donors: Mutex<Option<Arc<dyn Donors>>>,
     counters: Mutex<Counters>,
 }
@@ -111,6 +119,8 @@ impl Digests {
             census: Mutex::new(cover::Census::of(file)),
             arrays: arrays::Arrays::default(),
             doubt,
+            directories: directories::Directories::default(),
+            repairs: Mutex::default(),
             donors: Mutex::default(),
             counters: Mutex::default(),
         }
@@ -165,6 +175,10 @@ impl BrickDigests<'_> {
             let raise = || inner.state.lock().allow_digests(inner.private.as_fd());
             self.0.write_metadata("writing .mortar/volume", raise)?;
             inner.digests.is_allowed.store(true, Ordering::Release);
+            self.0
+                .write_metadata("writing the root directory's checksum", || {
+                    inner.cover_new_root()
+                })?;
         }
         Ok(())
     }
@@ -195,6 +209,91 @@ impl BrickDigests<'_> {
     pub fn cover(self, step: &Cover) -> Result<u64, BrickError> {
         let covered = self.0.inner.cover(step);
         covered.map_err(|error| self.0.read_error(error, step.gfid.unwrap_or_default()))
+    }
+
+    /// Returns whether all of `range` in the file `gfid` has checksums.
+    pub fn covers(self, gfid: Gfid, range: &Range<u64>) -> bool {
+        let covered = self
+            .0
+            .inner
+            .cached_inode(gfid)
+            .ok()
+            .and_then(|it| it.sums.lock().covered());
+        covered.is_some_and(|(len, extent)| extent == table::Extent::Whole || range.end <= len)
+    }
+
+    /// Returns whether some files have lost blocks that [`BrickDigests::retry_repairs`] may regain.
+    pub fn has_queued_repairs(self) -> bool {
+        !self.0.inner.digests.repairs.lock().is_empty()
+    }
+
+    /// Tries once more to repair the blocks that have recently been lost, while `may_continue`.
+    pub fn retry_repairs(self, may_continue: &dyn Fn() -> bool) {
+        self.0.inner.retry_repairs(may_continue);
+    }
+
+    /// Sets whether directories are verified. They must not be while the replica is out of sync.
+    pub fn verify_directories(self, are_verified: bool) {
+        let directories = &self.0.inner.digests.directories;
+        directories
+            .are_verified
+            .store(are_verified, Ordering::Relaxed);
+    }
+
+    /// Verifies the directory `gfid` as a listing does. Returns whether it has a digest.
+    pub fn check_directory(self, gfid: Gfid) -> Result<bool, BrickError> {
+        let inner = &self.0.inner;
+        inner.check_directory(gfid, Occasion::Listing)?;
+        Ok(inner
+            .cached_inode(gfid)
+            .is_ok_and(|it| it.state().names.is_some()))
+    }
+
+    /// Returns the directories that are known not to match their digests.
+    pub fn damaged_directories(self) -> BTreeMap<Gfid, Prospect> {
+        self.0.inner.digests.directories.damaged.lock().clone()
+    }
+
+    /// Records that no replica in sync verifies the damaged directory `gfid`, or forgets it if it is gone.
+    pub fn give_up_directory(self, gfid: Gfid) {
+        let is_gone = matches!(self.0.inner.cached_inode(gfid), Err(Errno::NOENT));
+        let mut damaged = self.0.inner.digests.directories.damaged.lock();
+        if is_gone {
+            damaged.remove(&gfid);
+        } else if let Some(prospect) = damaged.get_mut(&gfid) {
+            *prospect = Prospect::Unrepairable;
+        }
+    }
+
+    /// Returns the digest that the names of the directory `gfid` would have.
+    pub fn total_on_disk(self, gfid: Gfid) -> Result<u64, BrickError> {
+        let total = self.0.inner.total_on_disk(gfid);
+        total.map_err(|error| self.0.object_error(error, "readdir", gfid))
+    }
+
+    /// Durably makes the directory `gfid` valid with the names that it has.
+    pub fn accept_directory(self, gfid: Gfid) -> Result<(), BrickError> {
+        let inner = &self.0.inner;
+        let accept = || {
+            inner
+                .adopt_names(gfid, None)
+                .and_then(|()| inner.sync_total(gfid))
+        };
+        self.0
+            .write_metadata("writing a directory's checksum", accept)
+    }
+
+    /// Durably marks the brick for a full heal, and returns the error with which it must go offline.
+    pub fn request_full_heal(self) -> BrickError {
+        self.0.inner.mark_as_emptied()
+    }
+
+    /// Durably puts all objects in doubt, because the brick is about to serve although it is out of sync.
+    pub fn doubt_everything(self) -> Result<(), BrickError> {
+        match self.is_allowed() {
+            true => self.0.inner.doubt_everything(),
+            false => Ok(()),
+        }
     }
 
     /// Returns how the brick stopped before it was opened.

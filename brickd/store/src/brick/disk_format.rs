@@ -14,7 +14,7 @@
 //! | | 8 | flag 4: atime of a symlink, packed; the on-disk atime changes on every readlink |
 //! | | 4 | flag 8: quota project |
 //! | | 4 | flag 16: the newest snapshot at the object's creation |
-//! | | 8 | flags 32 to 128, which give its kind: the digest of a regular file ([`super::digests`]) |
+//! | | 8 | flags 32 to 128, which give its kind: the digest of a regular file or directory ([`super::digests`]) |
 //!
 //! A packed time is (seconds since 1970 + 2^31) << 30 | nanoseconds.
 //!
@@ -112,6 +112,19 @@ impl EncodedXattr {
 }
 
 impl ObjectXattr {
+    /// Returns the value that has nothing but the `gfid`.
+    pub fn bare(gfid: Gfid) -> Self {
+        ObjectXattr {
+            gfid,
+            written: None,
+            rdev: None,
+            atime: None,
+            project: ProjectId::NONE,
+            born: 0,
+            digest: None,
+        }
+    }
+
     pub fn encode(&self) -> EncodedXattr {
         let mut out = EncodedXattr {
             bytes: [0; XATTR_BYTES_MAX],

@@ -17,13 +17,14 @@ use rustix::fs::{Mode, RawDir, Stat};
 use rustix::io::Errno;
 
 use super::ballast::BallastUse;
-use super::disk_format::HandleName;
+use super::disk_format::{HandleName, ObjectXattr, XATTR};
 use super::durable::OPEN_DIR;
-use super::handle::DIR_BUFFER_BYTES;
+use super::handle::{DIR_BUFFER_BYTES, gfid_of};
 use super::inner::{Inner, is_disk_failure};
 use super::link_locks::InTransition;
 use super::read::gfid_of_name;
 use super::store::{BrickError, DeletionCheck};
+use super::xattr::{self, XattrTarget};
 
 /// Number of files in the sample.
 const SAMPLE_FILES_MAX: usize = 64;
@@ -94,13 +95,20 @@ impl Inner {
             // Other errors come from concurrent creates and unlinks, and prove nothing.
             Ok(false) | Err(_) => return Ok(()),
         }
+        Err(self.mark_as_emptied())
+    }
+
+    /// Durably flags the brick for a full heal. Returns `BrickError::Emptied`, unless that fails.
+    pub(super) fn mark_as_emptied(&self) -> BrickError {
         let noted = self.retry_with_ballast(BallastUse::Metadata, || {
             self.state
                 .lock()
                 .record_external_deletion(self.private.as_fd())
         });
-        noted.map_err(|error| self.error(error, || "writing .mortar/volume".to_owned()))?;
-        Err(BrickError::Emptied(self.path.clone()))
+        match noted {
+            Ok(()) => BrickError::Emptied(self.path.clone()),
+            Err(error) => self.error(error, || "writing .mortar/volume".to_owned()),
+        }
     }
 
     fn detect_deletion(&self, sample: &mut FileSample, mode: DeletionCheck) -> Result<bool, Errno> {
@@ -143,6 +151,7 @@ impl Inner {
                     nameless += 1;
                 } else if self.is_dir_handle(&name)?
                     && matches!(self.open_dir_once(gfid), Err(Errno::STALE))
+                    && !self.restore_gfid(gfid)?
                 {
                     self.drop_handle(gfid)?;
                 }
@@ -159,6 +168,20 @@ impl Inner {
                 .lock()
                 .record_external_deletion(self.private.as_fd())
         })
+    }
+
+    /// Gives the directory `gfid` its gfid back if it has none, and returns whether it did. A heal would move
+    /// it to `.mortar/stray`, where its entries would still count as links.
+    fn restore_gfid(&self, gfid: Gfid) -> Result<bool, Errno> {
+        let dir = match self.open_dir_unchecked(gfid) {
+            Err(Errno::STALE | Errno::NOENT) => return Ok(false),
+            opened => opened?,
+        };
+        if gfid_of(dir.as_fd())?.is_some() || rustix::fs::fstat(&dir)?.st_nlink == 0 {
+            return Ok(false);
+        }
+        let encoded = ObjectXattr::bare(gfid).encode();
+        xattr::set(XattrTarget::Fd(dir.as_fd()), XATTR, encoded.bytes()).map(|()| true)
     }
 
     /// Returns whether more files lack a directory entry than the creates and unlinks that a crash

@@ -11,6 +11,7 @@ use mortar_sys::{FileTimes, Mutex};
 use rustix::fs::{AtFlags, Mode, OFlags, RawDir, Stat};
 use rustix::io::Errno;
 
+use super::digests::Digest;
 use super::disk_format::{self, EntryName, HandleName, ObjectXattr, XATTR_BYTES_MAX};
 use super::durable::{OPEN, OPEN_DIR};
 use super::inner::Inner;
@@ -368,6 +369,10 @@ impl Inner {
         state.born = on_disk.stored.born;
         state.atime = on_disk.stored.atime;
         state.presence = on_disk.presence;
+        if let (Some(Digest::Directory { total }), Some(_)) = (on_disk.stored.digest, &on_disk.dir)
+        {
+            state.names = Some(total);
+        }
         CachedInode::new(gfid, stat.st_mode & libc::S_IFMT, state, on_disk.dir)
     }
 
@@ -408,6 +413,15 @@ impl Inner {
     }
 
     pub fn open_dir_once(&self, gfid: Gfid) -> Result<OwnedFd, Errno> {
+        let dir = self.open_dir_unchecked(gfid)?;
+        match gfid_of(dir.as_fd())? == Some(gfid) {
+            true => Ok(dir),
+            false => Err(Errno::STALE),
+        }
+    }
+
+    /// Opens the directory to which the handle of `gfid` refers, whichever gfid that has.
+    pub fn open_dir_unchecked(&self, gfid: Gfid) -> Result<OwnedFd, Errno> {
         let name = HandleName::of(gfid);
         let mut buffer = [0; 2 * KERNEL_HANDLE_BYTES_MAX + 8];
         let len = rustix::fs::readlinkat_raw(&self.handle, name.c_str(), &mut buffer[..])
@@ -421,16 +435,12 @@ impl Inner {
             })?;
         let handle = KernelHandle::from_text(&buffer[..len]).ok_or(Errno::STALE)?;
         // A handle from another file system may be malformed here, or refer to another inode.
-        let dir = handle
+        handle
             .open_dir(self.root.as_fd())
             .map_err(|error| match error {
                 Errno::INVAL | Errno::NOTDIR | Errno::NOENT | Errno::OVERFLOW => Errno::STALE,
                 other => other,
-            })?;
-        match gfid_of(dir.as_fd())? == Some(gfid) {
-            true => Ok(dir),
-            false => Err(Errno::STALE),
-        }
+            })
     }
 
     /// Creates the gfid handle of the directory `gfid`, open as `dir`. The handle is a symlink in

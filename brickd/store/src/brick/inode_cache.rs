@@ -50,8 +50,9 @@ pub(super) struct CachedInode {
     pub stream: SequentialWrites,
     pub losses: super::lost_ranges::LossCounter,
     pub sums: Mutex<BlockSums>,
-    /// Held while the data of the file and its sums change.
+    /// Held while the data of a file and its sums change, or the entries of a directory and its total.
     pub changing: Mutex<()>,
+    pub schedule: super::digests::Schedule,
 }
 
 /// The mutable metadata of a cached inode, which may be newer than on disk.
@@ -72,6 +73,8 @@ pub(super) struct InodeState {
     pub project: ProjectId,
     /// See `Object.born`.
     pub born: u32,
+    /// The digest of a directory.
+    pub names: Option<u64>,
     pub dirty: Dirty,
     /// Time of the last update, in milliseconds since the brick was opened.
     pub touched_ms: u64,
@@ -112,6 +115,7 @@ impl InodeState {
             presence: 0,
             project: ProjectId::NONE,
             born: 0,
+            names: None,
             dirty: Dirty::Clean,
             touched_ms: 0,
             on_dirty_list: false,
@@ -184,7 +188,7 @@ impl InodeState {
             atime: self.atime,
             project: self.project,
             born: self.born,
-            digest,
+            digest: digest.or(self.names.map(|total| Digest::Directory { total })),
         }
     }
 }
@@ -204,6 +208,7 @@ impl CachedInode {
             losses: Default::default(),
             sums: Mutex::default(),
             changing: Mutex::default(),
+            schedule: Default::default(),
         }
     }
 

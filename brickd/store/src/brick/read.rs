@@ -21,6 +21,7 @@ use super::disk_format::{EntryName, HandleName};
 use super::durable::{OPEN, OPEN_DIR};
 use super::handle::{Target, each_entry, gfid_of};
 use super::inner::Inner;
+use super::inode_cache::CachedInode;
 use super::lost_ranges::FileLosses;
 use super::xattr;
 use crate::steps::BLOCK_BYTES;
@@ -90,15 +91,19 @@ impl Inner {
             return Err(Errno::NOENT);
         }
         let name = EntryName::new(parent, name)?;
-        let (_, dir) = self.dir(parent)?;
-        self.object_at(&dir, &name)
+        let (inode, dir) = self.dir(parent)?;
+        self.object_at((&inode, &dir), &name)
     }
 
     /// Returns the attributes of the object at the entry `name` in `dir`. Fails with ENOENT if the
     /// entry is missing or has no gfid. If the entry exists but its gfid handle is missing,
     /// rebuilds all handles with a tree walk and retries.
-    pub fn object_at(&self, dir: &OwnedFd, name: &EntryName) -> Result<Object, Errno> {
-        let named = || self.gfid_at(dir.as_fd(), name.c_str())?.ok_or(Errno::NOENT);
+    pub fn object_at(
+        &self,
+        dir: (&CachedInode, &OwnedFd),
+        name: &EntryName,
+    ) -> Result<Object, Errno> {
+        let named = || self.gfid_of_entry(dir, name);
         let mut gfid = named()?;
         for _ in 0..NAME_TRIES_MAX {
             let walk = self.walks();
@@ -115,6 +120,17 @@ impl Inner {
             gfid = again;
         }
         Err(Errno::NOENT)
+    }
+
+    /// Fails with ENOENT if the entry `name` is missing or has no gfid.
+    pub fn gfid_of_entry(
+        &self,
+        (inode, dir): (&CachedInode, &OwnedFd),
+        name: &EntryName,
+    ) -> Result<Gfid, Errno> {
+        let gfid = self.gfid_at(dir.as_fd(), name.c_str())?;
+        gfid.ok_or(Errno::NOENT)
+            .inspect_err(|_| inode.schedule.note_stray())
     }
 
     pub fn read_link(&self, gfid: Gfid) -> Result<Bytes, Errno> {
@@ -278,6 +294,9 @@ impl Inner {
 
     pub fn heal_source(&self, gfid: Gfid) -> Result<HealObjectStep, Errno> {
         let inode = self.cached_inode(gfid)?;
+        if inode.is_dir() {
+            self.settle_directory(gfid)?;
+        }
         // Otherwise a crash here would lose timestamps that the heal target keeps. On a full disk
         // they stay dirty.
         let _ = self.write_back(&inode);
@@ -306,6 +325,7 @@ impl Inner {
             xattrs,
             replace: false,
             reserved: Vec::new(),
+            names: inode.state().names,
         })
     }
 

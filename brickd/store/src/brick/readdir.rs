@@ -23,6 +23,7 @@ use rustix::io::Errno;
 use super::disk_format::EntryName;
 use super::handle::each_entry;
 use super::inner::Inner;
+use super::inode_cache::CachedInode;
 
 /// Default memory limit for all snapshots of a brick (`brick.readdir-memory`).
 const SNAPSHOTS_BYTES_MAX: usize = 64 << 20;
@@ -301,7 +302,7 @@ impl Inner {
     /// is set. The page size is capped at 4 MiB.
     pub fn read_dir(&self, page: &ReadDir) -> Result<ReadDirPage, Errno> {
         let gfid = page.gfid.ok_or(Errno::INVAL)?;
-        let (_, dir) = self.dir(gfid)?;
+        let (inode, dir) = self.dir(gfid)?;
         let bytes = if page.max_bytes == 0 {
             PAGE_BYTES_DEFAULT
         } else {
@@ -327,7 +328,7 @@ impl Inner {
                 if position.1.len() + overhead > bytes_left && !out.entries.is_empty() {
                     return Ok(out);
                 }
-                if let Some(entry) = self.dir_entry(&dir, &position, kind, page.plus)? {
+                if let Some(entry) = self.dir_entry((&inode, &dir), &position, kind, page.plus)? {
                     bytes_left = bytes_left.saturating_sub(position.1.len() + overhead);
                     out.entries.push(entry);
                 }
@@ -345,10 +346,14 @@ impl Inner {
 
     /// Returns whether the directory `gfid` is empty, ignoring entries without a gfid.
     pub fn is_empty_dir(&self, gfid: Gfid) -> Result<bool, Errno> {
-        let (_, dir) = self.dir(gfid)?;
+        let (inode, dir) = self.dir(gfid)?;
         let found = each_entry(&dir, &mut |name, _| match self.gfid_at(dir.as_fd(), name) {
             Ok(Some(_)) => Err(Errno::EXIST),
-            Ok(None) | Err(Errno::NOENT) => Ok(()),
+            Ok(None) => {
+                inode.schedule.note_stray();
+                Ok(())
+            }
+            Err(Errno::NOENT) => Ok(()),
             Err(error) => Err(error),
         });
         match found {
@@ -360,7 +365,7 @@ impl Inner {
 
     fn dir_entry(
         &self,
-        dir: &OwnedFd,
+        (inode, dir): (&CachedInode, &OwnedFd),
         position: &(u64, Vec<u8>),
         kind: u32,
         plus: bool,
@@ -373,7 +378,7 @@ impl Inner {
             ..DirEntry::default()
         };
         if plus {
-            let Some(object) = ignore_enoent(self.object_at(dir, &name))? else {
+            let Some(object) = ignore_enoent(self.object_at((inode, dir), &name))? else {
                 return Ok(None);
             };
             entry.r#type = object.mode >> 12;
@@ -381,7 +386,7 @@ impl Inner {
             entry.object = Some(object);
             return Ok(Some(entry));
         }
-        entry.gfid = ignore_enoent(self.gfid_at(dir.as_fd(), name.c_str()))?.flatten();
+        entry.gfid = ignore_enoent(self.gfid_of_entry((inode, dir), &name))?;
         if entry.gfid.is_none() {
             return Ok(None);
         }

@@ -15,8 +15,8 @@ use mortar_proto::data::{
 };
 use mortar_proto::registry::Epoch;
 
-use super::BrickDigests;
 use super::reserve::{SpaceClass, free_space_of};
+use super::{BrickDigests, Prospect};
 use crate::steps::BLOCK_BYTES;
 
 /// Maximum directory entries searched for the path of one object, which may be recorded.
@@ -48,6 +48,11 @@ pub enum BrickError {
     /// File data cannot be read. Only that range is affected; the brick stays in service.
     #[error("cannot read the data of file {0}: Input/output error")]
     Unreadable(Gfid),
+    /// A directory lacks a name that it should have. The names that it has can still be used.
+    #[error(
+        "directory {0} does not match its checksum: an entry was removed or damaged outside of Mortar"
+    )]
+    DamagedDirectory(Gfid, Prospect),
     /// The process or host is out of descriptors or memory. Like a full disk, this is transient.
     #[error("{what}: {source}")]
     Exhausted {
@@ -135,6 +140,7 @@ impl BrickError {
             BrickError::Refused { error, .. } => *error,
             BrickError::Disk { .. }
             | BrickError::Unreadable(_)
+            | BrickError::DamagedDirectory(..)
             | BrickError::Exhausted { .. }
             | BrickError::NotThisBrick(_)
             | BrickError::Emptied(_) => FsError::Io,

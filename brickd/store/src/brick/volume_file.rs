@@ -464,9 +464,13 @@ impl StateFile {
         self.replace(private, next)
     }
 
-    pub fn end_doubt(&mut self, private: BorrowedFd<'_>) -> Result<(), Errno> {
+    pub fn set_doubt(
+        &mut self,
+        private: BorrowedFd<'_>,
+        doubt: Option<Doubt>,
+    ) -> Result<(), Errno> {
         let next = VolumeFile {
-            doubt: None,
+            doubt,
             ..self.file.clone()
         };
         self.replace(private, next)

@@ -14,6 +14,7 @@ mod owner_quota;
 mod range_locks;
 mod refused_log;
 mod removed_links;
+pub mod silent_damage;
 mod site_switch;
 mod stalled_log;
 mod stalled_write;
@@ -45,6 +46,7 @@ use full_volume::make_room;
 use large_files::LargeFiles;
 use many_files::ManyFiles;
 use outage::Meanwhile;
+use silent_damage::SilentDamage;
 
 const SNAPSHOTS_MAX: usize = 3;
 const SETS_MAX: usize = 5;
@@ -108,6 +110,8 @@ pub enum Kind {
     /// The primary is demoted, which is then taken back.
     Demotion,
     SiteSwitch,
+    /// Files or names are damaged on one replica.
+    Damage,
 }
 
 pub enum Activity {
@@ -135,6 +139,7 @@ pub enum Activity {
     Clone(usize, Image, Random),
     ManyFiles(ManyFiles),
     SiteSwitch(Random),
+    Damage(Box<SilentDamage>),
     /// This host returns, and has missed some calls.
     Heal(Host),
     /// The replica set with these bricks is drained.
@@ -191,6 +196,7 @@ impl Kind {
             | Kind::LargeFiles
             | Kind::Refusals
             | Kind::FullDirectories
+            | Kind::Damage
             | Kind::Takeover => Faults::OwnAndStruck,
             Kind::Outage => Faults::Own(&[
                 Strike::Nothing,
@@ -255,6 +261,11 @@ impl Kind {
 }
 
 impl Activity {
+    /// Returns whether a replica leaves its set once it finds a damaged directory.
+    pub fn has_damaged_name(&self) -> bool {
+        matches!(self, Activity::Damage(it) if it.has_damaged_name())
+    }
+
     /// Lets a replica that has left its set be healed. Until then, `doctor` must name the cause. A brick that has gone
     /// offline needs a restart; `offline_before` counts those before the episode.
     pub fn end_refusals(&self, world: &World, offline_before: usize) {
@@ -309,6 +320,7 @@ impl Activity {
                 removed_links::run(world, *episode, random.clone())
             }
             Activity::ManyFiles(files) => files.run(world),
+            Activity::Damage(damage) => damage.run(world, excuses),
             Activity::SiteSwitch(random) => site_switch::run(world, random.clone()),
             Activity::RangeLocks(random) => range_locks::run(world, excuses, random.clone()),
             Activity::LargeFiles(files) => files.run(world, excuses),
@@ -416,6 +428,7 @@ impl Episodes<'_> {
                 Kind::ManyFiles,
                 !has_secondary && (self.sets == 1 || !plan.has(&Part::VolumeOption(SPREAD))),
             ),
+            (Kind::Damage, !has_secondary && !has_logs(self.world)),
             (Kind::RemovedLinks, self.sets > 1),
             (Kind::BusyRestore, true),
             (Kind::Clone, !has_secondary && plan.peers != 2),
@@ -532,6 +545,15 @@ impl Episodes<'_> {
             Kind::ManyFiles => {
                 self.delete_snapshots();
                 Activity::ManyFiles(ManyFiles::prepare(world, self.number, self.random.fork()))
+            }
+            Kind::Damage => {
+                self.delete_snapshots();
+                excuses.pauses.allow(&CLIENTS, pauses::OF_SILENCE);
+                Activity::Damage(Box::new(SilentDamage::prepare(
+                    world,
+                    self.number,
+                    self.random.fork(),
+                )))
             }
             Kind::SiteSwitch => Activity::SiteSwitch(self.random.fork()),
             Kind::RoundWithoutRoom => {
@@ -693,6 +715,7 @@ impl Episodes<'_> {
             }
             Activity::DirectoryRace(race) => race.conclude(world),
             Activity::ManyFiles(files) => files.conclude(world),
+            Activity::Damage(damage) => damage.conclude(world, excuses),
             Activity::StalledLog(..)
             | Activity::RefusedLog(_)
             | Activity::RemovedLinks(..)

@@ -25,6 +25,7 @@ struct Granted {
     has_restarted_all: bool,
     is_refused_by_all: bool,
     has_forced_abort: bool,
+    strikes: usize,
 }
 
 /// The acknowledged changes that may be gone.
@@ -93,6 +94,14 @@ impl Excuses {
 
     pub fn allow_interruption(&self, clients: &[Host]) {
         self.lock().losses.interrupted.extend(clients);
+    }
+
+    pub fn record_strike(&self) {
+        self.lock().strikes += 1;
+    }
+
+    pub fn strikes(&self) -> usize {
+        self.lock().strikes
     }
 
     /// Records that a server has lost its page cache.

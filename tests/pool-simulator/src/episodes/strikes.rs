@@ -190,6 +190,9 @@ impl Strike {
             true => excuses,
             false => &unused,
         };
+        if self != Strike::Nothing {
+            of_pool.record_strike();
+        }
         let dies_in_place = matches!(
             self,
             Strike::Kill

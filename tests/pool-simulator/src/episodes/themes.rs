@@ -27,10 +27,12 @@ pub enum Theme {
     Geo,
     /// The sites of geo-replication change their roles.
     Sites,
+    /// Bricks are damaged silently.
+    Damage,
 }
 
 impl Theme {
-    pub const ALL: [Theme; 13] = [
+    pub const ALL: [Theme; 14] = [
         Theme::Durability,
         Theme::Crashes,
         Theme::Failovers,
@@ -44,6 +46,7 @@ impl Theme {
         Theme::Space,
         Theme::Geo,
         Theme::Sites,
+        Theme::Damage,
     ];
 
     /// Consecutive seeds take the themes in turn.
@@ -56,7 +59,7 @@ impl Theme {
         match self {
             Theme::Jobs => 10,
             Theme::Sites => 4,
-            Theme::Space | Theme::Stalls | Theme::Failovers => 14,
+            Theme::Space | Theme::Stalls | Theme::Failovers | Theme::Damage => 14,
             Theme::Durability
             | Theme::Crashes
             | Theme::Refusals
@@ -120,6 +123,7 @@ impl Theme {
                 (Kind::Demotion, 1),
             ],
             Theme::Sites => &[(Kind::SiteSwitch, 1)],
+            Theme::Damage => &[(Kind::Damage, 1)],
         }
     }
 
@@ -142,6 +146,7 @@ impl Theme {
             | Theme::Snapshots
             | Theme::Jobs
             | Theme::Space
+            | Theme::Damage
             | Theme::Sites => &[],
         }
     }
@@ -151,6 +156,13 @@ impl Theme {
             Theme::Durability => &[Strike::Blackout],
             Theme::Crashes => &[Strike::Kill, Strike::KillWithCaller],
             Theme::Refusals => &[Strike::Kill],
+            Theme::Damage => &[
+                Strike::Nothing,
+                Strike::Nothing,
+                Strike::Kill,
+                Strike::KillAll,
+                Strike::Blackout,
+            ],
             Theme::Failovers => &[
                 Strike::KillThenBlackout,
                 Strike::KillThenBlackout,

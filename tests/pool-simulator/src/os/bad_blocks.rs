@@ -32,6 +32,7 @@ fn id_of(file: impl AsFd) -> FileId {
 /// Makes the block at `offset` of the file `path` on `host` unreadable.
 pub fn add(host: Host, path: &Path, offset: u64) {
     tracing::info!("bad block at {offset} of {}", path.display());
+    super::damage::expect();
     let key = (host, observe(|| id_of(File::open(path).unwrap())));
     let mut bad = BAD.lock().unwrap();
     bad.entry(key)

@@ -122,6 +122,7 @@ pub fn close_files(host: Host) {
 
 /// Zeroes the byte at `offset` of a file, as bit rot would.
 pub fn corrupt(path: &Path, offset: u64) {
+    super::damage::expect();
     observe(|| {
         let file = File::options().write(true).open(path).unwrap();
         let mtime = file.metadata().unwrap().modified().unwrap();

@@ -38,6 +38,15 @@ const REPLICA_TARGET: &str = "brickd_replica";
 static LOCK_BROKEN_AT: Mutex<Option<Duration>> = Mutex::new(None);
 const TAKEOVERS_TARGET: &str = "brickd_replica::primary::silent_sessions";
 
+/// The modules whose warnings report damage.
+const DAMAGE_TARGETS: [&str; 5] = [
+    "brickd_store::brick::digests::directories",
+    "brickd_store::brick::digests::repair",
+    "brickd_store::brick::digests::small_files",
+    "brickd_store::brick::lost_ranges",
+    "brickd_replica::primary::scrub::damaged",
+];
+
 static ALLOWS_UNCLEAN_STOPS: AtomicBool = AtomicBool::new(false);
 
 struct Log;
@@ -98,7 +107,9 @@ impl Subscriber for Log {
             assert!(rate.1 < EVENTS_PER_SECOND_MAX, "{target} spins");
         }
         let is_collected = [WAITS_TARGET, REPLICA_TARGET, TAKEOVERS_TARGET].contains(&target);
-        if !is_printed && !is_destruction && !is_collected {
+        let is_alarm =
+            level == Level::WARN && DAMAGE_TARGETS.iter().any(|it| target.starts_with(it));
+        if !is_printed && !is_destruction && !is_collected && !is_alarm {
             return;
         }
         let mut line = String::new();
@@ -115,6 +126,10 @@ impl Subscriber for Log {
             );
             eprintln!("{time:11.6} host{} {level} {target}:{line}", host.0);
         }
+        assert!(
+            !is_alarm || super::damage::is_expected(),
+            "a false alarm:{line}"
+        );
         if line.contains("requests to a replica set block") {
             let host = Process::current().host();
             REPORTED_WAITS.lock().unwrap().push((host, line.clone()));

@@ -300,7 +300,12 @@ impl Healer<'_> {
         }
         self.compare_attributes(gfid, step, &stat)?;
         match file_type(&object) {
-            libc::S_IFDIR => self.compare_entries(gfid),
+            libc::S_IFDIR => match self.compare_entries(gfid) {
+                Err(HealError::Source(BrickError::DamagedDirectory(..))) => Ok(self
+                    .heal_log()
+                    .edit(|dirty, record| dirty.mark_whole_dir(gfid, record))?),
+                compared => compared,
+            },
             libc::S_IFREG => self.compare_bytes(gfid, &object, &stat.object),
             _ => Ok(()),
         }

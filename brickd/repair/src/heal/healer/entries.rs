@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 
+use brickd_store::brick::BrickError;
 use bytes::Bytes;
 use mortar_common::Gfid;
 use mortar_proto::data::change::Step;
@@ -73,21 +74,29 @@ impl Healer<'_> {
     /// directories.
     pub(super) fn heal_entries(&mut self, parent: Gfid) -> Result<TransferOutcome, HealError> {
         let mut done = TransferOutcome::Done;
-        let mut after = Vec::new();
+        let (mut after, mut damage) = (Vec::new(), None);
         loop {
             self.check_stopped()?;
             let names = self
                 .heal_log()
                 .with_records(|dirty| dirty.pending_entries(parent, &after, NAMES_BATCH));
             let Some((last, _)) = names.last() else {
-                return Ok(done);
+                return damage.map_or(Ok(done), Err);
             };
             let last = last.clone();
             let mut pending = Vec::with_capacity(names.len());
             for (name, counter) in names {
+                let object = match self.look_up_verified(parent, &name) {
+                    // The names that the source has can still be healed.
+                    Err(error @ HealError::Source(BrickError::DamagedDirectory(..))) => {
+                        damage = Some(error);
+                        continue;
+                    }
+                    found => found?,
+                };
                 let entry = PendingEntry {
                     parent,
-                    object: if_exists(self.port.source().lookup(parent, &name))?,
+                    object,
                     name: Bytes::from(name),
                     counter,
                 };

@@ -1,8 +1,8 @@
 //! Repairs unreadable blocks from another in-sync replica.
 
+use std::collections::HashSet;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use brickd_repair::heal::query::if_exists;
 use brickd_repair::heal::scrub::{Scrub, ScrubScope};
@@ -12,15 +12,13 @@ use bytes::Bytes;
 use mortar_common::destruction::Site;
 use mortar_common::{BrickId, Gfid};
 use mortar_proto::wire::LEVEL_INTEGRITY;
+use mortar_sys::Mutex;
 use tracing::warn;
 
 use super::damaged::Damage;
 use super::{Mismatch, ScrubError, Scrubber, pieces};
 use crate::Replica;
-
-/// A disk with more bad blocks than this counts as failed, even if its cache returns the rewritten
-/// data.
-const FETCHED_MAX: u64 = 512;
+use crate::integrity::{REPAIRED_FILES_MAX, too_many_repairs};
 
 /// Which replicas to check for bad blocks.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -30,11 +28,10 @@ pub(super) enum Search {
     All,
 }
 
-/// Counts the blocks that this brick could not read, and fetched from another replica, since it
-/// started.
+/// The files of which this brick has fetched unreadable blocks from another replica since it started.
 #[derive(Default)]
 pub struct BadBlocks {
-    fetched: AtomicU64,
+    fetched: Mutex<HashSet<Gfid>>,
 }
 
 impl Replica {
@@ -61,7 +58,7 @@ impl Replica {
     }
 
     /// Returns the ID of the current epoch and the other bricks that are in sync in it.
-    pub(super) fn others_in_sync(&self) -> (u64, Vec<BrickId>) {
+    pub(crate) fn others_in_sync(&self) -> (u64, Vec<BrickId>) {
         let (_, epoch) = self.role();
         let mut others = self.partner_bricks();
         others.retain(|brick| epoch.lists(brick.0));
@@ -123,8 +120,7 @@ impl Scrubber<'_> {
     /// readable copy. Returns the data, if found, and whether any replica failed to read it. If
     /// `search` is `Primary`, stops at the first readable copy; if `All`, tries every replica.
     ///
-    /// Reports a disk failure once the local brick has needed more than `FETCHED_MAX` blocks from
-    /// other replicas.
+    /// Reports a disk failure once the local brick has needed blocks of too many files.
     fn find_good_block(
         &self,
         gfid: Gfid,
@@ -142,7 +138,7 @@ impl Scrubber<'_> {
             match read {
                 Ok(bytes) if bytes.len() as u64 == block.end - block.start => {
                     if good.is_none() && replica_index > 0 {
-                        self.count_fetched()?;
+                        self.count_fetched(gfid)?;
                     }
                     good.get_or_insert(bytes);
                 }
@@ -157,19 +153,12 @@ impl Scrubber<'_> {
         Ok((good, has_bad_replica))
     }
 
-    fn count_fetched(&self) -> Result<(), ScrubError> {
-        match self
-            .replica
-            .bad_blocks
-            .fetched
-            .fetch_add(1, Ordering::Relaxed)
-            < FETCHED_MAX
-        {
+    fn count_fetched(&self, gfid: Gfid) -> Result<(), ScrubError> {
+        let mut fetched = self.replica.bad_blocks.fetched.lock();
+        fetched.insert(gfid);
+        match fetched.len() as u64 <= REPAIRED_FILES_MAX {
             true => Ok(()),
-            false => Err(disk_failure(format!(
-                "more than {FETCHED_MAX} blocks of this brick have been unreadable since it \
-                 started"
-            ))),
+            false => Err(ScrubError::Brick(too_many_repairs())),
         }
     }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use brickd_repair::heal::query::if_exists;
-use brickd_store::brick::BrickError;
+use brickd_store::brick::{BrickError, Prospect};
 use mortar_common::Gfid;
 use mortar_common::history::FileKind;
 use mortar_proto::control::HealEntry;
@@ -26,6 +26,10 @@ use crate::primary::replica_client::ReplicaClient;
 pub(super) const DAMAGED_BUCKET: u32 = u32::MAX - 1;
 /// Maximum number of listed files. Further ones are only logged.
 const LISTED_MAX: usize = 1000;
+
+const DIRECTORY_REMEDY: &str = "the directory has lost an entry, and no replica in sync is intact: start the bricks that \
+     are offline. If none is, save this directory from every brick and look in lost+found. Then run \
+     'mortar volume heal VOLUME accept PATH', and copy back what is missing";
 
 /// The kind of damage in a file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -96,11 +100,19 @@ impl Replica {
     /// path and the remedy.
     pub(crate) fn damaged_files(&self) -> Vec<HealEntry> {
         let damaged = self.still_damaged();
-        if damaged.is_empty() {
+        let directories = self.damaged_directories();
+        if damaged.is_empty() && directories.is_empty() {
             return Vec::new();
         }
         let files: Vec<Gfid> = damaged.iter().filter_map(|record| record.gfid).collect();
-        let mut paths = self.store.paths_of(&files);
+        let mut paths = self.store.paths_of(&[&files[..], &directories].concat());
+        let directories = Vec::from_iter(directories.into_iter().map(|gfid| HealEntry {
+            path: paths.remove(&gfid).unwrap_or_default(),
+            gfid: gfid.to_string(),
+            why: DIRECTORY_REMEDY.to_owned(),
+            damaged: true,
+            ..HealEntry::default()
+        }));
         let entry = |(gfid, record): (Gfid, FileSums)| {
             let damage = match record.unreadable {
                 true => Damage::Unreadable,
@@ -114,7 +126,33 @@ impl Replica {
                 ..HealEntry::default()
             }
         };
-        files.into_iter().zip(damaged).map(entry).collect()
+        files
+            .into_iter()
+            .zip(damaged)
+            .map(entry)
+            .chain(directories)
+            .collect()
+    }
+
+    fn damaged_directories(&self) -> Vec<Gfid> {
+        let digests = self.store.digests().filter(|_| self.tenure().is_some());
+        let all = digests
+            .map(|it| it.damaged_directories())
+            .unwrap_or_default();
+        Vec::from_iter(
+            all.into_iter()
+                .filter(|it| it.1 == Prospect::Unrepairable)
+                .map(|it| it.0),
+        )
+    }
+
+    /// Returns the number of files and directories that could not be repaired.
+    pub(crate) fn damaged_count(&self) -> u64 {
+        (self.still_damaged().len() + self.damaged_directories().len()) as u64
+    }
+
+    pub(super) fn forget_damage(&self, gfid: Gfid) {
+        self.with_damaged(|files| files.remove(&gfid));
     }
 
     /// Returns whether the file `gfid` is recorded as damaged and still is. A recorded file is

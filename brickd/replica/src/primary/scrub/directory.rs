@@ -64,6 +64,9 @@ impl Scrubber<'_> {
     ) -> Result<(), ScrubError> {
         let read = |page: &ReadDir| {
             let (answers, _) = client.query(vec![read_dir_query(page)])?;
+            if answers.first().is_some_and(|it| it.errno == libc::EIO) {
+                return Err(ScrubError::Unreadable);
+            }
             // If the directory is missing there, the comparison of its parent reports that.
             let listed = answers
                 .into_iter()

@@ -51,7 +51,7 @@ impl ScrubError {
 impl From<BrickError> for ScrubError {
     fn from(error: BrickError) -> Self {
         match error {
-            BrickError::Unreadable(_) => ScrubError::Unreadable,
+            BrickError::Unreadable(_) | BrickError::DamagedDirectory(..) => ScrubError::Unreadable,
             error => ScrubError::Brick(error),
         }
     }

@@ -164,6 +164,7 @@ impl TestReplica {
             others: Mutex::default(),
         });
         let setting = ReplicaSettings {
+            bitrot: brickd_options::Bitrot::Off,
             me,
             incarnation: Incarnation(me.0 * 11),
             volume: identity.volume,

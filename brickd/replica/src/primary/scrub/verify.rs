@@ -1,4 +1,4 @@
-//! Verifies the primary's data before a heal or a migration copies it.
+//! Verifies data that has no checksums yet, before a heal or a job copies it.
 //!
 //! The resulting copy replaces or outvotes the other replicas, so it must not spread silent
 //! corruption. Each piece is compared with the other in-sync replicas. If there are none, it is
@@ -64,6 +64,9 @@ impl Verifier {
         let Some(object) = if_exists(replica.store().object(gfid))? else {
             return Ok(());
         };
+        if is_covered(replica, gfid, &range) {
+            return Ok(());
+        }
         let scrubber = self.scrubber(replica);
         let range = range.start..range.end.min(object.size);
         let starts = (range.start / SUM_BYTES * SUM_BYTES..range.end).step_by(SUM_BYTES as usize);
@@ -100,6 +103,9 @@ impl Verifier {
     /// # Errors
     /// Fails if the replica set has changed or this brick has failed.
     pub fn has_one_size(&mut self, replica: &Arc<Replica>, gfid: Gfid) -> Result<bool, ScrubError> {
+        if is_covered(replica, gfid, &(0..u64::MAX)) {
+            return Ok(true);
+        }
         let scrubber = self.scrubber(replica);
         let compare = || {
             scrubber
@@ -161,7 +167,8 @@ impl Verifier {
         gfid: Gfid,
         mut range: Range<u64>,
     ) -> Result<(), ScrubError> {
-        while let Some(start) = self.next_data(replica, gfid, range.clone())?
+        while !is_covered(replica, gfid, &range)
+            && let Some(start) = self.next_data(replica, gfid, range.clone())?
             && let Some(Some((_, len, is_hole))) =
                 if_exists(replica.store().next_extent(gfid, start))?
         {
@@ -254,6 +261,14 @@ impl Verifier {
         }
         objects.get(&gfid)
     }
+}
+
+/// Returns whether the brick verifies `range` of the file by itself.
+fn is_covered(replica: &Replica, gfid: Gfid, range: &Range<u64>) -> bool {
+    replica
+        .store()
+        .digests()
+        .is_some_and(|it| it.covers(gfid, range))
 }
 
 /// Returns whether `range` of the file has the same checksum on all in-sync replicas. Takes no

@@ -34,6 +34,15 @@ struct Bucket {
     has_changed: bool,
 }
 
+/// Whether all objects have checksums.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Coverage {
+    Complete,
+    /// All that the walk has passed do.
+    Growing,
+    Incomplete,
+}
+
 impl Scrubber<'_> {
     pub(super) fn compare_all(&self, versions: &dyn KeepVersions) -> Result<(), ScrubError> {
         let store = &**self.replica.store();
@@ -42,6 +51,10 @@ impl Scrubber<'_> {
         // The walk goes from the newest object to the oldest.
         let mut bucket = self.open_bucket(u32::MAX);
         let mut after = None;
+        let mut coverage = match self.begin_coverage()? {
+            true => Coverage::Growing,
+            false => Coverage::Complete,
+        };
         loop {
             let first = bucket.number;
             let chunk = next_chunk(store, after, &|at| at <= first, &|| {
@@ -50,6 +63,9 @@ impl Scrubber<'_> {
             self.check_running()?;
             let Some(last) = chunk.back() else {
                 self.close_bucket(bucket)?;
+                if coverage == Coverage::Growing {
+                    self.end_coverage()?;
+                }
                 let remove = |number| self.store_sums(number, Vec::new(), StoreMode::Replace);
                 return unused.into_iter().try_for_each(remove);
             };
@@ -61,7 +77,7 @@ impl Scrubber<'_> {
                     self.close_bucket(bucket)?;
                     bucket = self.open_bucket(number);
                 }
-                self.visit(gfid, &mut bucket, versions)?;
+                self.visit(gfid, (&mut bucket, &mut coverage), versions)?;
             }
         }
     }
@@ -69,7 +85,7 @@ impl Scrubber<'_> {
     fn visit(
         &self,
         gfid: Gfid,
-        bucket: &mut Bucket,
+        (bucket, coverage): (&mut Bucket, &mut Coverage),
         versions: &dyn KeepVersions,
     ) -> Result<(), ScrubError> {
         let stored = bucket
@@ -80,7 +96,9 @@ impl Scrubber<'_> {
         let now_secs = SystemTime::UNIX_EPOCH
             .elapsed()
             .map_or(0, |since| since.as_secs());
+        let is_covered = *coverage == Coverage::Complete || self.is_covered(gfid)?;
         if let ScrubScope::Due(interval) = self.scrub.scope()
+            && is_covered
             && !stored.is_due(now_secs, interval)
         {
             bucket.visited.push((gfid, stored));
@@ -96,6 +114,10 @@ impl Scrubber<'_> {
             Compared::Sound(sums) => (sums, self.scrub.finding_count() == findings),
             Compared::Faulty(sums) => (sums, false),
         };
+        let may_cover = self.scrub.finding_count() == findings && !self.replica.is_damaged(gfid);
+        if !(is_covered || may_cover && self.cover(gfid)?) {
+            *coverage = Coverage::Incomplete;
+        }
         found.scrubbed_secs = if is_sound { now_secs } else { 0 };
         bucket.unstored.extend(found.records(gfid));
         bucket.visited.push((gfid, found));

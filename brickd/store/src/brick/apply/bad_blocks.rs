@@ -72,6 +72,7 @@ impl Inner {
                     let block = self.read_direct(source.inode.gfid, offset - offset % BLOCK_BYTES);
                     bad_blocks += usize::from(block.is_err());
                     self.lose(file, target..target + len)?;
+                    self.queue_repair(inode.gfid);
                     let (range, size_min) = (0..0, target + len);
                     self.edit(file, Edit::Zero { range, size_min }, stamp.number, || {
                         match size_of_file(&to)? < size_min {

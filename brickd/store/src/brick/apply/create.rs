@@ -13,7 +13,7 @@ use rustix::fs::{AtFlags, FileType, Gid, Mode, OFlags, RenameFlags, Uid};
 use rustix::io::Errno;
 
 use super::{ChangeStamp, EntryCreated, required_gfid};
-use crate::brick::digests::{BlockSums, Digest};
+use crate::brick::digests::{BlockSums, Digest, total_of};
 use crate::brick::disk_format::{self, EntryName, HandleName, INERT_DEVICE, clamp_time};
 use crate::brick::durable::{self, OPEN, OPEN_DIR};
 use crate::brick::handle::Target;
@@ -74,6 +74,9 @@ impl Inner {
         let mut state = InodeState::new(stamp.time, stamp.time, stamp.number, stamp.number);
         state.project = ProjectId(step.project);
         state.born = step.born;
+        if step.mode & libc::S_IFMT == libc::S_IFDIR {
+            state.names = self.total_to_keep(Some(total_of([])));
+        }
         let new = NewObject {
             gfid,
             mode: step.mode,

@@ -31,7 +31,12 @@ impl Inner {
         self.set_object(stamp, step, |fd| {
             let mut ranges = step.reserved.iter();
             ranges.try_for_each(|it| self.preallocate_within(SpaceClass::Heal, fd, *it))
-        })
+        })?;
+        let inode = self.cached_inode(required_gfid(step.object.and_then(|it| it.gfid))?)?;
+        if inode.is_dir() {
+            self.take_total(&inode, step.names);
+        }
+        Ok(())
     }
 
     /// Makes an object match `step`, apart from its data. `preallocate` recreates its preallocated
@@ -83,9 +88,9 @@ impl Inner {
             (state.project, state.born) != (healed.project, healed.born)
         };
         self.update(&inode, |state| {
-            let (listed, gone) = (state.on_dirty_list, state.freed);
+            let (listed, gone, names) = (state.on_dirty_list, state.freed, state.names);
             *state = healed;
-            (state.on_dirty_list, state.freed) = (listed, gone);
+            (state.on_dirty_list, state.freed, state.names) = (listed, gone, names);
             state.mark_dirty(Dirty::Times);
         });
         if is_retagged {

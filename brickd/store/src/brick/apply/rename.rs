@@ -15,6 +15,7 @@ use rustix::io::Errno;
 use super::create::NewObject;
 use super::unlink::OnLastUnlink;
 use super::{ChangeStamp, Occupant, required_gfid};
+use crate::brick::digests::EntryChange;
 use crate::brick::disk_format::{EntryName, HandleName};
 use crate::brick::durable::{self, OPEN};
 use crate::brick::inner::Inner;
@@ -46,6 +47,10 @@ impl RenameEnd {
             dir,
             name,
         })
+    }
+
+    fn removal(&self) -> EntryChange<'_> {
+        EntryChange::Remove(&self.parent_inode, &self.name)
     }
 
     fn occupant(&self, inner: &Inner) -> Result<Occupant, Errno> {
@@ -109,8 +114,12 @@ impl Inner {
         moved: Gfid,
     ) -> Result<(), Errno> {
         let source = from.occupant(self)?;
-        let rename =
-            || self.rename_noreplace(&from.dir, from.name.c_str(), &to.dir, to.name.c_str());
+        let rename = || {
+            self.change_entries(
+                [from.removal(), EntryChange::Add(&to.parent_inode, &to.name)],
+                || self.rename_noreplace(&from.dir, from.name.c_str(), &to.dir, to.name.c_str()),
+            )
+        };
         if source == Occupant::Object(moved) && step.replaced.is_none() {
             match rename() {
                 Err(Errno::EXIST) => {}
@@ -153,8 +162,11 @@ impl Inner {
         to: &RenameEnd,
         target: Gfid,
     ) -> Result<(), Errno> {
-        let rename =
-            || rustix::fs::renameat(&from.dir, from.name.c_str(), &to.dir, to.name.c_str());
+        let rename = || {
+            self.change_entries([from.removal()], || {
+                rustix::fs::renameat(&from.dir, from.name.c_str(), &to.dir, to.name.c_str())
+            })
+        };
         if !self.cached_inode(target)?.is_dir() {
             return self.remove_entry(
                 stamp.number,
@@ -301,7 +313,9 @@ impl Inner {
     ) -> Result<(), Errno> {
         if at.occupant(self)? == Occupant::Object(whiteout) {
             self.remove_entry(stamp.number, None, whiteout, OnLastUnlink::Free, || {
-                rustix::fs::unlinkat(&at.dir, at.name.c_str(), AtFlags::empty())
+                self.change_entries([at.removal()], || {
+                    rustix::fs::unlinkat(&at.dir, at.name.c_str(), AtFlags::empty())
+                })
             })?;
             self.update(&at.parent_inode, |state| state.mark_dirty(Dirty::Times));
             self.restore_mtime(&at.parent_inode);

@@ -9,7 +9,7 @@ use rustix::fs::{AtFlags, Mode, OFlags, Stat};
 use rustix::io::Errno;
 
 use super::{ChangeStamp, Occupant, required_gfid};
-use crate::brick::digests::SMALL_BYTES_MAX;
+use crate::brick::digests::{EntryChange, SMALL_BYTES_MAX};
 use crate::brick::disk_format::{EntryName, HandleName};
 use crate::brick::durable::{OPEN, OPEN_DIR};
 use crate::brick::handle::each_entry;
@@ -52,7 +52,9 @@ impl Inner {
                 let last = OnLastUnlink::of(step.orphan);
                 let ctime = (!step.keeps_ctime).then_some(stamp.time);
                 self.remove_entry(stamp.number, ctime, gfid, last, || {
-                    rustix::fs::unlinkat(&dir, name.c_str(), AtFlags::empty())
+                    self.change_entries([EntryChange::Remove(&parent_inode, &name)], || {
+                        rustix::fs::unlinkat(&dir, name.c_str(), AtFlags::empty())
+                    })
                 })?;
             }
             Occupant::Object(_) => return Err(Errno::STALE),
@@ -138,7 +140,11 @@ impl Inner {
                 // Keep the directory open, so that a concurrent write-back does not find its handle
                 // stale.
                 let _open = self.dir(gfid)?;
-                let remove = || rustix::fs::unlinkat(&dir, name.c_str(), AtFlags::REMOVEDIR);
+                let remove = || {
+                    self.change_entries([EntryChange::Remove(&parent_inode, &name)], || {
+                        rustix::fs::unlinkat(&dir, name.c_str(), AtFlags::REMOVEDIR)
+                    })
+                };
                 if let Err(error) = remove() {
                     if error != Errno::NOTEMPTY {
                         return Err(error);

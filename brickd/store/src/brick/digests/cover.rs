@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::os::fd::AsFd;
 
+use mortar_common::Gfid;
 use mortar_proto::data::{Cover, CoverStage};
 use rustix::io::Errno;
 use xxhash_rust::xxh3::xxh3_64;
@@ -76,10 +77,13 @@ impl Inner {
         match step.stage() {
             CoverStage::CoverBegin => return advance_census(Census::Incomplete, Census::Running),
             CoverStage::CoverEnd => return advance_census(Census::Running, Census::Complete),
+            CoverStage::CoverVerify => return Err(Errno::INVAL),
             CoverStage::CoverQuery | CoverStage::CoverRange => {}
         }
-        let (inode, fd) = match self.file(step.gfid.ok_or(Errno::INVAL)?) {
-            Err(Errno::NOENT | Errno::ISDIR | Errno::INVAL) => return Ok(COVERED),
+        let gfid = step.gfid.ok_or(Errno::INVAL)?;
+        let (inode, fd) = match self.file(gfid) {
+            Err(Errno::ISDIR) => return self.cover_directory(gfid, step),
+            Err(Errno::NOENT | Errno::INVAL) => return Ok(COVERED),
             file => file?,
         };
         let end = || match inode.sums.lock().covered() {
@@ -94,6 +98,24 @@ impl Inner {
             }
         }
         Ok(end())
+    }
+
+    fn cover_directory(&self, gfid: Gfid, step: &Cover) -> Result<u64, Errno> {
+        let inode = self.cached_inode(gfid)?;
+        let is_covered = || inode.state().names.is_some();
+        if step.stage() == CoverStage::CoverRange && !is_covered() {
+            self.adopt_names(gfid, Some(step.sum))?;
+        }
+        Ok(if is_covered() { COVERED } else { 0 })
+    }
+
+    /// Gives the root directory of a new brick its digest.
+    pub(super) fn cover_new_root(&self) -> Result<(), Errno> {
+        if self.is_fully_covered() && self.cached_inode(Gfid::ROOT)?.state().names.is_none() {
+            self.adopt_names(Gfid::ROOT, None)?;
+            self.sync_total(Gfid::ROOT)?;
+        }
+        Ok(())
     }
 
     /// Extends the sums of `file` from `covered` bytes on, unless it differs from what the scrub has seen.

@@ -15,7 +15,7 @@ use crate::brick::inner::Inner;
 pub(super) const FETCH_BYTES_MAX: u64 = SMALL_BYTES_MAX;
 
 /// What is known about another replica's copy of some blocks.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Standing {
     /// It may lack acknowledged changes.
     Stale,
@@ -43,15 +43,35 @@ impl Donation {
 
 /// Fetches blocks from the other replicas of the set.
 pub trait Donors: Send + Sync {
-    /// Returns the copies that the reachable replicas have of `bytes` in the file `gfid`. It is called with
-    /// conflict keys held, and while changes are applied, so it must wait for neither.
-    fn fetch(&self, gfid: Gfid, bytes: Range<u64>) -> Vec<Donation>;
+    /// Returns the copies of `bytes` in the file `gfid` that the reachable replicas of at least the standing
+    /// `least` have. It is called with conflict keys held, and while changes are applied, so it must wait
+    /// for neither.
+    fn fetch(&self, gfid: Gfid, bytes: Range<u64>, least: Standing) -> Vec<Donation>;
 }
 
 impl Inner {
-    pub(super) fn fetch(&self, gfid: Gfid, bytes: Range<u64>) -> Vec<Donation> {
+    /// The caller holds the `changing` lock of `file`. In doubt, the sums may be as old as the bytes of a
+    /// stale replica, so none is asked.
+    pub(super) fn fetch(
+        &self,
+        file: File<'_>,
+        bytes: Range<u64>,
+        is_in_doubt: bool,
+    ) -> Vec<Donation> {
+        let least = match is_in_doubt && !mortar_sys::is_planted("trust-stale-donor") {
+            true => Standing::InSync,
+            false => Standing::Stale,
+        };
         let donors = self.digests.donors.lock().clone();
-        donors.map_or_else(Vec::new, |it| it.fetch(gfid, bytes))
+        let mut donations = donors.map_or_else(Vec::new, |it| it.fetch(file.gfid(), bytes, least));
+        let data_counter = file.inode.state().data_counter;
+        for donation in &mut donations {
+            if donation.standing == Standing::InSync && donation.blocks.data_counter == data_counter
+            {
+                donation.standing = Standing::Current;
+            }
+        }
+        donations
     }
 
     pub(super) fn raw_blocks(&self, gfid: Gfid, bytes: Range<u64>) -> Result<RawBlocks, Errno> {
@@ -88,7 +108,9 @@ impl Inner {
         Ok(RawBlocks {
             blocks: raw.collect(),
             size,
+            data_counter: inode.state().data_counter,
             has_page_cache: self.digests.is_allowed() && self.digests.doubt.has_page_cache(),
+            ..RawBlocks::default()
         })
     }
 }

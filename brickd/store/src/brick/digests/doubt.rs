@@ -6,6 +6,7 @@
 
 use std::os::fd::AsFd;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use mortar_common::Gfid;
 use mortar_sys::{Mutex, RwLock, is_planted};
@@ -52,7 +53,7 @@ pub enum LastStop {
 pub(in crate::brick) struct DoubtState {
     pub(super) last_stop: LastStop,
     /// The doubt stems from the last stop alone.
-    is_new: bool,
+    is_new: AtomicBool,
     doubt: RwLock<Option<Doubt>>,
     /// Read-locked while a file changes its gfid, which may hide it from a walk.
     renaming: RwLock<()>,
@@ -107,7 +108,7 @@ pub(in crate::brick) fn raise_doubt(
             true => LastStop::PowerLoss,
             false => LastStop::MayHaveAllWrites,
         },
-        is_new,
+        is_new: is_new.into(),
         doubt: RwLock::new(file.doubt.clone()),
         renaming: RwLock::default(),
         renamed: Mutex::default(),
@@ -160,7 +161,7 @@ impl Inner {
         let may_be_shorter = doubt
             .is_some_and(|it| it.may_lack_writes && (it.synced == 0 || data_counter > it.synced));
         let is_adopted = match stored.digest {
-            None => false,
+            None | Some(Digest::Directory { .. }) => false,
             Some(Digest::Small { size, .. } | Digest::Large { size }) => {
                 doubt.is_some() && size_on_disk > size || may_be_shorter && size_on_disk < size
             }
@@ -243,6 +244,7 @@ impl Inner {
             state.renamed.lock().replace(Vec::new()).unwrap_or_default()
         };
         take_renamed();
+        self.settle_file(Gfid::ROOT, may_continue)?;
         for bucket in self.buckets()?.into_iter().filter(|it| state.contains(*it)) {
             let mut gfids = self.handles_in(bucket, usize::MAX)?.into_iter();
             gfids.try_for_each(|it| self.settle_file(it, may_continue))?;
@@ -278,26 +280,64 @@ impl Inner {
             }
             Err(Errno::CANCELED)
         };
-        match settle() {
-            // It is gone, or no regular file.
-            Err(Errno::NOENT | Errno::ISDIR | Errno::INVAL) => Ok(()),
+        let settled = match settle() {
+            Err(Errno::ISDIR) if may_continue() => self.settle_directory(gfid),
+            Err(Errno::ISDIR) => Err(Errno::CANCELED),
+            outcome => outcome,
+        };
+        match settled {
+            // It is gone, or has no digest.
+            Err(Errno::NOENT | Errno::INVAL) => Ok(()),
             outcome => outcome,
         }
     }
 
     pub(super) fn end_doubt_after_heal(&self) -> Result<(), BrickError> {
-        match self.digests.doubt.is_new && self.digests.doubt.exists() {
+        self.digests
+            .directories
+            .are_healed
+            .store(true, Ordering::Relaxed);
+        match self.digests.doubt.is_new.load(Ordering::Relaxed) && self.digests.doubt.exists() {
             true => self.end_doubt(),
             false => Ok(()),
         }
     }
 
-    fn end_doubt(&self) -> Result<(), BrickError> {
-        self.sync_all()?;
-        let store = || self.state.lock().end_doubt(self.private.as_fd());
+    /// Durably puts all objects in doubt.
+    pub(super) fn doubt_everything(&self) -> Result<(), BrickError> {
+        let state = &self.digests.doubt;
+        let earlier = state.doubt.read().clone();
+        let doubt = Doubt {
+            spans: vec![Span::ALL.code()],
+            ..earlier.unwrap_or(Doubt {
+                synced: self.number_at_open,
+                ..Doubt::default()
+            })
+        };
+        self.store_doubt(Some(doubt))?;
+        state.is_new.store(false, Ordering::Relaxed);
+        self.digests
+            .directories
+            .are_healed
+            .store(false, Ordering::Relaxed);
+        Ok(())
+    }
+
+    fn store_doubt(&self, doubt: Option<Doubt>) -> Result<(), BrickError> {
+        let store = || {
+            self.state
+                .lock()
+                .set_doubt(self.private.as_fd(), doubt.clone())
+        };
         self.retry_with_ballast(BallastUse::Metadata, store)
             .map_err(|error| self.error(error, || "writing .mortar/volume".to_owned()))?;
-        *self.digests.doubt.doubt.write() = None;
+        *self.digests.doubt.doubt.write() = doubt;
+        Ok(())
+    }
+
+    fn end_doubt(&self) -> Result<(), BrickError> {
+        self.sync_all()?;
+        self.store_doubt(None)?;
         tracing::info!(brick = %self.path.display(), "the checksums are up to date again after the unclean stop");
         Ok(())
     }

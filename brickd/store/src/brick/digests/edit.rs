@@ -275,6 +275,7 @@ impl Inner {
             return Ok(());
         };
         file.losses().record(0..digest.size)?;
+        self.queue_repair(file.gfid());
         let zeros = vec![0; digest.size.div_ceil(BLOCK_BYTES) as usize];
         self.change_sums(file.inode, |it| it.load(digest, zeros));
         self.sync_sums(file)

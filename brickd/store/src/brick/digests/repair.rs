@@ -8,9 +8,9 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use mortar_common::Gfid;
 use mortar_common::destruction::Site;
 use mortar_proto::data::{BlockState, Presence};
-use mortar_sys::is_planted;
 use rustix::io::Errno;
 
 use super::File;
@@ -23,6 +23,10 @@ use crate::brick::inner::Inner;
 use crate::brick::inode_cache::Dirty;
 use crate::brick::xattr::{self, XattrTarget};
 use crate::steps::BLOCK_BYTES;
+
+/// Maximum number of files whose repair is retried. A read or a scrub repairs the others.
+const QUEUED_REPAIRS_MAX: usize = 1_024;
+const QUEUED_ATTEMPTS_MAX: u8 = 30;
 
 /// A block that cannot be returned as it is.
 struct Suspect {
@@ -56,9 +60,7 @@ impl Suspect {
     /// Returns the bytes of this block, which is number `at` in `donation`, if they can be trusted.
     fn take_from(&self, donation: &Donation, at: usize, is_in_doubt: bool) -> Option<Bytes> {
         let block = donation.block(at)?;
-        let is_stale = donation.standing == Standing::Stale && !is_planted("trust-stale-donor");
-        // The sum may be as old as the donor's bytes.
-        if is_in_doubt && (is_stale || block.data.len() < self.len()) {
+        if is_in_doubt && block.data.len() < self.len() {
             return None;
         }
         let mut bytes = block.data.to_vec();
@@ -100,6 +102,42 @@ impl Inner {
         Ok(())
     }
 
+    /// Notes that `gfid` has lost blocks. The other replicas may be current for them a moment later.
+    pub(in crate::brick) fn queue_repair(&self, gfid: Gfid) {
+        let mut queued = self.digests.repairs.lock();
+        if queued.len() < QUEUED_REPAIRS_MAX {
+            queued.entry(gfid).or_insert(QUEUED_ATTEMPTS_MAX);
+        }
+    }
+
+    /// Makes one more attempt at each queued repair.
+    pub(super) fn retry_repairs(&self, may_continue: &dyn Fn() -> bool) {
+        let files = Vec::from_iter(self.digests.repairs.lock().keys().copied());
+        for gfid in files.into_iter().take_while(|_| may_continue()) {
+            let is_over = self.repair_losses(gfid).unwrap_or(true);
+            let mut queued = self.digests.repairs.lock();
+            match queued.get_mut(&gfid) {
+                Some(attempts @ 2..) if !is_over => *attempts -= 1,
+                Some(_) | None => _ = queued.remove(&gfid),
+            }
+        }
+    }
+
+    /// Returns whether the file has no lost range any more. Stops at the first piece that stays lost.
+    fn repair_losses(&self, gfid: Gfid) -> Result<bool, Errno> {
+        let (inode, fd) = self.file(gfid)?;
+        let (file, mut offset) = (File::new(&inode, &fd), 0);
+        while let Some(lost) = file.losses().ranges()?.first_in(&(0..u64::MAX)) {
+            if lost.start < offset {
+                return Ok(false);
+            }
+            offset = lost.end.min(lost.start.saturating_add(FETCH_BYTES_MAX));
+            let _changing = inode.changing.lock();
+            self.repair(file, lost.start..offset)?;
+        }
+        Ok(true)
+    }
+
     /// Extends a file that was truncated on the disk. Its missing data counts as lost, so that no doubt makes
     /// the brick adopt the zeros.
     pub(super) fn restore_size(&self, file: File<'_>) -> Result<(), Errno> {
@@ -124,6 +162,7 @@ impl Inner {
         }
         self.sync_sums(file)?;
         file.losses().record_all(lost)?;
+        self.queue_repair(file.gfid());
         self.unseen(file, || rustix::fs::ftruncate(file.fd, len))
     }
 
@@ -133,7 +172,7 @@ impl Inner {
             return Ok(());
         };
         let (gfid, is_in_doubt) = (file.gfid(), self.is_in_doubt(file.gfid()));
-        let donations = self.fetch(gfid, first.bytes.start..last.bytes.end);
+        let donations = self.fetch(file, first.bytes.start..last.bytes.end, is_in_doubt);
         let (mut replaced, mut regained, mut lost, mut adopted) =
             (Vec::new(), Vec::new(), Vec::new(), 0);
         for suspect in &suspects {
@@ -157,6 +196,7 @@ impl Inner {
         if !lost.is_empty() {
             self.sync_sums(file)?;
             file.losses().record_all(lost)?;
+            self.queue_repair(gfid);
         }
         if !replaced.is_empty() {
             self.replace_blocks(file, &replaced, is_in_doubt)?;

@@ -93,8 +93,7 @@ impl Inner {
         }
         let is_in_doubt = self.is_in_doubt(file.gfid()) && digest.condition == Condition::Unknown;
         if sums.is_none() {
-            let mut donations = self.fetch(file.gfid(), 0..size);
-            donations.retain(|it| !is_in_doubt || it.standing != Standing::Stale);
+            let donations = self.fetch(file, 0..size, is_in_doubt);
             copies.extend(donations.iter().map(|it| copy_of(it, size)));
             sums = find_mixture(digest, &copies)
                 .or_else(|| donations.iter().find_map(|it| current_sums(it, size)));

@@ -13,6 +13,7 @@ const CRC_OF_ZEROS: u32 = 0xc71c_0011;
 const KIND_SMALL: u8 = 1;
 const KIND_LARGE: u8 = 2;
 const KIND_PREFIX: u8 = 3;
+const KIND_DIRECTORY: u8 = 4;
 const DAMAGED_BIT: u64 = 1 << 63;
 
 /// The CRC-32 of a block that is padded with zeros, xor that of a block of zeros. So a hole has the sum 0,
@@ -66,7 +67,7 @@ pub(in crate::brick) enum Condition {
     Damaged,
 }
 
-/// The part of `trusted.mortar` that vouches for a file's data.
+/// The part of `trusted.mortar` that vouches for a file's data or a directory's names.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::brick) enum Digest {
     /// The first access computes the sums, and compares them with `crc`.
@@ -79,6 +80,8 @@ pub(in crate::brick) enum Digest {
     Large { size: u64 },
     /// The array has the sums of the first `len` bytes, a multiple of the block size. The file is longer.
     Prefix { len: u64 },
+    /// See [`super::directories`].
+    Directory { total: u64 },
 }
 
 impl Digest {
@@ -110,6 +113,7 @@ impl Digest {
             }
             Digest::Large { size } => (KIND_LARGE, size),
             Digest::Prefix { len } => (KIND_PREFIX, len),
+            Digest::Directory { total } => (KIND_DIRECTORY, total),
         }
     }
 
@@ -134,12 +138,13 @@ impl Digest {
             {
                 Some(Digest::Prefix { len: value })
             }
+            KIND_DIRECTORY => Some(Digest::Directory { total: value }),
             _ => None,
         }
     }
 
     pub fn has_array(self) -> bool {
-        !matches!(self, Digest::Small { .. })
+        matches!(self, Digest::Large { .. } | Digest::Prefix { .. })
     }
 }
 

@@ -135,7 +135,7 @@ impl BlockSums {
             (Table::Array(extent, unwritten), len)
         };
         let (table, len) = match digest {
-            None => (Table::Absent, 0),
+            None | Some(Digest::Directory { .. }) => (Table::Absent, 0),
             Some(Digest::Small { size: 0, .. }) => (Table::Inline(Vec::new()), 0),
             Some(Digest::Small {
                 size,

@@ -1,0 +1,69 @@
+//! Heals a directory that the source does not verify. A name that it lacks may be lost, or may have been
+//! removed, so nothing is removed on the target.
+
+use brickd_store::brick::{BrickError, total_of};
+use mortar_common::Gfid;
+use mortar_proto::data::{Object, ReadDir};
+
+use super::super::port::{HealError, Key};
+use super::super::query::if_exists;
+use super::{Healer, with_keys};
+
+impl Healer<'_> {
+    /// Looks `name` up on the source. Its absence counts only if the directory `parent` is intact.
+    pub(super) fn look_up_verified(
+        &self,
+        parent: Gfid,
+        name: &[u8],
+    ) -> Result<Option<Object>, HealError> {
+        let source = self.port.source();
+        let found = if_exists(source.lookup(parent, name))?;
+        if let (None, Some(digests)) = (found, source.digests()) {
+            digests.check_directory(parent)?;
+        }
+        Ok(found)
+    }
+
+    /// Returns whether the target has exactly the names that the damaged directory `gfid` should have. Those
+    /// that the source lacks then need no heal.
+    pub(super) fn keep_names_if_intact(&mut self, gfid: Gfid) -> Result<bool, HealError> {
+        let (source, log) = (self.port.source(), self.heal_log());
+        let expected =
+            || Ok::<_, HealError>(if_exists(source.heal_object(gfid))?.and_then(|it| it.names));
+        let (before, mut total) = (expected()?, total_of([]));
+        log.record_progress(self.attempt, |dirty| dirty.begin_dir_scan(gfid));
+        for entry in ReadDir::first(gfid).entries(|it| self.read_dir_on_target(it)) {
+            let entry = entry?;
+            total = total.wrapping_add(total_of([&entry.name[..]]));
+            match source.lookup(gfid, &entry.name) {
+                Ok(found) if found.gfid != entry.gfid => {
+                    self.mark_differing_entry(gfid, &entry.name, entry.gfid, found.gfid)?
+                }
+                Ok(_) | Err(BrickError::DamagedDirectory(..)) => {}
+                Err(error) => {
+                    return if_exists::<()>(Err(error))
+                        .map(|_| false)
+                        .map_err(HealError::from);
+                }
+            }
+        }
+        with_keys(self.port, &[Key::Object(gfid)], || {
+            if before != Some(total) || expected()? != before {
+                return Ok(false);
+            }
+            for (name, _) in log.with_records(|dirty| dirty.pending_entries(gfid, &[], usize::MAX))
+            {
+                if matches!(
+                    source.lookup(gfid, &name),
+                    Err(BrickError::DamagedDirectory(..))
+                ) {
+                    log.record_progress(self.attempt, |dirty| {
+                        dirty.set_entry_sent(gfid, &name, self.last_sent)
+                    });
+                }
+            }
+            log.record_progress(self.attempt, |dirty| dirty.finish_dir_scan(gfid));
+            Ok(true)
+        })
+    }
+}

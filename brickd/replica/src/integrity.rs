@@ -1,0 +1,191 @@
+//! A replica's part in the verification of its brick: it turns the checksums on, ends the doubt after an
+//! unclean stop, and finds the replicas that can make up for damage.
+
+mod directories;
+mod donors;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use brickd_options::Bitrot;
+use brickd_store::brick::{BrickDigests, BrickError, Checksumming};
+use mortar_common::BrickId;
+use mortar_proto::control::ChecksumState;
+use mortar_proto::data::op::Op as OpKind;
+use mortar_proto::data::{self, CoverStage, Op};
+use mortar_proto::wire::LEVEL_DIGESTS;
+use mortar_sys::{Mutex, is_planted};
+
+use crate::Replica;
+use crate::core::Role;
+
+/// A replica that is in doubt waits this long for the others to be in sync. Until then it would adopt damage
+/// that they could repair.
+const DONOR_WAIT: Duration = Duration::from_secs(600);
+/// A disk on which more files have needed a repair since the brick started counts as failed.
+pub(crate) const REPAIRED_FILES_MAX: u64 = 512;
+
+/// How an incarnation first came in sync.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+enum Arrival {
+    #[default]
+    NotYet,
+    BeingHealed,
+    Healed,
+    /// With its disk as the last stop had left it.
+    Unhealed,
+}
+
+#[derive(Default)]
+pub(crate) struct Integrity {
+    arrival: Mutex<Arrival>,
+    donors: Mutex<HashMap<BrickId, donors::Donor>>,
+    is_settling: AtomicBool,
+    is_repairing: AtomicBool,
+    /// Set while the replica decides whether to leave its set because of a damaged directory.
+    may_leave: AtomicBool,
+}
+
+impl Replica {
+    /// Sets whether changes keep checksums (`features.bitrot`). They begin to once all peers can read them.
+    pub fn set_bitrot(self: &Arc<Self>, wanted: Bitrot) {
+        let Some(digests) = self.store.digests() else {
+            return;
+        };
+        digests.set_checksumming(match wanted {
+            Bitrot::On => Checksumming::On,
+            Bitrot::Off => Checksumming::Off,
+        });
+        let may_begin = wanted == Bitrot::On && self.ports.min_peer_level() >= LEVEL_DIGESTS;
+        if may_begin && !self.is_stopped() {
+            self.tolerate_full_disk(digests.allow());
+        }
+    }
+
+    /// Returns the coverage of this brick's checksums, and what they have found.
+    pub fn checksum_state(&self) -> ChecksumState {
+        let scrub = self.scrub().filter(|_| self.role().0 == Role::Primary);
+        ChecksumState {
+            scrubbed_objects: scrub.as_ref().map_or(0, |it| it.counts().0),
+            is_scrubbing: scrub.is_some_and(|it| !it.has_ended()),
+            damaged_objects: self.damaged_count(),
+            ..self
+                .store
+                .digests()
+                .map(BrickDigests::state)
+                .unwrap_or_default()
+        }
+    }
+
+    /// Answers `op` if it comes from a replica that has found damage.
+    pub(crate) fn serve_repair(&self, op: &Op) -> Option<data::Result> {
+        let served = match op.op.as_ref()? {
+            OpKind::FetchBlocks(request) => self.serve_blocks(request),
+            OpKind::Cover(step) if step.stage() == CoverStage::CoverVerify => {
+                self.vouch_for_directory(step.gfid.unwrap_or_default())
+            }
+            _ => return None,
+        };
+        Some(served.unwrap_or_else(brickd_namespace::plan::error_reply))
+    }
+
+    pub(crate) fn adapt_verification(&self, role: &Role) {
+        let mut arrival = self.integrity.arrival.lock();
+        *arrival = match (*arrival, role) {
+            (Arrival::NotYet, Role::Syncing) => Arrival::BeingHealed,
+            (Arrival::BeingHealed, Role::Backup) => Arrival::Healed,
+            (Arrival::NotYet, Role::Backup)
+            | (Arrival::NotYet | Arrival::BeingHealed, Role::Recovering | Role::Primary) => {
+                Arrival::Unhealed
+            }
+            (unchanged, _) => unchanged,
+        };
+        // A call for an earlier role may come late.
+        let is_in_sync = matches!(
+            self.role().0,
+            Role::Recovering | Role::Primary | Role::Backup
+        );
+        if let Some(digests) = self.store.digests() {
+            digests.verify_directories(is_in_sync);
+        }
+    }
+
+    /// Runs every second.
+    pub(crate) fn maintain_checksums(self: &Arc<Self>) {
+        self.forget_idle_donors();
+        let Some(digests) = self.store.digests().filter(|_| self.serves()) else {
+            return;
+        };
+        if digests.is_in_doubt() {
+            self.run_alone(|it| &it.is_settling, Replica::settle_doubt);
+        }
+        if digests.has_queued_repairs() {
+            self.run_alone(
+                |it| &it.is_repairing,
+                |replica, digests| digests.retry_repairs(&|| replica.serves()),
+            );
+        }
+        if !digests.damaged_directories().is_empty() && self.has_turn() {
+            self.run_alone(|it| &it.may_leave, Replica::yield_to_intact_directory);
+        }
+        if digests.state().repaired_files > REPAIRED_FILES_MAX && self.role().1.in_sync.len() > 1 {
+            self.disk_failed(&too_many_repairs());
+        }
+    }
+
+    fn serves(&self) -> bool {
+        !self.is_stopped() && matches!(self.role().0, Role::Primary | Role::Backup)
+    }
+
+    /// Runs `work` in the background, unless the `flag` shows that it is running.
+    fn run_alone(
+        self: &Arc<Self>,
+        flag: fn(&Integrity) -> &AtomicBool,
+        work: fn(&Arc<Self>, BrickDigests<'_>),
+    ) {
+        if flag(&self.integrity).swap(true, Ordering::SeqCst) {
+            return;
+        }
+        self.in_background(move |replica| {
+            if let Some(digests) = replica.store.digests() {
+                work(replica, digests);
+            }
+            flag(&replica.integrity).store(false, Ordering::SeqCst);
+        });
+    }
+
+    fn settle_doubt(self: &Arc<Self>, digests: BrickDigests<'_>) {
+        if *self.integrity.arrival.lock() == Arrival::Healed || is_planted("end-doubt-unread") {
+            self.tolerate_full_disk(digests.end_doubt_after_heal());
+        }
+        if digests.is_in_doubt() && (self.is_fully_replicated() || self.uptime() >= DONOR_WAIT) {
+            self.tolerate_full_disk(digests.settle_doubt(&|| self.serves()));
+        }
+    }
+
+    /// The work is repeated if it has lacked space or descriptors.
+    fn tolerate_full_disk(self: &Arc<Self>, outcome: Result<(), BrickError>) {
+        match outcome {
+            Err(failure @ BrickError::Disk { .. })
+                if !matches!(self.role().0, Role::Stopped(_)) =>
+            {
+                self.disk_failed(&failure)
+            }
+            Err(failure) => {
+                tracing::debug!(%failure, "cannot update the checksums of the brick now")
+            }
+            Ok(()) => {}
+        }
+    }
+}
+
+pub(crate) fn too_many_repairs() -> BrickError {
+    BrickError::Disk {
+        what: format!(
+            "more than {REPAIRED_FILES_MAX} files of this brick have needed a repair since it started"
+        ),
+        source: std::io::Error::from_raw_os_error(libc::EIO),
+    }
+}

@@ -1,0 +1,203 @@
+//! Fetches blocks from the other replicas for a repair, and judges how current their copies are.
+
+use std::ops::Range;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use brickd_store::brick::{Donation, Donors, LastStop, Standing};
+use brickd_store::steps::{Effect, step_info};
+use mortar_common::{BrickId, FsError, Gfid};
+use mortar_proto::data::op::Op as OpKind;
+use mortar_proto::data::result::Ok as Answer;
+use mortar_proto::data::{self, FetchBlocks, Op, RawBlocks};
+use mortar_sys::{is_planted, now_ms};
+use prost::Message;
+
+use crate::Replica;
+use crate::core::Role;
+use crate::heal_tracker::Omission;
+use crate::primary::replica_client::ReplicaClient;
+
+/// A connection is closed after it has been unused for this long.
+const IDLE_MS: u64 = 2_000;
+/// A replica that is out of sync and has not replied is spared for this multiple of the time that was wasted.
+const BACKOFF_FACTOR: u64 = 8;
+/// A quicker failure costs too little for that.
+const SLOW_FAILURE: Duration = Duration::from_millis(200);
+
+/// The connection to one other replica.
+pub(super) struct Donor {
+    client: Arc<ReplicaClient>,
+    used_ms: u64,
+    spared_until_ms: u64,
+}
+
+struct Partners(Weak<Replica>);
+
+impl Donors for Partners {
+    fn fetch(&self, gfid: Gfid, bytes: Range<u64>, least: Standing) -> Vec<Donation> {
+        let Some(replica) = self.0.upgrade() else {
+            return Vec::new();
+        };
+        let partners = replica.partner_bricks().into_iter();
+        let donations = partners.filter_map(|it| replica.fetch_from(it, (gfid, &bytes), least));
+        donations.collect()
+    }
+}
+
+impl Replica {
+    pub(crate) fn connect_donors(self: &Arc<Self>) {
+        if let Some(digests) = self.store.digests() {
+            digests.set_donors(Arc::new(Partners(Arc::downgrade(self))));
+        }
+    }
+
+    pub(super) fn forget_idle_donors(&self) {
+        let is_needed = |it: &Donor| now_ms() < it.spared_until_ms.max(it.used_ms + IDLE_MS);
+        let mut donors = self.integrity.donors.lock();
+        let idle = Vec::from_iter(donors.extract_if(|_, it| !is_needed(it)));
+        drop(donors);
+        drop(idle);
+    }
+
+    /// Answers the request of a replica that repairs its copy.
+    pub(crate) fn serve_blocks(&self, request: &FetchBlocks) -> Result<data::Result, FsError> {
+        let digests = self.store.digests().ok_or(FsError::NotSupported)?;
+        let range = request.offset..request.offset.saturating_add(request.len.into());
+        let blocks = digests.raw_blocks(request.gfid.unwrap_or_default(), range);
+        let blocks = blocks.map_err(|it| it.fs_error())?;
+        let stored = self.store.stored_state();
+        let is_suspect = stored.copied || stored.emptied || self.lock_core().is_rolled_back();
+        let blocks = RawBlocks {
+            incarnation: self.setting.incarnation.0,
+            entered: (!is_suspect).then(|| stored.last_entered()),
+            synced: stored.synced,
+            ..blocks
+        };
+        Ok(data::Result {
+            ok: Some(Answer::Bytes(blocks.encode_to_vec().into())),
+            ..data::Result::default()
+        })
+    }
+
+    fn fetch_from(
+        self: &Arc<Self>,
+        brick: BrickId,
+        (gfid, bytes): (Gfid, &Range<u64>),
+        least: Standing,
+    ) -> Option<Donation> {
+        let is_in_sync = self.in_sync_incarnation(brick).is_some();
+        let omission = || self.heal_tracker.omission(brick, gfid, bytes);
+        let before = omission();
+        if least > Standing::Stale && !is_in_sync && before.is_none() {
+            return None;
+        }
+        let blocks = self.query_blocks(brick, is_in_sync, (gfid, bytes))?;
+        let standing = if self.in_sync_incarnation(brick) == Some(blocks.incarnation) {
+            Standing::InSync
+        } else if is_planted("trust-any-donor") {
+            Standing::Current
+        } else if before
+            .and(omission())
+            .is_none_or(|it| !self.proves_current(it, &blocks))
+        {
+            Standing::Stale
+        } else if self.is_being_written(gfid) {
+            Standing::InSync
+        } else {
+            Standing::Current
+        };
+        (standing >= least).then_some(Donation { standing, blocks })
+    }
+
+    /// Returns the incarnation of `brick`, if that is known to have every change that this replica has.
+    fn in_sync_incarnation(&self, brick: BrickId) -> Option<u64> {
+        let (role, epoch) = self.role();
+        let is_known = match role {
+            Role::Recovering | Role::Primary | Role::Backup => true,
+            Role::Syncing => epoch.primary == brick.0,
+            Role::Starting | Role::Waiting(_) | Role::Out | Role::Split | Role::Stopped(_) => false,
+        };
+        let member = epoch.in_sync.iter().find(|it| it.brick == brick.0);
+        member.filter(|_| is_known).map(|it| it.incarnation)
+    }
+
+    /// Returns whether the `blocks` of a replica that is out of sync have every acknowledged change.
+    fn proves_current(&self, omission: Omission, blocks: &RawBlocks) -> bool {
+        let has_lost_power = self
+            .store
+            .digests()
+            .is_some_and(|it| it.last_stop() == LastStop::PowerLoss);
+        let has_lost_no_more =
+            blocks.has_page_cache || has_lost_power || is_planted("trust-donor-after-power-loss");
+        matches!(self.role().0, Role::Primary | Role::Backup)
+            && blocks.entered == Some(omission.evicted_from)
+            && blocks.synced >= omission.synced
+            && (omission.is_log_complete || has_lost_no_more)
+    }
+
+    /// Returns whether a change of the data of `gfid` is in flight. A heal target may apply it first.
+    fn is_being_written(&self, gfid: Gfid) -> bool {
+        let complete = self.lock_core().complete();
+        let changes = self.tail.above(complete);
+        let mut steps = changes.iter().filter_map(|it| it.change.step.as_ref());
+        steps.any(|step| {
+            step_info(step)
+                .effects()
+                .any(|it| matches!(it, Effect::Writes(file, _) if *file == gfid))
+        })
+    }
+
+    fn query_blocks(
+        self: &Arc<Self>,
+        brick: BrickId,
+        is_in_sync: bool,
+        (gfid, bytes): (Gfid, &Range<u64>),
+    ) -> Option<RawBlocks> {
+        let (began, mut donors) = (mortar_sys::now(), self.integrity.donors.lock());
+        let donor = donors.entry(brick).or_insert_with(|| Donor {
+            client: Arc::new(ReplicaClient::new(self, brick)),
+            used_ms: 0,
+            spared_until_ms: 0,
+        });
+        if !is_in_sync && now_ms() < donor.spared_until_ms {
+            return None;
+        }
+        donor.used_ms = now_ms();
+        let client = Arc::clone(&donor.client);
+        drop(donors);
+        let request = FetchBlocks {
+            gfid: Some(gfid),
+            offset: bytes.start,
+            len: u32::try_from(bytes.end - bytes.start).ok()?,
+        };
+        let query = || {
+            client.query(vec![Op {
+                op: Some(OpKind::FetchBlocks(request)),
+            }])
+        };
+        // The cached connection may be to an earlier incarnation.
+        let replied = query().or_else(|lost| {
+            if began.elapsed() < SLOW_FAILURE {
+                query()
+            } else {
+                Err(lost)
+            }
+        });
+        let Ok((mut results, _)) = replied else {
+            let wasted = Some(began.elapsed()).filter(|it| *it >= SLOW_FAILURE)?;
+            let spared_until_ms = now_ms() + BACKOFF_FACTOR * wasted.as_millis() as u64;
+            let donor = Donor {
+                client,
+                used_ms: 0,
+                spared_until_ms,
+            };
+            self.integrity.donors.lock().insert(brick, donor);
+            return None;
+        };
+        match results.pop()?.ok? {
+            Answer::Bytes(encoded) => RawBlocks::decode(encoded).ok(),
+            _ => None,
+        }
+    }
+}

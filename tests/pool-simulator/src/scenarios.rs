@@ -67,6 +67,8 @@ pub use former_holders::take_service_lock;
 const UNREACHABLE: [Site; 1] = [Site::ForwardedCopy];
 
 /// Spreads the files of a directory over all replica sets.
+/// Its files have no checksums, like those of an older release.
+const WITHOUT_CHECKSUMS: Part = Part::VolumeOption("features.bitrot off");
 const SPREAD: Part = Part::VolumeOption(crate::plan::SPREAD);
 /// Keeps the files of a full replica set where they are.
 const NO_SPILL: Part = Part::VolumeOption("cluster.spill-files off");

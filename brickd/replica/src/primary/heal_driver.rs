@@ -13,7 +13,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use brickd_options::{RebalanceThrottle, SelfHeal};
-use brickd_repair::heal::{CompareScope, HealControl, HealError, HealLog, Healer, Progress};
+use brickd_repair::heal::{
+    CompareScope, HealControl, HealError, HealLog, HealPort, Healer, Progress,
+};
 use brickd_store::brick::{BrickError, DeletionCheck};
 use mortar_common::BrickId;
 use mortar_proto::control::{BrickHeal, HealEntry};
@@ -153,6 +155,11 @@ impl Replica {
             Ok(()) => Healer::new(&port, self.heal_driver.control(), &run.progress).run(),
             Err(error) => error,
         };
+        let has_compared_all = port.heal_log().with_records(|it| it.scope()) == CompareScope::All;
+        if has_compared_all && self.is_in_sync(target) && self.partner_bricks() == [target] {
+            // The differences that a scrub has found are gone.
+            self.scrub.lock().take_if(|it| it.has_ended());
+        }
         let (bytes, count) = (run.progress.bytes_healed(), run.progress.records_healed());
         match ended {
             HealError::Stopped | HealError::TargetLost(_)

@@ -11,7 +11,7 @@ use mortar_sys::{FileTimes, Mutex};
 use rustix::fs::{AtFlags, Mode, OFlags, RawDir, Stat};
 use rustix::io::Errno;
 
-use super::digests::Digest;
+use super::digests::{Digest, StoredTotal};
 use super::disk_format::{self, EntryName, HandleName, ObjectXattr, XATTR_BYTES_MAX};
 use super::durable::{OPEN, OPEN_DIR};
 use super::inner::Inner;
@@ -369,9 +369,14 @@ impl Inner {
         state.born = on_disk.stored.born;
         state.atime = on_disk.stored.atime;
         state.presence = on_disk.presence;
-        if let (Some(Digest::Directory { total }), Some(_)) = (on_disk.stored.digest, &on_disk.dir)
+        if let (Some(Digest::Directory { total, is_changing }), Some(_)) =
+            (on_disk.stored.digest, &on_disk.dir)
         {
             state.names = Some(total);
+            state.total_on_disk = match is_changing {
+                true => StoredTotal::Outdated,
+                false => StoredTotal::Valid,
+            };
         }
         CachedInode::new(gfid, stat.st_mode & libc::S_IFMT, state, on_disk.dir)
     }

@@ -12,7 +12,7 @@ use mortar_proto::data::Time;
 use mortar_sys::{HashMap, HashSet, Mutex, MutexGuard};
 
 use super::descriptor_budget::DescriptorBudget;
-use super::digests::{BlockSums, Digest};
+use super::digests::{BlockSums, Digest, StoredTotal};
 use super::disk_format::{ObjectXattr, WriteBackFields, clamp_time};
 use super::write_behind::SequentialWrites;
 
@@ -75,6 +75,7 @@ pub(super) struct InodeState {
     pub born: u32,
     /// The digest of a directory.
     pub names: Option<u64>,
+    pub total_on_disk: StoredTotal,
     pub dirty: Dirty,
     /// Time of the last update, in milliseconds since the brick was opened.
     pub touched_ms: u64,
@@ -116,6 +117,7 @@ impl InodeState {
             project: ProjectId::NONE,
             born: 0,
             names: None,
+            total_on_disk: StoredTotal::Valid,
             dirty: Dirty::Clean,
             touched_ms: 0,
             on_dirty_list: false,
@@ -188,7 +190,10 @@ impl InodeState {
             atime: self.atime,
             project: self.project,
             born: self.born,
-            digest: digest.or(self.names.map(|total| Digest::Directory { total })),
+            digest: digest.or(self.names.map(|total| Digest::Directory {
+                total,
+                is_changing: self.total_on_disk.must_stay_marked(),
+            })),
         }
     }
 }

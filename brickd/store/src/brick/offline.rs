@@ -15,6 +15,7 @@ use mortar_proto::data::Time;
 use rustix::fs::{AtFlags, FileType, FlockOperation, Mode, OFlags, Stat};
 use rustix::io::Errno;
 
+use super::digests::matches_digest;
 use super::disk_format::{self, HandleName, ObjectXattr};
 use super::durable::{OPEN, OPEN_DIR};
 use super::handle::each_entry;
@@ -127,6 +128,22 @@ impl OfflineBrick {
             self.handles()?.open_dir(&CString::new(bucket)?)?,
             CString::new(name)?,
         ))
+    }
+
+    /// Returns whether the regular file `name` in `dir` matches its checksums, or has none.
+    ///
+    /// # Errors
+    /// Any error from the disk.
+    pub fn verifies(&self, dir: &Dir, name: &CStr) -> io::Result<bool> {
+        let stored = dir.xattr(name, disk_format::XATTR)?;
+        match stored.and_then(|it| ObjectXattr::decode(&it, 0)) {
+            Some(stored) => Ok(matches_digest(
+                self.private.as_fd(),
+                &dir.open_file(name)?.into(),
+                &stored,
+            )?),
+            None => Ok(true),
+        }
     }
 
     /// Returns whether `gfid` was deleted while it was open.

@@ -351,6 +351,12 @@ impl<'a> Walk<'a> {
         }
         if missing > 0 {
             self.problem_here(&format!("{missing} unreadable bytes are replaced by zeros"));
+        } else if node.file_type() == FileType::RegularFile
+            && !self.sources.by_set[&from.set]
+                .brick
+                .verifies(from.dir, from.name)?
+        {
+            self.problem_here("it is copied, but does not match its checksums: it is damaged, or was written just before a crash; compare it with another replica");
         }
         self.finish(&Metadata::read(from.dir, from.name)?, to.dir, to.name);
         Ok(None)

@@ -9,7 +9,8 @@ use std::time::Duration;
 use mortar_common::FsError;
 
 use super::snapshots::{create, run};
-use super::{SPREAD, assert_fails, scenarios};
+use super::{SPREAD, WITHOUT_CHECKSUMS, assert_fails, scenarios};
+use crate::os::damage;
 use crate::os::disk::corrupt;
 use crate::os::scheduler::sleep;
 use crate::plan::PEERS;
@@ -25,14 +26,14 @@ scenarios! {
     a_zeroed_table_is_no_source_of_a_repair {}
     a_scrub_repairs_a_zeroed_table_of_holes {}
     a_repaired_header_exposes_no_zeroed_table {}
-    a_scrub_loses_nothing_to_a_truncated_backup {}
-    a_drain_keeps_the_replica_of_a_truncated_file { sets: 2, parts: &[SPREAD] }
+    a_scrub_loses_nothing_to_a_truncated_backup { parts: &[WITHOUT_CHECKSUMS] }
+    a_drain_keeps_the_replica_of_a_truncated_file { sets: 2, parts: &[SPREAD, WITHOUT_CHECKSUMS] }
     a_drain_does_not_copy_a_hole_that_only_the_primary_has { sets: 2, replicas: 3, parts: &[SPREAD] }
-    a_drain_lists_the_damage_that_it_finds { sets: 2, parts: &[SPREAD] }
+    a_drain_lists_the_damage_that_it_finds { sets: 2, parts: &[SPREAD, WITHOUT_CHECKSUMS] }
     a_kept_file_that_fails_its_checksum_is_listed {}
-    a_rotten_hole_entry_frees_no_kept_block {}
-    a_rotten_hole_entry_is_not_merged {}
-    a_restore_copies_no_truncated_file {}
+    a_rotten_hole_entry_frees_no_kept_block { parts: &[WITHOUT_CHECKSUMS] }
+    a_rotten_hole_entry_is_not_merged { parts: &[WITHOUT_CHECKSUMS] }
+    a_restore_copies_no_truncated_file { parts: &[WITHOUT_CHECKSUMS] }
     a_restore_copies_no_hole_that_only_the_primary_has { replicas: 3 }
 }
 
@@ -71,6 +72,7 @@ fn table_of(version: &Path) -> u64 {
 
 /// Gives a file each of `sizes` in turn, and keeps its mtime.
 fn resize(path: &Path, sizes: &[u64]) {
+    damage::expect();
     let file = fs::File::options().write(true).open(path).unwrap();
     let mtime = file.metadata().unwrap().modified().unwrap();
     sizes.iter().for_each(|it| file.set_len(*it).unwrap());
@@ -250,6 +252,7 @@ fn a_kept_file_that_fails_its_checksum_is_listed(world: &World, _: &mut Random) 
 
 /// Turns the first entry of a version's table from "unsaved" into "hole", or back.
 fn flip_hole_bit(version: &Path) {
+    damage::expect();
     let table = table_of(version);
     let flipped = fs::read(version).unwrap()[table as usize] ^ 1;
     let file = fs::File::options().write(true).open(version).unwrap();

@@ -35,7 +35,7 @@ scenarios! {
     damaged_history_is_eio_and_blocks_no_write { replicas: 1 }
     a_zeroed_version_is_not_an_interrupted_save { replicas: 1, seeds: 2 }
     a_full_disk_drops_no_snapshot {}
-    a_scrub_repairs_a_kept_file_and_hides_a_suspect_block {}
+    a_scrub_repairs_a_kept_file_and_hides_a_suspect_block { parts: &[super::WITHOUT_CHECKSUMS] }
     a_scrub_lists_the_snapshots_whose_history_differs {}
     damaged_history_does_not_hold_up_a_drain { sets: 2, replicas: 1, parts: &[SPREAD] }
     a_schedule_keeps_the_newest_across_a_failover {}
@@ -395,6 +395,7 @@ fn damaged_history_is_eio_and_blocks_no_write(world: &World, _: &mut Random) {
     corrupt(&version, 40);
     app.store("/top/rotten", b"newer").unwrap();
     app.remove("/top/bad").unwrap();
+    world.pool.mortar("snapshot delete s").unwrap();
 }
 
 fn a_zeroed_version_is_not_an_interrupted_save(world: &World, random: &mut Random) {
@@ -404,6 +405,7 @@ fn a_zeroed_version_is_not_an_interrupted_save(world: &World, random: &mut Rando
     app.store("/top/f", b"new").unwrap();
     app.store("/top/later", b"new").unwrap();
     // One version is emptied, and the next is zeroed.
+    crate::os::damage::expect();
     let versions = std::fs::read_dir(brick.path.join(".mortar-history/1")).unwrap();
     for (version, turn) in versions.zip(random.next() as usize % 2..) {
         std::fs::write(version.unwrap().path(), vec![0; turn % 2 * 4096]).unwrap();

@@ -88,9 +88,9 @@ impl Inner {
             (state.project, state.born) != (healed.project, healed.born)
         };
         self.update(&inode, |state| {
-            let (listed, gone, names) = (state.on_dirty_list, state.freed, state.names);
-            *state = healed;
-            (state.on_dirty_list, state.freed, state.names) = (listed, gone, names);
+            let old = std::mem::replace(state, healed);
+            (state.on_dirty_list, state.freed) = (old.on_dirty_list, old.freed);
+            (state.names, state.total_on_disk) = (old.names, old.total_on_disk);
             state.mark_dirty(Dirty::Times);
         });
         if is_retagged {

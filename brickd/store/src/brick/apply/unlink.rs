@@ -155,6 +155,15 @@ impl Inner {
                 self.forget_dir(gfid)?;
             }
             Occupant::Object(_) => return Err(Errno::STALE),
+            // A file system check has moved it out of the brick.
+            Occupant::Nothing
+                if self
+                    .locate_dir(gfid)
+                    .is_ok_and(|it| it.parent_gfid.is_none())
+                    && !self.is_orphan(gfid) =>
+            {
+                self.forget_dir(gfid)?
+            }
             Occupant::Nothing | Occupant::Stray => {}
         }
         self.touch(&parent_inode, Touch::Content, stamp.time, stamp.number);

@@ -62,6 +62,17 @@ impl Arrays {
         }
     }
 
+    /// Like [`Arrays::open`], on a disk that may be read-only.
+    pub(super) fn open_read_only(
+        private: BorrowedFd<'_>,
+        gfid: Gfid,
+    ) -> Result<Option<Array>, Errno> {
+        match rustix::fs::openat(private, &*path_of(gfid)?, OPEN, Mode::empty()) {
+            Err(Errno::NOENT) => Ok(None),
+            opened => opened.map(|it| Some(Array(Arc::new(it)))),
+        }
+    }
+
     pub(super) fn create(&self, private: BorrowedFd<'_>, gfid: Gfid) -> Result<Array, Errno> {
         match self.open_with(private, gfid, OFlags::CREATE) {
             Err(Errno::NOENT) => create_bucket(private, gfid)

@@ -3,6 +3,9 @@
 //! Each change of an entry updates the total. A heal does not: it sends the source's total with the other
 //! attributes, so that a name which its target has lost stays noticeable. Directories are therefore verified
 //! only while the replica is in sync. Entries without a gfid are not counted.
+//!
+//! The total is written back later, so the first change marks the stored one as *changing*. After a crash, only a
+//! marked directory is in doubt.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::{AsFd, OwnedFd};
@@ -43,6 +46,33 @@ pub enum Prospect {
     Unknown,
     /// None that is in sync is intact, so requests fail.
     Unrepairable,
+}
+
+/// What the disk has for the total of a cached directory.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::brick) enum StoredTotal {
+    /// It is not marked.
+    Valid,
+    /// It is marked, and the cached total is right.
+    Marked,
+    /// It is marked, and an entry is changing right now.
+    Changing,
+    /// A crash has left it marked, so the cached total may be wrong too.
+    Outdated,
+}
+
+impl StoredTotal {
+    pub fn must_stay_marked(self) -> bool {
+        matches!(self, StoredTotal::Changing | StoredTotal::Outdated)
+    }
+
+    pub fn after_write_back(self) -> Self {
+        if self.must_stay_marked() {
+            self
+        } else {
+            StoredTotal::Valid
+        }
+    }
 }
 
 /// Why a directory is verified.
@@ -145,9 +175,12 @@ impl Inner {
         let last = directories.into_iter().max_by_key(|it| it.gfid);
         let last = last.filter(|it| first.is_some_and(|first| first.gfid != it.gfid));
         let _changing = [first, last].map(|it| it.map(|it| it.changing.lock()));
-        call()?;
+        let directories = || [first, last].into_iter().flatten();
+        let changed = directories()
+            .try_for_each(|it| self.mark_as_changing(it))
+            .and_then(|()| call());
         let are_kept = self.digests.are_kept();
-        for change in changes {
+        for change in changes.into_iter().filter(|_| changed.is_ok()) {
             self.update(change.directory(), |state| {
                 state.names = state
                     .names
@@ -156,8 +189,32 @@ impl Inner {
                 state.mark_dirty(Dirty::Attributes);
             });
         }
+        for directory in directories() {
+            self.update(directory, |state| {
+                if state.total_on_disk == StoredTotal::Changing {
+                    state.total_on_disk = StoredTotal::Marked;
+                    state.mark_dirty(Dirty::Attributes);
+                }
+            });
+        }
         if !are_kept {
             self.note_uncovered();
+        }
+        changed
+    }
+
+    fn mark_as_changing(&self, directory: &CachedInode) -> Result<(), Errno> {
+        let mut state = directory.state();
+        match state.total_on_disk {
+            _ if state.names.is_none() => {}
+            StoredTotal::Valid if !is_planted("change-unmarked-directory") => {
+                let mut marked = *state;
+                (marked.total_on_disk, marked.dirty) = (StoredTotal::Changing, Dirty::Attributes);
+                self.store_attributes(directory, &marked, None)?;
+                state.total_on_disk = StoredTotal::Changing;
+            }
+            StoredTotal::Marked => state.total_on_disk = StoredTotal::Changing,
+            StoredTotal::Valid | StoredTotal::Changing | StoredTotal::Outdated => {}
         }
         Ok(())
     }
@@ -173,11 +230,7 @@ impl Inner {
 
     /// Gives `directory` the `total` of a heal's source.
     pub(in crate::brick) fn take_total(&self, directory: &CachedInode, total: Option<u64>) {
-        let total = self.total_to_keep(total);
-        self.update(directory, |state| {
-            state.names = total;
-            state.mark_dirty(Dirty::Attributes);
-        });
+        self.set_total(directory, self.total_to_keep(total));
         directory.schedule.reset();
         self.digests
             .directories
@@ -252,13 +305,14 @@ impl Inner {
         if found != expected && counted == Counted::All {
             found = self.scan_names((gfid, &fd), Counted::WithGfid, u64::MAX)?.0;
         }
-        if found != expected && !self.is_directory_in_doubt(gfid) {
+        let is_in_doubt = self.is_directory_in_doubt(&inode);
+        if found != expected && !is_in_doubt {
             self.record_damaged_directory(&inode, entries);
             return Ok(false);
         }
-        if found != expected {
-            self.set_total(&inode, found);
-            self.digests.counters.lock().totals.adopted_directories += 1;
+        if is_in_doubt {
+            self.set_total(&inode, Some(found));
+            self.digests.counters.lock().totals.adopted_directories += u64::from(found != expected);
         }
         schedule.postpone(self.now_ms(), entries);
         directories.damaged.lock().remove(&gfid);
@@ -277,8 +331,11 @@ impl Inner {
         }
     }
 
-    fn is_directory_in_doubt(&self, gfid: Gfid) -> bool {
-        self.is_in_doubt(gfid) && !self.digests.directories.are_healed.load(Ordering::Relaxed)
+    fn is_directory_in_doubt(&self, directory: &CachedInode) -> bool {
+        let is_marked = directory.state().total_on_disk == StoredTotal::Outdated;
+        is_marked
+            || self.may_lack_mark(directory.gfid)
+                && !self.digests.directories.are_healed.load(Ordering::Relaxed)
     }
 
     /// Verifies the directory `gfid` if its total may be outdated.
@@ -288,16 +345,19 @@ impl Inner {
             .directories
             .are_verified
             .load(Ordering::Relaxed)
-            && self.is_directory_in_doubt(gfid)
+            && self.is_directory_in_doubt(&*self.cached_inode(gfid)?)
         {
             self.verify_directory(gfid, Occasion::Decision)?;
         }
         Ok(())
     }
 
-    fn set_total(&self, directory: &CachedInode, total: u64) {
+    fn set_total(&self, directory: &CachedInode, total: Option<u64>) {
         self.update(directory, |state| {
-            state.names = Some(total);
+            state.names = total;
+            if state.total_on_disk == StoredTotal::Outdated {
+                state.total_on_disk = StoredTotal::Marked;
+            }
             state.mark_dirty(Dirty::Attributes);
         });
     }
@@ -364,7 +424,7 @@ impl Inner {
         let changing = inode.changing.lock();
         let (total, _) = self.scan_names((gfid, &fd), Counted::WithGfid, u64::MAX)?;
         if expected.is_none_or(|it| it == total) {
-            self.set_total(&inode, total);
+            self.set_total(&inode, Some(total));
             self.digests.directories.damaged.lock().remove(&gfid);
         }
         drop(changing);

@@ -39,6 +39,9 @@ pub(in crate::brick) struct Doubt {
     /// The size of a file with at most this data counter was durable at all of them.
     #[prost(uint64, tag = "3")]
     synced: u64,
+    /// Even a directory that is not marked as changing may have an outdated digest.
+    #[prost(bool, tag = "4")]
+    includes_all_directories: bool,
 }
 
 /// How a brick stopped.
@@ -87,6 +90,7 @@ pub(in crate::brick) fn raise_doubt(
             ..Doubt::default()
         });
         doubt.synced = doubt.synced.min(synced);
+        doubt.includes_all_directories |= is_copied;
         let all = || vec![Span::ALL.code()];
         doubt
             .spans
@@ -145,6 +149,15 @@ impl DoubtState {
 impl Inner {
     pub(in crate::brick) fn is_in_doubt(&self, gfid: Gfid) -> bool {
         self.digests.doubt.contains(handle_bucket(gfid))
+    }
+
+    /// Returns whether the digest of the directory `gfid` may be outdated without being marked.
+    pub(super) fn may_lack_mark(&self, gfid: Gfid) -> bool {
+        let doubt = self.digests.doubt.doubt.read();
+        let doubt = doubt.as_ref().filter(|it| it.contains(handle_bucket(gfid)));
+        doubt.is_some_and(|it| {
+            it.includes_all_directories || it.may_lack_writes && !self.ordered_journal
+        })
     }
 
     /// Returns the sums of a regular file that is loaded into the cache, and whether its size was adopted.
@@ -309,6 +322,7 @@ impl Inner {
         let earlier = state.doubt.read().clone();
         let doubt = Doubt {
             spans: vec![Span::ALL.code()],
+            includes_all_directories: true,
             ..earlier.unwrap_or(Doubt {
                 synced: self.number_at_open,
                 ..Doubt::default()

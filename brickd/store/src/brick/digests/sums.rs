@@ -14,6 +14,7 @@ const KIND_SMALL: u8 = 1;
 const KIND_LARGE: u8 = 2;
 const KIND_PREFIX: u8 = 3;
 const KIND_DIRECTORY: u8 = 4;
+const KIND_CHANGING_DIRECTORY: u8 = 5;
 const DAMAGED_BIT: u64 = 1 << 63;
 
 /// The CRC-32 of a block that is padded with zeros, xor that of a block of zeros. So a hole has the sum 0,
@@ -81,7 +82,7 @@ pub(in crate::brick) enum Digest {
     /// The array has the sums of the first `len` bytes, a multiple of the block size. The file is longer.
     Prefix { len: u64 },
     /// See [`super::directories`].
-    Directory { total: u64 },
+    Directory { total: u64, is_changing: bool },
 }
 
 impl Digest {
@@ -113,7 +114,14 @@ impl Digest {
             }
             Digest::Large { size } => (KIND_LARGE, size),
             Digest::Prefix { len } => (KIND_PREFIX, len),
-            Digest::Directory { total } => (KIND_DIRECTORY, total),
+            Digest::Directory {
+                total,
+                is_changing: false,
+            } => (KIND_DIRECTORY, total),
+            Digest::Directory {
+                total,
+                is_changing: true,
+            } => (KIND_CHANGING_DIRECTORY, total),
         }
     }
 
@@ -138,7 +146,10 @@ impl Digest {
             {
                 Some(Digest::Prefix { len: value })
             }
-            KIND_DIRECTORY => Some(Digest::Directory { total: value }),
+            KIND_DIRECTORY | KIND_CHANGING_DIRECTORY => Some(Digest::Directory {
+                total: value,
+                is_changing: kind == KIND_CHANGING_DIRECTORY,
+            }),
             _ => None,
         }
     }

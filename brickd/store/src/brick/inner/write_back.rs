@@ -78,6 +78,7 @@ impl Inner {
         drop(sums);
         if state.dirty > Dirty::Sums {
             self.store_attributes(inode, state, digest)?;
+            state.total_on_disk = state.total_on_disk.after_write_back();
         }
         state.dirty = if lacks_sums {
             Dirty::Sums
@@ -87,7 +88,7 @@ impl Inner {
         Ok(())
     }
 
-    fn store_attributes(
+    pub fn store_attributes(
         &self,
         inode: &CachedInode,
         state: &InodeState,

@@ -17,7 +17,7 @@ use crate::os::scheduler::{observe, sleep};
 use crate::pool::eventually;
 use crate::random::Random;
 use crate::workload::{content, difference};
-use crate::world::World;
+use crate::world::{TOP, World};
 
 const FILES: usize = 4;
 /// Those above 128 KiB have their checksums in an array.
@@ -62,7 +62,7 @@ fn any_replica(world: &World, path: &str, random: &mut Random) -> (crate::pool::
 
 impl SilentDamage {
     pub fn prepare(world: &World, episode: usize, mut random: Random) -> SilentDamage {
-        let ([app, ..], directory) = (world.apps(), format!("/top/damaged-{episode}"));
+        let ([app, ..], directory) = (world.apps(), format!("{TOP}/damaged-{episode}"));
         for path in [directory.clone(), format!("{directory}/{INNER}")] {
             app.mkdir(&path).unwrap();
         }
@@ -83,7 +83,7 @@ impl SilentDamage {
                 .mortar(&format!("snapshot create {name} v no-timestamp"))
                 .unwrap();
             let old = Vec::from_iter(subjects.iter().map(|it| Subject {
-                path: format!("/.snaps/{name}{}", it.path),
+                path: it.path.replacen(TOP, &format!("{TOP}/.snaps/{name}"), 1),
                 data: it.data.clone(),
             }));
             // One version and one kept file.
@@ -101,7 +101,7 @@ impl SilentDamage {
             usage: random.pick(&[Use::Nothing, Use::Reads, Use::ReadsAndWrites]),
             random: random.fork(),
         };
-        match random.percent(30) {
+        match random.percent(30) && world.plan.replicas > 1 {
             true => damage.damage_a_name(world, &mut random),
             false => damage.damage_data(world, &mut random),
         }
@@ -177,11 +177,9 @@ impl SilentDamage {
 
     /// Returns whether a brick that was in doubt may have met the damage while no other replica was current.
     fn may_be_adopted(&self, world: &World, excuses: &Excuses) -> bool {
-        let is_strict = self.usage == Use::Nothing
-            && excuses.strikes() == 1
-            && world.plan.replicas > 1
-            && self.incomplete.is_none();
-        excuses.has_restarted_all() && !is_strict
+        let is_strict =
+            self.usage == Use::Nothing && excuses.strikes() == 1 && world.plan.replicas > 1;
+        excuses.has_restarted_all() && !is_strict && self.incomplete.is_none()
     }
 
     fn compare(&self, world: &World, subject: &Subject, seen: &[u8], excuses: &Excuses) {
@@ -253,7 +251,7 @@ impl SilentDamage {
                 removed => removed,
             };
             removed
-                .and_then(|()| app.fsync_dir("/top"))
+                .and_then(|()| app.fsync_dir(TOP))
                 .inspect_err(|_| accept_all(world))
         });
         world.pool.wait_healed();
@@ -263,7 +261,7 @@ impl SilentDamage {
 
 impl Subject {
     fn is_in_snapshot(&self) -> bool {
-        self.path.starts_with("/.snaps")
+        self.path.contains("/.snaps/")
     }
 }
 

@@ -53,6 +53,7 @@ sites! {
     DeletedSnapshot: "the history of a deleted snapshot",
     UnseenBlocks: "the blocks of a removed file that no snapshot shows",
     NeedlessCopies: "the blocks that were saved for a refused change",
+    CorruptVersion: "a saved state that no replica in sync can read",
     RestoredEntry: "what a restore replaces",
     ReplicatedEntry: "what a round of geo-replication replaces",
     UnusedBrick: "`.mortar` of a partly initialized brick",

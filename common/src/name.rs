@@ -8,6 +8,8 @@ pub const NAME_BYTES_MAX: usize = 255;
 pub const VOLUME_NAME_BYTES_MAX: usize = 255;
 /// The metadata directory in a brick's root. Clients cannot access it.
 pub const PRIVATE_DIR: &str = ".mortar";
+/// A file in the root of a cleanly stopped brick.
+pub const STOP_SEAL: &str = ".mortar-stopped";
 /// The directory in a volume's root that holds the fenced replica's version of each file that both
 /// replicas modified during a split-brain.
 pub const SPLIT_DIR: &str = ".split-brain";

@@ -47,6 +47,11 @@ impl Snapshot {
     pub fn content(&self) -> u64 {
         self.round.map_or(0, |it| it.content)
     }
+
+    /// Returns whether this is a copy that differs from the other site's snapshot, because that is damaged.
+    pub fn is_incomplete_round(&self) -> bool {
+        self.round.is_some_and(|it| it.is_incomplete)
+    }
 }
 
 impl GeoSession {

@@ -2,7 +2,8 @@
 
 use crate::data::Folder;
 use crate::registry::{
-    FolderId, Schedule, Snapshot, SnapshotSettings, SnapshotState, Snapshots, Volume,
+    Damage, DamagedObject, FolderId, Schedule, Snapshot, SnapshotSettings, SnapshotState,
+    Snapshots, Volume,
 };
 
 /// Maximum number of snapshots of a whole volume, or of one directory.
@@ -61,6 +62,31 @@ impl Snapshot {
             schedule: String::new(),
             damaged_sets: Vec::new(),
             ..self.clone()
+        }
+    }
+}
+
+/// Maximum number of damaged objects that a message names.
+const NAMED_MAX: usize = 8;
+
+impl Damage {
+    /// Adds the objects of `other` that this list lacks.
+    pub fn include(&mut self, other: &Self) {
+        let is_known = |it: &&DamagedObject| self.objects.iter().any(|own| own.gfid == it.gfid);
+        let (known, new): (Vec<_>, Vec<_>) = other.objects.iter().partition(is_known);
+        self.count += other.count.saturating_sub(known.len() as u64);
+        self.objects.extend(new.into_iter().cloned());
+    }
+}
+
+/// Lists the first paths.
+impl std::fmt::Display for Damage {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let named = Vec::from_iter(self.objects.iter().take(NAMED_MAX).map(|it| &*it.path));
+        write!(out, "{}", named.join(", "))?;
+        match self.count.saturating_sub(named.len() as u64) {
+            0 => Ok(()),
+            more => write!(out, " and {more} more"),
         }
     }
 }

@@ -331,13 +331,20 @@ impl Command<'_> {
         };
         self.follow("The volume was not promoted", is_accepted)
             .await?;
-        self.follow("The promotion continues", async |it| {
-            Ok(it.role() == GeoPrimary)
-        })
-        .await?;
+        let (_, promoted) = self
+            .follow("The promotion continues", async |it| {
+                Ok(it.role() == GeoPrimary)
+            })
+            .await?;
+        let damage = promoted.report().damage.map(|it| {
+            format!(
+                ", but is incomplete. These are outdated, missing or damaged, so check them: {it}"
+            )
+        });
         Ok(Report::message(format!(
-            "Volume {} is now the primary",
-            self.name
+            "Volume {} is now the primary{}",
+            self.name,
+            damage.unwrap_or_default()
         )))
     }
 

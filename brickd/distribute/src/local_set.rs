@@ -224,7 +224,7 @@ impl Distributor {
 
     /// Marks all snapshots as damaged in this set.
     pub(crate) fn damage_snapshots(&self) -> Result<(), HistoryFailure> {
-        self.replica.damage_folders(u32::MAX)
+        self.replica.damage_folders()
     }
 
     /// Waits for `duration`.

@@ -87,6 +87,7 @@ impl Distributor {
     fn folders(&self) -> Result<FolderList, HistoryFailure> {
         Ok(FolderList {
             epoch: self.epoch(),
+            damaged: self.replica.damaged_live_files(),
             ..self.replica.catalog()?.list(self.index().0)
         })
     }
@@ -137,6 +138,10 @@ impl Distributor {
                 .map(Some)
         } else if let Some(OpKind::SnapshotOrder(order)) = &operation.op.op {
             self.obey(order, &mut objects)
+        } else if matches!(&operation.op.op, Some(OpKind::Fallocate(it)) if it.lose)
+            && !operation.request.for_set
+        {
+            Err(FsError::NotPermitted.into())
         } else {
             return None;
         };

@@ -241,10 +241,7 @@ impl History<'_> {
                     copied += len;
                     Entry::of(bytes)
                 }
-                Content::Data(..) | Content::Lost => {
-                    round.loses_in = Some(version.name.number);
-                    Entry::Lost
-                }
+                Content::Data(..) | Content::Lost => Entry::Lost,
             };
             changed.get_or_insert(at..at).end = at + 1;
         }

@@ -330,10 +330,10 @@ impl Catalog {
         });
     }
 
-    /// Records that the folders in `range` may have missed saves.
-    pub fn damage(&mut self, range: impl RangeBounds<u32>) {
+    /// Records that the folders may have missed saves.
+    pub fn damage(&mut self) {
         self.folders
-            .range_mut(range)
+            .iter_mut()
             .filter(|it| it.1.state() != FolderDead)
             .for_each(|it| it.1.set_state(FolderDamaged));
     }
@@ -353,14 +353,6 @@ impl Catalog {
             }
         }
         Ok(None)
-    }
-
-    /// Records that the snapshots up to `number` may need a block that no replica could read.
-    pub fn record_loss(&mut self, number: u32) {
-        self.folders
-            .range_mut(..=number)
-            .filter(|it| is_saving(it.1))
-            .for_each(|it| it.1.has_lost_blocks = true);
     }
 
     /// Returns whether a folder saves the objects of one of the two projects, but not those of the other.
@@ -426,7 +418,6 @@ impl Catalog {
                 Some(their) if is_saving(their) || their.state() == FolderPending => {
                     their.other_projects.iter().for_each(|it| extend(own, *it));
                     own.saves_all |= their.saves_all;
-                    own.has_lost_blocks |= their.has_lost_blocks;
                 }
                 // The list is outdated, or its set was restored from a backup.
                 None if *number > source.highest

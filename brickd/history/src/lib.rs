@@ -68,9 +68,13 @@ pub enum HistoryError {
     /// [`Reader::lost`], and call again.
     #[error("the bytes {2:?} of the saved state of {owner} in snapshot folder {number} fail their checksum", owner = .0.owner, number = .0.number)]
     Mismatch(HistoryName, Gfid, Vec<Range<u64>>),
-    /// Nobody can tell what this version has saved.
+    /// Nobody can tell what this version has saved. Before its object may change, the caller must
+    /// [give it up](History::give_up).
     #[error("the saved state of {} in snapshot folder {} is corrupt", .0.owner, .0.number)]
     Corrupt(HistoryName),
+    /// This version has been given up, so the snapshots that need it cannot show its object.
+    #[error("the saved state of {} in snapshot folder {} is lost", .0.owner, .0.number)]
+    GivenUp(HistoryName),
     /// The directory for a new file in this folder has reached its limit.
     #[error("snapshot folder {0} cannot take more files")]
     FolderFull(u32),
@@ -144,8 +148,6 @@ pub struct Round {
     pub steps: Vec<(Step, Bytes)>,
     /// The block at which another round must continue, if the work is not complete.
     pub next: Option<u64>,
-    /// The folder in which the round records a block as lost.
-    pub loses_in: Option<u32>,
     /// What must be compared with the other replicas before the steps are ordered.
     pub unchecked: Unchecked,
 }

@@ -47,6 +47,7 @@ impl OfflineHistory for Offline {
                 | HistoryError::Unreadable(..)
                 | HistoryError::Mismatch(..)
                 | HistoryError::Corrupt(_)
+                | HistoryError::GivenUp(_)
                 | HistoryError::FolderFull(_) => FsError::Io,
             })
     }

@@ -11,10 +11,18 @@ use mortar_proto::data::{Object, UnlinkStep};
 
 use crate::blocks::{Entry, WINDOW_BLOCKS, window_of};
 use crate::version::Version;
-use crate::{History, Result, Round};
+use crate::{History, HistoryError, Result, Round};
 
 /// The most that a merge copies before it frees the source. It may have only the reserve.
 const ROUND_BYTES: u64 = 1 << 20;
+
+/// What a file of a dead folder holds.
+enum Reclaimed {
+    Kept,
+    Version(Box<Version>),
+    GivenUp,
+    Uncommitted,
+}
 
 fn unlink(name: HistoryName, (directory, file): (Gfid, Object)) -> Step {
     Step::Unlink(UnlinkStep {
@@ -51,27 +59,45 @@ impl History<'_> {
             return Ok(round);
         }
         self.lock(owner, Mode::Change)?;
-        let (version, object) = match kind {
-            FileKind::Version => self
-                .version(owner, number)?
-                .map(|it| {
-                    let object = it.object();
-                    (it, object)
-                })
-                .unzip(),
-            FileKind::Kept => (None, Some(file)),
+        let content = match kind {
+            FileKind::Kept => Reclaimed::Kept,
+            FileKind::Version => match self.version(owner, number) {
+                Err(HistoryError::GivenUp(_)) => Reclaimed::GivenUp,
+                opened => {
+                    opened?.map_or(Reclaimed::Uncommitted, |it| Reclaimed::Version(it.into()))
+                }
+            },
         };
-        let Some(target) = object.and_then(|it| self.catalog.target(&it, ..number)) else {
+        let target = match &content {
+            Reclaimed::Kept => self.catalog.target(&file, ..number),
+            Reclaimed::Version(version) => self.catalog.target(&version.object(), ..number),
+            // Any older snapshot may contain its object.
+            Reclaimed::GivenUp => self.catalog.newest(..number),
+            Reclaimed::Uncommitted => None,
+        };
+        let Some(target) = target else {
             round.push(unlink(name, found));
             return Ok(round);
         };
-        if let Some(version) = version
-            && let Some(older) = self
-                .versions(owner, target..number)
-                .next_back()
-                .transpose()?
-        {
-            round = self.merge(&version, older, cursor)?;
+        let older = match kind {
+            FileKind::Kept => None,
+            FileKind::Version => match self.versions(owner, target..number).next_back() {
+                // No reader gets past that one.
+                Some(Err(HistoryError::GivenUp(_))) => {
+                    round.push(unlink(name, found));
+                    return Ok(round);
+                }
+                older => older.transpose()?,
+            },
+        };
+        if let Some(older) = older {
+            round = match &content {
+                Reclaimed::Version(version) => self.merge(version, older, cursor)?,
+                Reclaimed::GivenUp if older.is_complete => round,
+                Reclaimed::GivenUp | Reclaimed::Kept | Reclaimed::Uncommitted => {
+                    self.give_up(older.name)?
+                }
+            };
             let reserve = match mortar_sys::is_planted("no-reserve-for-merges") {
                 true => ReserveUse::Removal,
                 false => ReserveUse::Move,

@@ -185,9 +185,11 @@ impl History<'_> {
             return Ok(true);
         };
         self.lock(gfid, Mode::Use)?;
-        self.versions(gfid, target..)
-            .next_back()
-            .map_or(Ok(false), |it| self.has(&it?, part))
+        match self.versions(gfid, target..).next_back() {
+            None => Ok(false),
+            Some(Err(HistoryError::GivenUp(_))) => Ok(true),
+            Some(newest) => self.has(&newest?, part),
+        }
     }
 
     fn has(&self, version: &Version, part: &Part) -> Result<bool> {
@@ -228,7 +230,10 @@ impl History<'_> {
         let Some((object, target)) = self.covered(gfid)? else {
             return Ok(Round::default());
         };
-        let newest = self.versions(gfid, target..).next_back().transpose()?;
+        let newest = match self.versions(gfid, target..).next_back() {
+            Some(Err(HistoryError::GivenUp(_))) => return Ok(Round::default()),
+            newest => newest.transpose()?,
+        };
         let is_new = newest.is_none();
         self.cache.mark_saved(gfid);
         let mut writer =

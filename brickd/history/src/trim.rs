@@ -54,7 +54,7 @@ impl History<'_> {
     pub fn trim(&self, name: HistoryName, brick: &dyn HealSource, cursor: u64) -> Result<Round> {
         match self.plan_trim(name, brick, cursor) {
             // Another replica may have an intact version, so the file stays as it is.
-            Err(HistoryError::Corrupt(_)) => Ok(Round::default()),
+            Err(HistoryError::Corrupt(_) | HistoryError::GivenUp(_)) => Ok(Round::default()),
             // It has migrated, or its folder has been emptied.
             Err(HistoryError::Plan(_)) if self.file(name)?.is_none() => Ok(Round::default()),
             planned => planned,

@@ -2,7 +2,7 @@
 //!
 //! | part | content |
 //! |---|---|
-//! | commit mark, 16 bytes | the end of the records, and its xxh3. The top bit says that they include a whole listing. Zeros: the save was interrupted. |
+//! | commit mark, 16 bytes | the end of the records, and its xxh3. The top bit says that they include a whole listing. Zeros: the save was interrupted. An end of 0: the version was given up. |
 //! | first record | a `HealObjectStep`: attributes, xattrs and symlink target |
 //! | of a directory: more records | `ReadDirPage`s. An entry without a gfid was absent. The first entry of a name counts. |
 //! | of a file: the table, aligned to 8 bytes | 8 bytes per block: see [`crate::blocks`] |
@@ -19,6 +19,7 @@ use brickd_namespace::keys::{Key, Keys, Mode};
 use brickd_store::brick::store::bucket_start_us;
 use bytes::Bytes;
 use mortar_common::Gfid;
+use mortar_common::destruction::Site;
 use mortar_common::history::{FileKind, HistoryName};
 use mortar_common::ids::GfidGenerator;
 use mortar_proto::data::change::Step;
@@ -36,6 +37,7 @@ const FRAME_BYTES: u64 = 12;
 /// One read of this size gets the commit mark and most headers. It stays within the mark's disk block.
 const HEAD_BYTES: u64 = 512;
 const COMPLETE: u64 = 1 << 63;
+const GIVEN_UP: u64 = 0;
 const UNSEALED_MODE: u32 = 0o600;
 const SEAL_BIT: u32 = 0o100;
 
@@ -114,6 +116,9 @@ impl Reader<'_> {
             .map(|it| u64::from_le_bytes(*it))
             .filter(|it| mark_of(*it) == mark)
             .ok_or_else(corrupt)?;
+        if word == GIVEN_UP {
+            return Err(HistoryError::GivenUp(name));
+        }
         let mut records = MARK_BYTES..word & !COMPLETE;
         let header = self.next_record((name, gfid, &head), &mut records)?;
         Ok(Some(Version {
@@ -202,6 +207,36 @@ impl History<'_> {
             round: Round::default(),
             marks: Vec::new(),
         })
+    }
+
+    /// Plans to durably replace the version `name` with a mark that makes its readers fail. Its object then needs no
+    /// more saves. Without the mark, a repair could revive a version that has missed some.
+    pub fn give_up(&self, name: HistoryName) -> Result<Round> {
+        self.lock(name.owner, Mode::Change)?;
+        let mut round = Round::default();
+        let Some(gfid) = self.file(name)?.and_then(|it| it.gfid) else {
+            return Ok(round);
+        };
+        Site::CorruptVersion.record(name.owner);
+        // A sealed file is corrupt without its mark.
+        for (mode, size) in [(Some(UNSEALED_MODE | SEAL_BIT), None), (None, Some(0))] {
+            round.push(Step::Setattr(SetAttrStep {
+                gfid: Some(gfid),
+                mode,
+                size,
+                ..SetAttrStep::default()
+            }));
+        }
+        let write = WriteStep {
+            gfid: Some(gfid),
+            len: MARK_BYTES as u32,
+            sync: true,
+            ..WriteStep::default()
+        };
+        round
+            .steps
+            .push((Step::Write(write), mark_of(GIVEN_UP).into()));
+        Ok(round)
     }
 
     /// Begins a version of `owner` in the folder `number`, which has no committed one. `object` is the owner

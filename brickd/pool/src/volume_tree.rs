@@ -3,6 +3,7 @@
 
 pub mod changes;
 pub mod claims;
+pub mod damage;
 mod editing;
 pub mod mirror;
 mod patches;

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use mortar_common::BrickId;
 use mortar_common::events::{self, Kind};
-use mortar_proto::data::EpochRef;
+use mortar_proto::data::{CleanStop, EpochRef};
 use mortar_proto::registry::Epoch;
 
 use super::Replica;
@@ -41,13 +42,20 @@ impl Replica {
                 .in_sync
                 .iter()
                 .any(|it| (it.brick, it.incarnation) == me);
-            if (state.copied || state.emptied) && epoch.primary == me.0 && !was_in_sync {
+            // Any start after the stop would have led to a later epoch.
+            let is_of_last_stop = state.is_copy_of_stop
+                && (state.entered.is_none() || mortar_sys::is_planted("trust-copy-of-older-stop"));
+            if (state.copied && !is_of_last_stop || state.emptied)
+                && epoch.primary == me.0
+                && !was_in_sync
+            {
                 self.distrust_history()?;
             }
             self.lock_grace.on_epoch(&previous, &epoch, me);
             state.history = history.clone();
             // An epoch may still be stored during a stop.
             state.stopped_without_locks = self.is_stopped_without_locks();
+            state.clean_stop = None;
             state.lost_epochs = self.lock_core().lost_epochs().to_vec();
             state.alone = standalone.then_some(reference);
             state.set_epoch(epoch.clone(), self.setting().me, self.setting().incarnation);
@@ -130,12 +138,27 @@ impl Replica {
         state.synced = state.synced.max(up_to);
         state.copied &= !is_in_sync;
         state.stopped_without_locks = self.is_stopped_without_locks();
+        state.clean_stop = *self.clean_stop.lock();
         state.healed_in = self.lock_core().healed_in();
         state.recorded = self.heal_tracker.recorded_syncs();
         state.last_number = state.last_number.max(self.lock_core().last_number());
         self.store.store_state(&state)?;
         self.recorded_sync.store(state.synced, Ordering::Relaxed);
         Ok(())
+    }
+
+    /// Returns the record of a stop at this moment, if this replica is in sync and has no change outstanding. A
+    /// change that is applied later makes it invalid.
+    pub(super) fn stop_record(&self) -> Option<CleanStop> {
+        let applied = self.store.stored_state().applied;
+        let has_applied_all = self.follower.wait_until_applied(Duration::ZERO)
+            && self.follower.first_failed().is_none()
+            && self.refusals.is_empty();
+        let core = self.lock_core();
+        (has_applied_all && core.is_settled()).then(|| CleanStop {
+            epoch: Some(core.epoch_ref()),
+            applied,
+        })
     }
 
     /// Returns the change number up to which this replica's changes are durable, as recorded in

@@ -13,6 +13,7 @@
 //! missing. A standalone log next to the heal log holds them ([`standalone`]). Only a partner that has
 //! restarted in the meantime can really have lost the possibly missing changes.
 
+mod clean_stops;
 mod cleanup;
 mod divergence;
 mod omissions;
@@ -32,7 +33,7 @@ use brickd_repair::heal::{
 use brickd_store::brick::{BrickError, HealSource, Store, StoredState};
 use brickd_store::steps::{is_durable, is_heal};
 use mortar_common::{BrickId, Incarnation};
-use mortar_proto::data::{Change, CopySynced, EpochRef};
+use mortar_proto::data::{Change, CleanStop, CopySynced, EpochRef};
 use mortar_proto::registry::{Copy, Epoch};
 use mortar_sys::{HashMap, HashSet, Mutex, MutexGuard, now_ms};
 use tracing::{info, warn};
@@ -51,6 +52,8 @@ pub struct HealTracker {
     page_cache_id: PageCacheId,
     /// The epoch in which this replica was in sync when it last stopped.
     stopped_in: Option<EpochRef>,
+    /// That stop, if it was clean.
+    clean_stop: Option<CleanStop>,
     dirty_spans: DirtySpans,
     /// Returns a brick's display name for log messages.
     name_of: NameOf,
@@ -70,6 +73,8 @@ struct Inner {
     in_sync_from: Option<u64>,
     /// Whether the on-disk logs of bricks that left the replica set have been removed.
     stale_logs_removed: bool,
+    /// [`HealTracker::clean_stop`], until this replica is healed or in sync.
+    untouched_since: Option<CleanStop>,
 }
 
 /// The tracking state for one partner replica.
@@ -87,6 +92,8 @@ struct Partner {
     heal_log: Option<Arc<HealLog>>,
     /// The partner was in sync when this replica stopped, and its heal log has every change since.
     has_log_since_common_stop: bool,
+    /// The generation of the comparison that looks for the differences at that stop.
+    comparison_for_restart: Option<u64>,
     /// The changes made here since the partner's eviction, which it cannot have. Used only with two
     /// voters.
     standalone_log: Option<Arc<HealLog>>,
@@ -139,12 +146,18 @@ impl HealTracker {
     pub fn with_page_cache(store: Arc<dyn HealSource>, me: BrickId, writer: PageCacheId) -> Self {
         let stored = store.stored_state();
         let was_in_sync = stored.entered.is_none() && !stored.copied && !stored.emptied;
+        let is_valid = |it: &CleanStop| {
+            was_in_sync && it.applied == stored.applied && it.epoch == Some(stored.last_entered())
+        };
+        let clean_stop = stored.clean_stop.filter(is_valid);
         HealTracker {
             me,
+            clean_stop,
             stopped_in: was_in_sync.then(|| stored.last_entered()),
             dirty_spans: DirtySpans::new(Arc::clone(&store) as Arc<dyn Store>),
             inner: Mutex::new(Inner {
                 partners: partners_from_stored_state(&stored),
+                untouched_since: clean_stop,
                 ..Inner::default()
             }),
             store,
@@ -257,6 +270,7 @@ impl HealTracker {
             .iter()
             .any(|brick_id| (brick_id.brick, brick_id.incarnation) == me)
         {
+            self.take_clean_stop();
             self.lock().in_sync_from.get_or_insert(last);
             for brick_id in epoch.in_sync.iter().filter(listed) {
                 self.on_partner_in_sync(BrickId(brick_id.brick));
@@ -281,6 +295,7 @@ impl HealTracker {
             partner.divergence = None;
             partner.heal_log = None;
             partner.has_log_since_common_stop = false;
+            partner.comparison_for_restart = None;
         }
         let written = self.store.record_files()?;
         for name in bricks.iter().map(|brick| HealLog::file_name(*brick)) {
@@ -313,6 +328,7 @@ impl HealTracker {
         partner.healing_after = None;
         partner.divergence = None;
         partner.has_log_since_common_stop = false;
+        partner.comparison_for_restart = None;
         partner.retried = RetriedRequests::default();
         let log = [partner.heal_log.take(), partner.standalone_log.take()];
         self.delete_logs(brick_id, log);
@@ -355,6 +371,9 @@ impl HealTracker {
                     log.require_comparison(CompareScope::DirtySpans)?;
                 }
                 partner.has_log_since_common_stop = self.stopped_in == Some(epoch);
+                partner.comparison_for_restart = log
+                    .with_records(DirtyRecords::comparison_generation)
+                    .filter(|_| partner.has_log_since_common_stop);
                 partner.heal_log = Some(Arc::clone(&log));
                 log
             }

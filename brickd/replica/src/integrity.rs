@@ -5,14 +5,15 @@ mod directories;
 mod donors;
 
 use std::collections::HashMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use brickd_options::Bitrot;
 use brickd_store::brick::{BrickDigests, BrickError, Checksumming};
-use mortar_common::BrickId;
-use mortar_proto::control::ChecksumState;
+use mortar_common::{BrickId, Gfid};
+use mortar_proto::control::{ChecksumState, Coverage};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, CoverStage, Op};
 use mortar_proto::wire::LEVEL_DIGESTS;
@@ -77,6 +78,18 @@ impl Replica {
                 .map(BrickDigests::state)
                 .unwrap_or_default()
         }
+    }
+
+    /// Returns whether the brick verifies `range` of the file `gfid` by itself.
+    pub fn covers(&self, gfid: Gfid, range: &Range<u64>) -> bool {
+        let digests = self.store.digests();
+        digests.is_some_and(|it| it.covers(gfid, range))
+    }
+
+    /// Returns whether the brick verifies all of its files.
+    pub fn is_fully_covered(&self) -> bool {
+        let digests = self.store.digests();
+        digests.is_some_and(|it| it.state().coverage() == Coverage::Complete)
     }
 
     /// Answers `op` if it comes from a replica that has found damage.

@@ -146,6 +146,8 @@ pub struct Replica {
     started: std::time::Instant,
     /// The highest change number that `.mortar/volume` records as durable on this replica.
     recorded_sync: AtomicU64,
+    /// Set by the halt, if it is clean.
+    clean_stop: Mutex<Option<mortar_proto::data::CleanStop>>,
     space: SpaceTracker,
     /// The volume's limits, which a replacement brick may lower. Never locked together with another
     /// lock.
@@ -212,6 +214,7 @@ impl Replica {
             started: mortar_sys::now(),
             stored_epoch: Mutex::new(stored.epoch.as_ref().map_or(0, |epoch| epoch.number)),
             recorded_sync: AtomicU64::new(stored.synced),
+            clean_stop: Mutex::default(),
             space: SpaceTracker::default(),
             limits: Mutex::new(limits),
             quota_enforcer: Default::default(),
@@ -406,6 +409,7 @@ impl Replica {
         self.connections
             .shut(DRAIN_TIMEOUT, || self.callbacks.wake_all());
         self.stop.stop();
+        *self.clean_stop.lock() = self.stop_record();
         self.event(|core, now| core.stop(now));
         self.streams.close_all();
         self.follower.disconnect();

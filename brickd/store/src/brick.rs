@@ -47,6 +47,7 @@ mod records;
 mod recover;
 mod reserve;
 mod span;
+mod stop_seal;
 pub mod store;
 mod sweep;
 mod volume_file;
@@ -64,6 +65,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mortar_common::link_dir::LinkDir;
+use mortar_common::name::STOP_SEAL;
 use mortar_common::{BrickId, Gfid, ProjectId, VolumeId};
 use mortar_proto::data::{
     Change, DiskSpace, Object, ReadDir, ReadDirPage, StatFs, Usage, UsageTable,
@@ -316,8 +318,12 @@ impl Drop for Brick {
         self.inner.state.lock().record_usage(usage);
         let close = || self.inner.state.lock().close(private, last_applied);
         let closed = self.inner.retry_with_ballast(BallastUse::Metadata, close);
-        if let Err(error) = closed {
-            self.inner.fail("closing .mortar/volume", error);
+        match closed.map(|id| id.map(|it| stop_seal::create(&self.inner.root, it))) {
+            Ok(None | Some(Ok(()))) => {}
+            Ok(Some(Err(error))) => {
+                tracing::warn!(brick = %self.inner.path.display(), %error, "cannot create {STOP_SEAL}: a copy of this brick would lose its snapshots")
+            }
+            Err(error) => _ = self.inner.fail("closing .mortar/volume", error),
         }
     }
 }
@@ -333,7 +339,15 @@ fn build_inner(opened: prepare::OpenedBrick, reserve: Reserve) -> Result<Inner, 
     let mut file = opened.file;
     let spans = DirtySpanFile::default().read(opened.private.as_fd())?;
     let spans = spans.map(|it| it.into_iter().map(|(_, code)| code).collect());
-    let doubt = digests::raise_doubt(&mut file, &opened.path, spans, opened.handles_lost);
+    let is_sealed = stop_seal::remove(&opened.root, std::mem::take(&mut file.stop_id))?
+        || mortar_sys::is_planted("trust-unsealed-copy");
+    if is_sealed {
+        file.sealed_handle.clone_from(&private_handle);
+    }
+    file.clean_stop
+        .take_if(|_| file.running || opened.handles_lost);
+    let is_torn_copy = opened.handles_lost && !is_sealed;
+    let doubt = digests::raise_doubt(&mut file, &opened.path, spans, is_torn_copy);
     file.recover(disk_clock_ms());
     let [handle, heal, txn, orphan, stray] = opened.subdirs;
     Ok(Inner {

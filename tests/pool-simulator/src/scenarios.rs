@@ -8,6 +8,7 @@ mod caches;
 mod change_logs;
 mod client_restarts;
 mod crashes;
+mod damaged_snapshots;
 mod disasters;
 mod failovers;
 mod former_holders;
@@ -163,6 +164,7 @@ pub fn all() -> impl Iterator<Item = &'static Scenario> {
         restored_sets::ALL,
         restores::ALL,
         rotten_history::ALL,
+        damaged_snapshots::ALL,
         round_trips::ALL,
         sessions::ALL,
         silent_sessions::ALL,

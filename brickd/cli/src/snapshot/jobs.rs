@@ -47,6 +47,7 @@ fn state_of(job: &Mirror) -> &'static str {
         MirrorState::MirrorEnding => "ending",
         MirrorState::MirrorDone if !job.refusal.is_empty() => "failed",
         MirrorState::MirrorDone if job.is_aborted => "aborted",
+        MirrorState::MirrorDone if job.damage.is_some() => "incomplete",
         MirrorState::MirrorDone => "completed",
     }
 }
@@ -81,11 +82,16 @@ fn note_of(volume: &Volume, job: &Mirror) -> String {
         vec![job.refusal.clone(), stall_of(volume, job)],
         job.safety_name(),
     );
+    if let Some(damage) = &job.damage {
+        notes.push(format!(
+            "the snapshot cannot read {damage}, so those stay as they were, or else are missing or return EIO in part: take them from another snapshot or a backup"
+        ));
+    }
     if volume.ready_snapshots().any(|it| it.name == kept) {
         notes.push(format!("the snapshot {kept} has the previous state"));
     }
     match (job.kind(), state_of(job)) {
-        (MirrorKind::MirrorBeside, "completed") => notes.push(format!(
+        (MirrorKind::MirrorBeside, "completed" | "incomplete") => notes.push(format!(
             "what was there, if anything, is now in {}.{kept}",
             job.path
         )),
@@ -111,6 +117,7 @@ fn json_of(volume: &Volume, job: &Mirror) -> Value {
     json!({
         "volume": volume.name, "job": job.number, "snapshot": job.source_name, "directory": job.path,
         "state": state_of(job), "progress": job.progress, "total": job.total, "message": note_of(volume, job),
+        "damage": job.damage.as_ref().map(brickd_pool::admin::geo::status::json_of_damage),
     })
 }
 
@@ -212,6 +219,11 @@ fn conclude((volume, job): &(Volume, Mirror), success: &str) -> Result<Report, F
     let note = note_of(volume, job);
     let mut text = match state_of(job) {
         "failed" => return Err(Failure(note)),
+        "incomplete" => {
+            return Err(Failure(format!(
+                "the job has ended, but is incomplete: {note}"
+            )));
+        }
         "aborted" => return Err(Failure("the job was aborted".to_owned())),
         "completed" => format!("{success}\n"),
         _ => format!("{CONTINUES}\n"),

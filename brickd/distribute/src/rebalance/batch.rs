@@ -67,8 +67,8 @@ impl Distributor {
         let (replica, store) = (&self.replica, self.replica.store());
         let check_sound = || match (replica.is_in_conflict(file)?, replica.is_damaged(file)) {
             (false, false) => Ok(()),
-            // A file of the history migrates with its lost ranges. The folders tell the target set of the damage.
-            (false, true) if file.is_pointer() => Ok(replica.report_damaged_history()?),
+            // A file of the history migrates with its lost ranges.
+            (false, true) if file.is_pointer() => Ok(()),
             (true, _) | (false, true) => Err(SkipReason::Damaged),
         };
         check_sound()?;

@@ -36,13 +36,14 @@ impl Verifiers {
 }
 
 impl Distributor {
-    /// Verifies the data, the hole or the size that `read` returns, or fails with EIO. A scrub saves no version,
-    /// so a copy would keep a rotten block for good. Saved blocks have checksums of their own.
+    /// Verifies the data, the hole or the size that `read` returns from a file without checksums, or fails with EIO.
+    /// A scrub saves no version, so a copy would keep a rotten block for good.
     pub(super) fn verify_for_copy(&self, read: &SnapshotRead) -> Result<(), HistoryFailure> {
         if !matches!(
             read.what,
             Some(What::Data(_) | What::Seek(_) | What::Header(_))
-        ) {
+        ) || self.replica.is_fully_covered()
+        {
             return Ok(());
         }
         let replica = &self.replica;
@@ -52,6 +53,9 @@ impl Distributor {
         else {
             return Ok(());
         };
+        if replica.covers(file, &(0..u64::MAX)) {
+            return Ok(());
+        }
         let mut verifier = self.verifiers.0.lock().pop().unwrap_or_default();
         verifier.forget_verified();
         let is_repaired = |()| !replica.is_damaged(file);

@@ -25,6 +25,9 @@ pub(super) fn fallocate(op: &Fallocate, context: &Context<'_>) -> Result<Planned
     if end > context.file_bytes_max() {
         return Err(FsError::FileTooLarge.into());
     }
+    if op.lose && (op.mode != KEEP_SIZE || end > object.size) {
+        return Err(FsError::Invalid.into());
+    }
     // A quota charges sizes, so it would miss blocks past the end of the file.
     if !punches && op.mode & KEEP_SIZE != 0 && end > object.size && context.has_byte_limit(&object)
     {
@@ -36,7 +39,7 @@ pub(super) fn fallocate(op: &Fallocate, context: &Context<'_>) -> Result<Planned
         .saturating_mul(512)
         .saturating_sub(object.size);
     let bytes = match bytes_allocated(&object, op.offset, op.len) {
-        _ if punches => 0,
+        _ if punches || op.lose => 0,
         0 if op.mode & ZERO_RANGE != 0 => context.bytes_for_write(&object, op.offset, op.len)?,
         bytes if op.len > Space::UNRESERVED_BYTES_MAX => bytes.saturating_sub(past_end),
         bytes => bytes,
@@ -54,7 +57,7 @@ pub(super) fn fallocate(op: &Fallocate, context: &Context<'_>) -> Result<Planned
         len: op.len,
         new_mode,
         drop_capability,
-        lose: false,
+        lose: op.lose,
         reserve: false,
     };
     let planned = Planned::disk(Step::Fallocate(step), vec![gfid]).using_bytes(bytes);

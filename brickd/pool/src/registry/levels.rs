@@ -115,6 +115,12 @@ fn level_of_snapshots(command: &ChangeSnapshots) -> u32 {
     use change_snapshots::What;
     match &command.what {
         Some(What::Session(_)) => wire::LEVEL_GEO,
+        Some(What::Begin(new)) if new.round.is_some_and(|it| it.is_incomplete) => {
+            wire::LEVEL_DIGESTS
+        }
+        Some(What::Mirror(swap)) if swap.new.as_ref().is_some_and(|it| it.damage.is_some()) => {
+            wire::LEVEL_DIGESTS
+        }
         Some(What::Begin(new)) if new.divides_folders => wire::LEVEL_DIVIDED_FOLDERS,
         Some(What::Mirror(swap)) if swap.new.as_ref().is_some_and(|it| it.takes_over) => {
             wire::LEVEL_DIVIDED_FOLDERS

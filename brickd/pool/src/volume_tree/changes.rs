@@ -10,6 +10,7 @@ use mortar_proto::data::{FolderList, FolderState, ReadDir, SnapshotOrder};
 use mortar_proto::registry::Snapshot;
 use prost::Message;
 
+use super::damage::OnDamage;
 use super::snapshot::SnapshotTree;
 use super::{Node, Tree};
 
@@ -96,11 +97,14 @@ impl Tree {
     pub fn is_unchanged_since(&self, base: &Snapshot) -> Result<bool, FsError> {
         // Every snapshot saves the root.
         let (mut root, saved) = (Node::new(Gfid::ROOT), SnapshotTree::new(self.clone(), base));
+        let mut is_root_unchanged = || {
+            Ok(saved.changed_names(root)?.is_some_and(|it| it.is_empty())
+                && saved.header(&mut root)?.object.map(|it| it.attr_counter)
+                    == Some(self.attributes(root)?.attr_counter))
+        };
         Ok(self
             .changed_between(base, None, 1)?
             .is_some_and(|all| all.keys().all(|it| *it == Gfid::ROOT))
-            && saved.changed_names(root)?.is_some_and(|it| it.is_empty())
-            && saved.header(&mut root)?.object.map(|it| it.attr_counter)
-                == Some(self.attributes(root)?.attr_counter))
+            && OnDamage::Continue.catch(is_root_unchanged())? == Some(true))
     }
 }

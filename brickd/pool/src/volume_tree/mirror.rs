@@ -15,6 +15,7 @@ mod entries;
 mod estimate;
 mod placement;
 mod route;
+mod sparing;
 mod stall;
 mod takeover;
 
@@ -26,9 +27,11 @@ use mortar_common::name::{QUARANTINE_DIR, SPLIT_DIR};
 use mortar_common::placement::{SetIndex, name_slot};
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Create, DirEntry, HealObjectStep, Object};
-use mortar_proto::registry::{Mirror, MirrorKind, MirrorProgress, Volume, VolumeStatus};
+use mortar_proto::registry::{Damage, Mirror, MirrorKind, MirrorProgress, Volume, VolumeStatus};
 use mortar_sys::Mutex;
 
+use self::content::Gaps;
+use super::damage::{Findings, OnDamage, Unreadable};
 use super::editing::is_user_xattr;
 use super::search::join;
 use super::snapshot::SnapshotTree;
@@ -57,6 +60,8 @@ pub struct Walk {
     pub subject: String,
     /// The live directories in which a takeover is working, from the top down.
     route: Vec<route::Link>,
+    on_damage: OnDamage,
+    findings: Findings,
 }
 
 /// A directory of the snapshot, and the one that is made equal to it.
@@ -74,7 +79,7 @@ fn node_of(gfid: &str) -> Result<Node, FsError> {
 }
 
 impl Walk {
-    pub fn new(source: SnapshotTree, target: Tree, job: Mirror) -> Self {
+    pub fn new(source: SnapshotTree, target: Tree, job: Mirror, on_damage: OnDamage) -> Self {
         let target = target.behind(&job.fence());
         Walk {
             source,
@@ -87,11 +92,13 @@ impl Walk {
             claimed: BTreeSet::new(),
             granted: BTreeMap::new(),
             route: Vec::new(),
+            on_damage,
+            findings: Findings::default(),
         }
     }
 
-    /// Makes the target equal to the source.
-    pub fn copy(&mut self) -> Result<(), FsError> {
+    /// Makes the target equal to the source, but for the damaged objects that it returns.
+    pub fn copy(&mut self) -> Result<Option<Damage>, FsError> {
         let top = Pair {
             from: node_of(&self.job.from)?,
             to: node_of(&self.job.to)?,
@@ -102,7 +109,7 @@ impl Walk {
             },
             path: self.job.path.clone(),
         };
-        self.copy_tree(&top)
+        self.copy_tree(&top).map(|()| self.findings.report())
     }
 
     fn copy_tree(&mut self, top: &Pair) -> Result<(), FsError> {
@@ -117,13 +124,14 @@ impl Walk {
     }
 
     /// Reverts the changes of an aborted job. In place, the source must be the safety snapshot.
-    pub fn undo(&mut self) -> Result<(), FsError> {
+    pub fn undo(&mut self) -> Result<Option<Damage>, FsError> {
         let top = node_of(&self.job.to)?;
         if !self.is_in_place() {
             return self
                 .target
                 .existing(top)?
-                .map_or(Ok(()), |_| self.remove_below(top, |_| true, |_| true));
+                .map_or(Ok(()), |_| self.remove_below(top, |_| true, |_| true))
+                .map(|()| None);
         }
         match self.copy() {
             // No snapshot has the files that the job has created, so they free their space.
@@ -230,10 +238,12 @@ impl Walk {
             if is_same && self.source.changes(&mut from, u64::MAX) == Ok(None) {
                 continue;
             }
-            match self
-                .header(&mut from)?
-                .filter(|_| found.is_none_or(|it| self.owns(&it)))
-            {
+            let Some(header) = self.readable_header(&mut from)? else {
+                self.findings
+                    .add(from.gfid, &self.subject, Unreadable::Metadata);
+                continue;
+            };
+            match header.filter(|_| found.is_none_or(|it| self.owns(&it))) {
                 Some(header) => {
                     let live = match pair.live {
                         Some(parent) if entry.is_dir() => {
@@ -241,7 +251,8 @@ impl Walk {
                         }
                         Some(_) | None => None,
                     };
-                    let placed = self.add_entry((from, &header), (to, &entry.name), found, live)?;
+                    let placed =
+                        self.add_entry((from, &header), (&pair, &entry.name), found, live)?;
                     below.extend(entry.is_dir().then(|| Pair {
                         from,
                         to: placed,
@@ -255,15 +266,16 @@ impl Walk {
         Ok(below)
     }
 
-    /// Gives the entry `name` of `parent` the object `from`. `found` has that name now.
+    /// Gives the entry `name` of `pair` the object `from`. `found` has that name now.
     /// A new directory is stored with `live`, so that its entries can move there within one replica set.
     fn add_entry(
         &mut self,
         (from, header): (Node, &HealObjectStep),
-        (parent, name): (Node, &Bytes),
+        (pair, name): (&Pair, &Bytes),
         found: Option<Object>,
         live: Option<Node>,
     ) -> Result<Node, FsError> {
+        let parent = pair.to;
         let (wanted, copy) = (
             header.object.ok_or(FsError::Io)?,
             self.copies.get(&from.gfid).copied(),
@@ -309,11 +321,11 @@ impl Walk {
         };
         let node = Node::of(&placed);
         if !wanted.is_dir() {
-            self.target.copy_attributes(
-                header,
-                &self.copy_data((from, &wanted), placed)?,
-                is_user_xattr,
-            )?;
+            let Some(copied) = self.copy_or_spare((from, &wanted), placed, (pair, name))? else {
+                return Ok(node);
+            };
+            self.target
+                .copy_attributes(header, &copied, is_user_xattr)?;
             if node.gfid != from.gfid && wanted.nlink.max(placed.nlink) > 1 {
                 (self.claimed.len() < LINKED_FILES_MAX)
                     .then_some(())
@@ -325,13 +337,43 @@ impl Walk {
         Ok(node)
     }
 
+    /// Copies the data of `from` to `placed`, which has that `entry`. Returns its new attributes, or `None` if the
+    /// target keeps its earlier copy because `from` is damaged.
+    fn copy_or_spare(
+        &mut self,
+        (from, wanted): (Node, &Object),
+        placed: Object,
+        entry: (&Pair, &Bytes),
+    ) -> Result<Option<Object>, FsError> {
+        let offset = match self.copy_data((&self.source, from, wanted), placed, Gaps::Stop)? {
+            Ok(copied) => return Ok(Some(copied)),
+            Err(offset) => offset,
+        };
+        self.findings
+            .add(from.gfid, &self.subject, Unreadable::Data(offset));
+        if self.spare((from, &placed), entry)? {
+            return Ok(None);
+        }
+        let present = self.target.attributes(Node::of(&placed))?;
+        let copied = self.copy_data((&self.source, from, wanted), present, Gaps::MarkAsLost)?;
+        copied.map(Some).map_err(|_| FsError::Io)
+    }
+
     /// Removes the entries that `from` lacks, and then copies its attributes. Returns the pairs of subdirectories.
     fn finish_directory(&mut self, pair: Pair) -> Result<Vec<Pair>, FsError> {
         let (mut from, to) = (pair.from, pair.to);
-        let Some(header) = self.header(&mut from)? else {
+        let read = self.header(&mut from).and_then(|header| {
+            let list = |header| Ok((header, self.wanted(from, to)?));
+            header.map(list).transpose()
+        });
+        let Some(read) = self.on_damage.catch(read)? else {
+            self.findings
+                .add(from.gfid, &pair.path, Unreadable::Metadata);
             return Ok(Vec::new());
         };
-        let (wanted, mut below) = (self.wanted(from, to)?, Vec::new());
+        let (Some((header, wanted)), mut below) = (read, Vec::new()) else {
+            return Ok(Vec::new());
+        };
         let names = BTreeSet::from_iter(wanted.iter().map(|it| &it.0.name));
         self.remove_below(to, |it| !names.contains(it), |_| true)?;
         // Users stay out of a copy that has no fence.

@@ -16,6 +16,7 @@ mod ending;
 mod entries;
 mod misfits;
 mod space;
+mod sparing;
 mod workers;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,16 +29,19 @@ use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::op::Op;
 use mortar_proto::data::{HealObjectStep, Object, SetProject, SnapshotAction, SnapshotOrder};
-use mortar_proto::registry::{GeoCost, Snapshot};
+use mortar_proto::registry::{Damage, GeoCost, Snapshot};
 use mortar_sys::Mutex;
 
 pub use self::content::PIECE_BYTES;
+use self::ending::Fate;
 use self::misfits::{Misfit, Place};
+pub use self::sparing::{Suspects, suspects_of};
 use self::workers::Tasks;
 use super::changes::{CHANGED_MAX, Changed};
 use super::claims::CLAIM_XATTR;
+use super::damage::OnDamage;
 use super::editing::is_user_xattr;
-use super::snapshot::{READS_MAX, SnapshotTree};
+use super::snapshot::{Header, READS_MAX, SnapshotTree};
 use super::{Node, Tree, is_internal};
 
 /// The number of changed objects in one task.
@@ -76,14 +80,19 @@ pub struct Base {
 pub enum Purpose {
     Follow,
     Undo,
+    /// Takes back what a round has written to the files that are damaged in its source.
+    Revert,
 }
 
+#[derive(Clone)]
 pub struct Round {
     pub purpose: Purpose,
     pub source: SnapshotTree,
     pub target: Tree,
-    /// The number of the target's newest snapshot.
-    pub newest: u32,
+    /// The target's newest snapshot.
+    pub shown: Option<SnapshotTree>,
+    pub on_damage: OnDamage,
+    pub suspects: Suspects,
     pub progress: Arc<Progress>,
 }
 
@@ -95,6 +104,7 @@ struct Pass<'a> {
     /// Of the source, and of the target.
     bases: Option<[Base; 2]>,
     later: Mutex<Later>,
+    spared: Mutex<sparing::Spared>,
     budgets: Mutex<space::Budgets>,
     is_full: AtomicBool,
 }
@@ -107,6 +117,8 @@ struct Later {
     /// The entries to add, each with its object.
     names: Vec<(Node, Bytes, Gfid)>,
     surplus: Vec<(Node, Bytes)>,
+    /// Further directories whose times must be set again.
+    touched: Vec<Node>,
     /// The directories that the source lacks. It may still have their entries, in the middle of an rmdir.
     vanished: Vec<Node>,
     /// The objects of the base that the target has removed.
@@ -128,7 +140,11 @@ struct Pair {
     /// Its attributes before the round.
     present: Object,
     known: Known,
+    /// The entry through which a new object was reached.
+    entry: Option<(Node, Bytes)>,
     is_modified: AtomicBool,
+    /// It is a file that is damaged in the source, and that the target keeps as it was.
+    is_spared: AtomicBool,
     /// It is a directory from which the last pass removes entries. That pass then sets its attributes again.
     has_surplus: AtomicBool,
 }
@@ -151,7 +167,9 @@ impl Pair {
             header,
             present,
             known,
+            entry: None,
             is_modified: AtomicBool::new(false),
+            is_spared: AtomicBool::new(false),
             has_surplus: AtomicBool::new(false),
         }
     }
@@ -167,7 +185,8 @@ impl Pair {
 
 impl Round {
     /// `base` has the source's side of the base, and the target's snapshot of it. Without one, everything is compared.
-    pub fn run(&self, base: Option<(Base, Snapshot)>) -> Result<(), FsError> {
+    /// Returns the damaged objects, in which the target still differs.
+    pub fn run(&self, base: Option<(Base, Snapshot)>) -> Result<Option<Damage>, FsError> {
         self.run_passes(base).inspect_err(|error| {
             let is_explained = self.progress.failure.lock().is_some();
             if !is_explained {
@@ -177,7 +196,12 @@ impl Round {
         })
     }
 
-    fn run_passes(&self, base: Option<(Base, Snapshot)>) -> Result<(), FsError> {
+    /// Returns the number of the target's newest snapshot.
+    fn newest(&self) -> u32 {
+        self.shown.as_ref().map_or(0, |it| it.folder.number)
+    }
+
+    fn run_passes(&self, base: Option<(Base, Snapshot)>) -> Result<Option<Damage>, FsError> {
         if let Some((source, own)) = base
             && let Some(changed) = self.target.changed_between(&own, None, CHANGED_MAX)?
         {
@@ -190,11 +214,11 @@ impl Round {
             ]));
             pass.add()?;
             if !pass.lacks_directory()? {
-                return pass.end();
+                return pass.end().map(|()| pass.damage());
             }
         }
         let pass = self.pass(None);
-        pass.add().and_then(|()| pass.end())
+        pass.add().and_then(|()| pass.end()).map(|()| pass.damage())
     }
 
     fn pass(&self, bases: Option<[Base; 2]>) -> Pass<'_> {
@@ -204,6 +228,7 @@ impl Round {
             round: self,
             bases,
             later: Mutex::default(),
+            spared: Mutex::default(),
             budgets: Mutex::default(),
             is_full: AtomicBool::new(false),
         }
@@ -215,9 +240,16 @@ impl Pass<'_> {
         let mut changed = Changed::from([(Gfid::ROOT, 0)]);
         if let Some([source, target]) = &self.bases {
             changed.extend(target.changed.keys().map(|it| (*it, 0)));
+            changed.extend(self.round.suspects.keys().map(|it| (*it, 0)));
             changed.extend(source.changed.iter().filter(|it| !is_internal(*it.0)));
         }
         let nodes = Vec::from_iter(changed.into_iter().map(|(gfid, home)| Node::at(gfid, home)));
+        self.visit_all(&nodes)?;
+        self.finish_sparing()
+    }
+
+    /// Runs the first pass, from the objects `nodes`.
+    fn visit_all(&self, nodes: &[Node]) -> Result<(), FsError> {
         Tasks::run(
             nodes
                 .chunks(CHANGED_BATCH)
@@ -234,9 +266,11 @@ impl Pass<'_> {
         )?;
         if self.is_full.load(Relaxed) {
             let surplus = std::mem::take(&mut self.later.lock().surplus);
-            return self
-                .remove(surplus, |it| it.is_file() && it.born >= self.round.newest)
-                .and(Err(FsError::NoSpace));
+            let fate = |it: &Object| match it.is_file() && it.born >= self.round.newest() {
+                true => Ok(Fate::Remove),
+                false => Ok(Fate::Descend),
+            };
+            return self.remove(surplus, fate).and(Err(FsError::NoSpace));
         }
         Ok(())
     }
@@ -248,6 +282,9 @@ impl Pass<'_> {
         let pair = match task {
             Task::Changes(..) | Task::Scan(..) | Task::Pieces(_) if self.is_full.load(Relaxed) => {
                 return Ok(());
+            }
+            Task::Changes(pair, _) | Task::Scan(pair, _) if pair.is_spared.load(Relaxed) => {
+                Ok(pair)
             }
             Task::Changed(nodes) => return self.visit_changed(&nodes, tasks),
             Task::Pieces(pieces) => return self.copy_pieces(pieces),
@@ -320,7 +357,11 @@ impl Pass<'_> {
             .clone()
             .zip(self.source.headers(visited.map(|it| it.0))?)
         {
-            let Some(wanted) = wanted else {
+            if matches!(wanted, Header::Unreadable) {
+                self.skip(Node::of(&present).gfid, "")?;
+                continue;
+            }
+            let Some(wanted) = wanted.found() else {
                 self.later
                     .lock()
                     .vanished
@@ -336,7 +377,7 @@ impl Pass<'_> {
             pairs.push(Pair::new(
                 wanted,
                 present,
-                if is_based {
+                if is_based && !self.round.suspects.contains_key(&Node::of(&present).gfid) {
                     Known::Changes
                 } else {
                     Known::Nothing
@@ -370,15 +411,18 @@ impl Pass<'_> {
                             home: self.history_home(*it),
                         }),
                 )?;
+            if saved.iter().any(|it| matches!(it, Header::Unreadable)) {
+                return Ok(true);
+            }
+            let saved = Vec::from_iter(saved.into_iter().filter_map(Header::found));
             let directories = saved
                 .iter()
-                .flatten()
                 .filter(|it| it.1.object.is_some_and(|it| it.is_dir()));
             if self
                 .source
                 .headers(directories.map(|it| Node::new(it.0.gfid)))?
                 .iter()
-                .any(Option::is_some)
+                .any(|it| !matches!(it, Header::Absent))
             {
                 return Ok(true);
             }
@@ -395,7 +439,12 @@ impl Pass<'_> {
                 continue;
             }
             if pair.present.is_file() {
-                small.extend(self.begin_file(&pair, tasks)?.map(|it| (pair.clone(), it)));
+                match self.find_damage(&pair)? {
+                    Some(offset) => self.spare(&pair, offset),
+                    None => {
+                        small.extend(self.begin_file(&pair, tasks)?.map(|it| (pair.clone(), it)))
+                    }
+                }
             }
             self.release(pair)?;
         }
@@ -407,6 +456,9 @@ impl Pass<'_> {
         let Some(pair) = Arc::into_inner(pair) else {
             return Ok(());
         };
+        if pair.is_spared.load(Relaxed) {
+            return self.take_back(&pair);
+        }
         let mtime = pair
             .present
             .mtime

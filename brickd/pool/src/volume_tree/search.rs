@@ -1,6 +1,6 @@
 //! Finds the paths of files for messages. A file does not know its directories, so this lists the tree.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use brickd_repair::split::version::Version;
 use mortar_common::name::SPLIT_DIR;
@@ -23,13 +23,14 @@ pub(super) fn join(path: &str, name: &[u8]) -> String {
 }
 
 impl Tree {
-    /// Returns a path of one of `wanted` below `top`, which is at `path`. Gives up after `entries_max` entries.
+    /// Returns a path for up to `count` of `wanted` below `top`, which is at `path`. Gives up after `entries_max` entries.
     fn search(
         &self,
         (top, path): (Node, &str),
-        wanted: &BTreeSet<Gfid>,
+        (wanted, count): (&BTreeSet<Gfid>, usize),
         entries_max: usize,
-    ) -> Result<Option<String>, FsError> {
+    ) -> Result<BTreeMap<Gfid, String>, FsError> {
+        let mut found = BTreeMap::new();
         let (mut pending, mut budget) = (vec![(top, path.to_owned())], 0..entries_max);
         while let Some((directory, path)) = pending.pop() {
             for entry in self.at(directory).entries(ReadDir::first(directory.gfid)) {
@@ -40,28 +41,39 @@ impl Tree {
                 };
                 let node = Node::of_entry(&entry);
                 if wanted.contains(&node.gfid) {
-                    return Ok(Some(join(&path, &entry.name)));
+                    found.insert(node.gfid, join(&path, &entry.name));
                 }
-                if budget.next().is_none() {
-                    return Ok(None);
+                if found.len() >= count || budget.next().is_none() {
+                    return Ok(found);
                 }
                 if entry.is_dir() && !is_internal(node.gfid) {
                     pending.push((node, join(&path, &entry.name)));
                 }
             }
         }
-        Ok(None)
+        Ok(found)
     }
 
     /// Returns a path of `gfid` or, if none is found soon, the gfid in GlusterFS's notation.
     pub fn describe(&self, gfid: Gfid) -> String {
-        if gfid == Gfid::ROOT {
-            return "/".to_owned();
-        }
-        self.search((Node::new(Gfid::ROOT), "/"), &[gfid].into(), ENTRIES_MAX)
-            .ok()
-            .flatten()
-            .unwrap_or_else(|| format!("<gfid:{gfid}>"))
+        self.describe_all(&[gfid].into()).into_values().collect()
+    }
+
+    pub(super) fn describe_entry(&self, parent: Node, name: &[u8]) -> String {
+        join(&self.describe(parent.gfid), name)
+    }
+
+    /// Like [`Tree::describe`], for each of `gfids`.
+    pub(super) fn describe_all(&self, gfids: &BTreeSet<Gfid>) -> BTreeMap<Gfid, String> {
+        let mut found = match gfids.iter().filter(|it| **it != Gfid::ROOT).count() {
+            0 => BTreeMap::new(),
+            count => self
+                .search((Node::new(Gfid::ROOT), "/"), (gfids, count), ENTRIES_MAX)
+                .unwrap_or_default(),
+        };
+        found.insert(Gfid::ROOT, "/".to_owned());
+        let describe = |it: &Gfid| (*it, found.remove(it).unwrap_or(format!("<gfid:{it}>")));
+        gfids.iter().map(describe).collect()
     }
 
     /// Returns the path of a file below `top`, which is at `path`, that is in a split-brain conflict.
@@ -80,7 +92,8 @@ impl Tree {
         if in_conflict.is_empty() {
             return Ok(None);
         }
-        self.search((top, path), &in_conflict, usize::MAX)
+        let found = self.search((top, path), (&in_conflict, 1), usize::MAX)?;
+        Ok(found.into_values().next())
     }
 
     /// Returns the cause and the cure of a refusal, if `path` is in a conflict.

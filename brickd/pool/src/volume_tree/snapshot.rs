@@ -32,6 +32,23 @@ pub struct SnapshotTree {
     pub root: Gfid,
 }
 
+/// What a snapshot says about an object.
+pub(super) enum Header {
+    /// Its node has the replica set that has answered.
+    Found(Node, Box<HealObjectStep>),
+    Absent,
+    Unreadable,
+}
+
+impl Header {
+    pub fn found(self) -> Option<(Node, HealObjectStep)> {
+        match self {
+            Header::Found(node, header) => Some((node, *header)),
+            Header::Absent | Header::Unreadable => None,
+        }
+    }
+}
+
 /// `sums` are the checksums of the data that the caller has.
 pub(super) fn read_of(node: Node, what: What, sums: Vec<u8>) -> GeoRead {
     GeoRead {
@@ -136,15 +153,18 @@ impl SnapshotTree {
         }
     }
 
-    /// Returns one answer for each read.
+    /// Returns one answer for each read. Only an answer says EIO, so that no other failure passes for damage.
     pub fn ask_all(&self, reads: &[GeoRead]) -> Result<Vec<GeoAnswer>, FsError> {
         let mut answers = Vec::new();
         for batch in reads.chunks(READS_MAX) {
-            answers.extend((self.reader)(batch.to_vec())?);
+            match (self.reader)(batch.to_vec()) {
+                Err(FsError::Io) => return Err(FsError::Again),
+                replied => answers.extend(replied?),
+            }
         }
         (answers.len() == reads.len())
             .then_some(answers)
-            .ok_or(FsError::Io)
+            .ok_or(FsError::Again)
     }
 
     fn ask(&self, node: &mut Node, what: What) -> Result<(Answer, Bytes), FsError> {
@@ -158,11 +178,10 @@ impl SnapshotTree {
         ))
     }
 
-    /// Returns `None` for an object that the snapshot lacks.
     pub(super) fn headers(
         &self,
         nodes: impl Iterator<Item = Node> + Clone,
-    ) -> Result<Vec<Option<(Node, HealObjectStep)>>, FsError> {
+    ) -> Result<Vec<Header>, FsError> {
         let answers = self.ask_all(&Vec::from_iter(
             nodes
                 .clone()
@@ -172,14 +191,12 @@ impl SnapshotTree {
             .zip(answers)
             .map(
                 |(mut node, mut answer)| match result_of(&mut answer, &mut node) {
-                    Err(FsError::Stale) => Ok(None),
-                    result => Ok(Some((
-                        node,
-                        HealObjectStep::decode(result?.into_bytes()?)
-                            .ok()
-                            .filter(|it| it.object.is_some())
-                            .ok_or(FsError::Io)?,
-                    ))),
+                    Err(FsError::Stale) => Ok(Header::Absent),
+                    Err(FsError::Io) => Ok(Header::Unreadable),
+                    result => Ok(HealObjectStep::decode(result?.into_bytes()?)
+                        .ok()
+                        .filter(|it| it.object.is_some())
+                        .map_or(Header::Unreadable, |it| Header::Found(node, it.into()))),
                 },
             )
             .collect()
@@ -253,6 +270,11 @@ impl SnapshotTree {
     pub(super) fn header(&self, node: &mut Node) -> Result<HealObjectStep, FsError> {
         HealObjectStep::decode(self.ask_for_bytes(node, What::Header(true))?)
             .map_err(|_| FsError::Io)
+    }
+
+    /// Fails if `directory` cannot be listed. The first page verifies all of it.
+    pub(super) fn check_listing(&self, mut directory: Node) -> Result<(), FsError> {
+        self.ask(&mut directory, What::List(0)).map(drop)
     }
 
     /// Calls `visit` with each entry of `directory` and its object, until it fails.

@@ -192,6 +192,7 @@ impl Replica {
                 return frame::send(&mut connection, Kind::Hello, &answer, &[]);
             }
             self.store_heal_start();
+            answer.clean_stop = self.heal_tracker.take_clean_stop();
         }
         let stream = self.adopt_stream(&connection)?;
         connection.set_write_timeout(Some(ACK_TIMEOUT))?;

@@ -67,6 +67,11 @@ impl Core {
         self.copied_at_start
     }
 
+    /// Returns whether this replica is in sync and, as primary, has completed every change that it has ordered.
+    pub fn is_settled(&self) -> bool {
+        matches!(self.role, Role::Primary | Role::Backup) && self.pending.is_empty()
+    }
+
     /// Returns the last epoch in which a primary began to heal this replica.
     pub fn healed_in(&self) -> u64 {
         self.healed_in

@@ -14,7 +14,6 @@ use brickd_namespace::keys::{Key, Keys, Mode, keys_of_all};
 use brickd_namespace::lease_table::{Author, broken_by};
 use brickd_namespace::plan::{OtherSets, PlanError};
 use brickd_store::brick::BrickError;
-use mortar_common::history::FileKind;
 use mortar_common::{FsError, Gfid, ProjectId};
 use mortar_proto::data::FsyncStep;
 use mortar_proto::data::change::Step;
@@ -173,7 +172,7 @@ impl Replica {
         let stored = Catalog::load(&(&*self.store as &dyn brickd_store::brick::Store))?;
         let mut catalog = stored.clone();
         if stored != Catalog::default() && !self.store.read_records(DISTRUST_RECORD)?.is_empty() {
-            catalog.damage(..);
+            catalog.damage();
             let steps = self
                 .with_internal_context(&Keys::none(), None, |it| catalog.steps_from(&stored, it))?;
             if !steps.is_empty() {
@@ -242,7 +241,7 @@ impl Replica {
         confined_to: ProjectId,
         mut read: impl FnMut(&History<'_>) -> brickd_history::Result<T>,
     ) -> Outcome<T> {
-        // Another replica may have an intact copy, so a reader does not give up the snapshots.
+        // Another replica may have an intact copy, so a reader does not give up the version.
         let plan = |history: &History<'_>| {
             read(history).map_err(|it| match it {
                 HistoryError::Corrupt(_) => {
@@ -270,19 +269,16 @@ impl Replica {
                         .map(|()| round)
                 })
             };
-            let loses_in;
-            (cursor, loses_in) =
-                self.with_history((others, ProjectId::NONE), plan, |tenure, round| {
-                    if !round.steps.is_empty() {
-                        self.confirm_entries(&round.unchecked, &mut verifier, tenure)?;
-                    }
-                    let _charge = self.charge(round.space());
-                    round.steps.into_iter().try_for_each(|(step, payload)| {
-                        self.order_with_payload(step, payload).map(drop)
-                    })?;
-                    Ok((round.next, round.loses_in))
+            cursor = self.with_history((others, ProjectId::NONE), plan, |tenure, round| {
+                if !round.steps.is_empty() {
+                    self.confirm_entries(&round.unchecked, &mut verifier, tenure)?;
+                }
+                let _charge = self.charge(round.space());
+                round.steps.into_iter().try_for_each(|(step, payload)| {
+                    self.order_with_payload(step, payload).map(drop)
                 })?;
-            self.record_loss(others, loses_in)?;
+                Ok(round.next)
+            })?;
         }
         Ok(())
     }
@@ -311,28 +307,6 @@ impl Replica {
             }
         }
         Ok(())
-    }
-
-    /// Lists the snapshots that may need a file of the history that `is_lost` as damaged.
-    pub(super) fn report_lost_history(
-        self: &Arc<Self>,
-        is_lost: impl Fn(FileKind, Gfid) -> bool,
-    ) -> Outcome<()> {
-        let newest = self.catalog()?.find(&*self.store, is_lost)?;
-        self.record_loss(None, newest.map(|it| it.number))
-    }
-
-    fn record_loss(
-        self: &Arc<Self>,
-        others: Option<OtherSets<'_>>,
-        folder: Option<u32>,
-    ) -> Outcome<()> {
-        folder.map_or(Ok(()), |number| {
-            self.edit_catalog(others, |it| {
-                it.record_loss(number);
-                Ok(())
-            })
-        })
     }
 
     /// Supplies what `plan` asks for until it succeeds, and then runs `execute` under the same keys.
@@ -397,17 +371,20 @@ impl Replica {
                     }
                 }
                 HistoryError::Corrupt(name) => {
-                    warn!("{error}: this and the older snapshots of the replica set are damaged");
-                    self.damage_folders(name.number)?;
+                    warn!(
+                        "{error}: that file or directory returns EIO in this and the older snapshots"
+                    );
+                    self.run_rounds(others, |it, _| it.give_up(name))?;
                 }
+                HistoryError::GivenUp(_) => return Err(FsError::Io.into()),
             }
         }
     }
 
-    /// Marks the folders up to `number` as damaged.
-    pub fn damage_folders(self: &Arc<Self>, number: u32) -> Outcome<()> {
+    /// Marks all folders as damaged.
+    pub fn damage_folders(self: &Arc<Self>) -> Outcome<()> {
         self.edit_catalog(None, |it| {
-            it.damage(..=number);
+            it.damage();
             Ok(())
         })
     }

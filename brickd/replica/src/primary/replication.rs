@@ -103,6 +103,7 @@ impl Replica {
             if answer.lost_files {
                 noted = noted.and_then(|()| self.heal_tracker.require_full_comparison(to));
             }
+            noted = noted.and_then(|()| self.heal_tracker.match_clean_stop(to, answer.clean_stop));
             if let Err(failure) = noted {
                 self.disk_failed(&failure);
             }

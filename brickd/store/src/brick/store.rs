@@ -207,6 +207,10 @@ pub struct StoredState {
     /// The brick was copied file by file and has not been in sync since. Such a copy may not be a
     /// point-in-time image, so it needs a full comparison, and an original is preferred as primary.
     pub copied: bool,
+    /// It is such a copy, but was begun after a clean stop. Storing this has no effect.
+    pub is_copy_of_stop: bool,
+    /// The replica has stopped cleanly, and has not stored its state since.
+    pub clean_stop: Option<mortar_proto::data::CleanStop>,
     /// The replica was stopped cleanly while nobody held a file lock, and has entered no epoch since.
     pub stopped_without_locks: bool,
     /// The highest change number applied here, excluding heals. The brick maintains it; storing it

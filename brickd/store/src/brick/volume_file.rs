@@ -139,6 +139,15 @@ pub(super) struct VolumeFile {
     /// See [`StoredState::stopped_without_locks`].
     #[prost(bool, tag = "30")]
     pub stopped_without_locks: bool,
+    /// See [`StoredState::clean_stop`].
+    #[prost(message, optional, tag = "31")]
+    pub clean_stop: Option<mortar_proto::data::CleanStop>,
+    /// The id in the seal of the last stop; 0 once the brick has been opened again. See [`super::stop_seal`].
+    #[prost(fixed64, tag = "32")]
+    pub stop_id: u64,
+    /// Kernel file handle of `.mortar` when the brick was last opened with a valid seal.
+    #[prost(string, tag = "33")]
+    pub sealed_handle: String,
 }
 
 /// A crash window: objects modified on disk within it may have lost their cached metadata.
@@ -314,9 +323,15 @@ impl StateFile {
             recorded: self.file.recorded.clone(),
             emptied: self.file.emptied,
             stopped_without_locks: self.file.stopped_without_locks,
-            copied: !["", &self.private_handle].contains(&&*self.file.private_handle),
+            clean_stop: self.file.clean_stop,
+            copied: self.is_copied(),
+            is_copy_of_stop: self.is_copied() && self.file.sealed_handle == self.private_handle,
             ..StoredState::default()
         }
+    }
+
+    fn is_copied(&self) -> bool {
+        !["", &self.private_handle].contains(&&*self.file.private_handle)
     }
 
     pub fn store(&mut self, private: BorrowedFd<'_>, state: &StoredState) -> Result<(), Errno> {
@@ -331,6 +346,7 @@ impl StateFile {
             last_number: state.last_number,
             recorded: state.recorded.clone(),
             stopped_without_locks: state.stopped_without_locks,
+            clean_stop: state.clean_stop,
             emptied: state.emptied && state.synced == 0,
             private_handle: match state.copied {
                 true => self.file.private_handle.clone(),
@@ -489,20 +505,28 @@ impl StateFile {
     }
 
     /// Records a clean shutdown and the last applied change number in `.mortar/volume`. The caller
-    /// must have synced the brick first. Does nothing if the brick has had no change since it
-    /// started, and has no quota usage.
-    pub fn close(&mut self, private: BorrowedFd<'_>, last_applied: u64) -> Result<(), Errno> {
-        if !self.file.running && self.file.usage.is_none() {
-            return Ok(());
+    /// must have synced the brick first. Returns the id for its seal, unless the brick is not
+    /// one image, or may return to a release that knows no seal.
+    pub fn close(
+        &mut self,
+        private: BorrowedFd<'_>,
+        last_applied: u64,
+    ) -> Result<Option<u64>, Errno> {
+        let stored = self.stored(last_applied);
+        let is_one_image = !stored.emptied && (!stored.copied || stored.is_copy_of_stop);
+        let stop_id = (self.file.has_digests && is_one_image).then(mortar_common::ids::random_id);
+        if !self.file.running && self.file.usage.is_none() && stop_id.is_none() {
+            return Ok(None);
         }
         let last_number = self.file.last_number.max(last_applied);
         let next = VolumeFile {
             last_number,
             number_ceiling: 0,
             running: false,
+            stop_id: stop_id.unwrap_or(0),
             ..self.file.clone()
         };
-        self.replace(private, next)
+        self.replace(private, next).map(|()| stop_id)
     }
 
     fn replace(&mut self, private: BorrowedFd<'_>, next: VolumeFile) -> Result<(), Errno> {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use mortar_common::link_dir::LinkDir;
 use mortar_common::migration::{MIGRATIONS_DIR, Phase, Record};
-use mortar_common::name::PRIVATE_DIR;
+use mortar_common::name::{PRIVATE_DIR, STOP_SEAL};
 use mortar_common::placement::SetIndex;
 use mortar_common::{Gfid, Pointer, pointer};
 use mortar_proto::registry::{View, Volume};
@@ -60,6 +60,7 @@ impl Source {
                 // An alias of an entry in the volume's root.
                 Some(gfid) if gfid.is_pointer() => {}
                 _ if name.to_bytes() == PRIVATE_DIR.as_bytes() => {}
+                None if name.to_bytes() == STOP_SEAL.as_bytes() => {}
                 _ => root_names.push(name),
             }
         }

@@ -88,6 +88,7 @@ impl Fs {
             offset: range.0,
             len: range.1,
             kill_suidgid: is_unprivileged(&caller),
+            lose: false,
         };
         let sent = self.change_op_for_files(&[&file], caller, op::Op::Fallocate(fallocate));
         let result = sent.map(|(result, _)| {

@@ -156,6 +156,10 @@ fn stored_xattr(path: &Path) -> Vec<u8> {
     value
 }
 
+pub fn gfid_of(path: &Path) -> mortar_common::Gfid {
+    mortar_common::Gfid::from_slice(&stored_xattr(path)[GFID_BYTES]).unwrap()
+}
+
 /// Flips a bit in the checksum of a small file.
 fn flip_digest(path: &Path) {
     let mut value = stored_xattr(path);
@@ -168,7 +172,7 @@ fn flip_digest(path: &Path) {
 
 /// Returns the file that has the checksums of `path`, if there is one.
 fn array_of(brick: &Path, path: &Path) -> Option<PathBuf> {
-    let gfid = mortar_common::Gfid::from_slice(&stored_xattr(path)[GFID_BYTES])?;
+    let gfid = gfid_of(path);
     let bucket = brickd_store::brick::store::handle_bucket(gfid);
     Some(brick.join(format!(".mortar/digest/{bucket:06x}/{gfid}"))).filter(|it| it.exists())
 }

@@ -38,7 +38,7 @@ scenarios! {
     a_session_continues_after_a_split_brain { peers: 2, parts: &[Geo] }
 }
 
-fn far(world: &World) -> &Secondary {
+pub(super) fn far(world: &World) -> &Secondary {
     world.secondary.as_ref().unwrap()
 }
 
@@ -47,7 +47,7 @@ fn image(app: &App) -> Image {
 }
 
 /// Completes a round, and compares the sites. Returns the bytes that the round has sent.
-fn sync(world: &World) -> u64 {
+pub(super) fn sync(world: &World) -> u64 {
     world.pool.checkpoint();
     far(world).wait_for(&image(&world.apps()[0]));
     far(world).pool.session()["last_round"]["bytes"]
@@ -55,12 +55,12 @@ fn sync(world: &World) -> u64 {
         .unwrap()
 }
 
-fn wait_for_stall(pool: &Pool, text: &str) -> String {
+pub(super) fn wait_for_stall(pool: &Pool, text: &str) -> String {
     pool.wait_for_text(pool.hosts[0], "volume geo-replication status", text)
 }
 
 /// Returns in the middle of a round that sends 3 MB, with the tree of the last complete one.
-fn begin_long_round(world: &World, random: &mut Random) -> Image {
+pub(super) fn begin_long_round(world: &World, random: &mut Random) -> Image {
     let [app, ..] = world.apps();
     let fill = |random: &mut Random| {
         for at in 0..10 {

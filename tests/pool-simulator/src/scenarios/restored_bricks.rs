@@ -18,6 +18,7 @@ scenarios! {
     a_brick_from_a_torn_backup_does_not_take_over { peers: 2 }
     a_backup_from_before_an_eviction_does_not_overwrite_the_evicted_replica {}
     a_power_loss_during_an_eviction_damages_no_snapshot {}
+    only_a_common_clean_stop_spares_the_comparison {}
     a_restored_primary_reports_no_loss_after_its_heal { parts: &[QUICK_FAILBACK] }
 }
 
@@ -104,4 +105,25 @@ fn a_restored_primary_reports_no_loss_after_its_heal(world: &World, _: &mut Rand
     sleep(Duration::from_secs(15));
     assert_eq!(pool.primary_of(0), PEERS[0]);
     file.write(0, b"new").and_then(|()| file.fsync()).unwrap();
+}
+
+/// Only a comparison notices the mode that is changed on one brick.
+fn only_a_common_clean_stop_spares_the_comparison(world: &World, _: &mut Random) {
+    use std::os::unix::fs::PermissionsExt;
+    let (pool, hosts) = (&world.pool, &PEERS[..2]);
+    let places = Vec::from_iter(pool.brick_paths().iter().map(|it| it.join("top/f")));
+    let are_equal = || {
+        pool.wait_healed();
+        places[0].metadata().unwrap().permissions() == places[1].metadata().unwrap().permissions()
+    };
+    let tamper = || std::fs::set_permissions(&places[1], PermissionsExt::from_mode(0o604)).unwrap();
+    world.apps()[0].commit("f");
+    pool.run("stop v");
+    sleep(Duration::from_secs(1));
+    tamper();
+    pool.run("start v");
+    assert!(!are_equal());
+    world.apps()[0].commit("f");
+    pool.while_killed(hosts, || ());
+    assert!(are_equal());
 }

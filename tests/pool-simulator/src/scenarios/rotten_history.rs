@@ -29,7 +29,7 @@ scenarios! {
     a_scrub_loses_nothing_to_a_truncated_backup { parts: &[WITHOUT_CHECKSUMS] }
     a_drain_keeps_the_replica_of_a_truncated_file { sets: 2, parts: &[SPREAD, WITHOUT_CHECKSUMS] }
     a_drain_does_not_copy_a_hole_that_only_the_primary_has { sets: 2, replicas: 3, parts: &[SPREAD] }
-    a_drain_lists_the_damage_that_it_finds { sets: 2, parts: &[SPREAD, WITHOUT_CHECKSUMS] }
+    a_drain_keeps_the_damage_that_it_finds { sets: 2, parts: &[SPREAD, WITHOUT_CHECKSUMS] }
     a_kept_file_that_fails_its_checksum_is_listed {}
     a_rotten_hole_entry_frees_no_kept_block { parts: &[WITHOUT_CHECKSUMS] }
     a_rotten_hole_entry_is_not_merged { parts: &[WITHOUT_CHECKSUMS] }
@@ -225,14 +225,11 @@ fn a_drain_does_not_copy_a_hole_that_only_the_primary_has(world: &World, _: &mut
     assert_intact(world, &path);
 }
 
-fn a_drain_lists_the_damage_that_it_finds(world: &World, _: &mut Random) {
+fn a_drain_keeps_the_damage_that_it_finds(world: &World, _: &mut Random) {
     let ([app, ..], path) = (world.apps(), file_in_a_snapshot(world));
     app.remove(&path).unwrap();
     corrupt(&saved_copies(world)[1], 100_000);
     world.remove_set(0);
-    // A report of the removed set does not count.
-    sleep(Duration::from_secs(30));
-    assert!(run(world, "info").contains("s is damaged"));
     assert_fails(app.load(&format!("/.snaps/s{path}")), FsError::Io);
     run(world, "delete s");
 }
@@ -245,7 +242,6 @@ fn a_kept_file_that_fails_its_checksum_is_listed(world: &World, _: &mut Random) 
     pool.scrub();
     copies.iter().for_each(|it| corrupt(it, 100_000));
     pool.scrub();
-    pool.wait_for_text(PEERS[2], "snapshot info", "s is damaged");
     pool.wait_for_text(PEERS[2], "volume heal v info", "data of snapshots");
     run(world, "delete s");
 }
@@ -328,9 +324,8 @@ fn a_restore_copies_no_truncated_file(world: &World, _: &mut Random) {
     resize(&saved_copies(world)[0], &[2 << 20]);
     run(world, "restore s --directory /top --no-wait");
     let job = outcome_of(world, "s").unwrap();
-    assert_eq!(job["state"], "failed");
-    let message = job["message"].as_str().unwrap();
-    assert!(message.starts_with("/top/f cannot be copied"), "{message}");
+    assert_eq!(job["state"], "incomplete");
+    assert_eq!(job["damage"]["paths"][0], "/top/f");
     assert_fails(app.stat("/top/f"), FsError::NotFound);
     refill(world, 0);
     run(world, "restore s --directory /top");

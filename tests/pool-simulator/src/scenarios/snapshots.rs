@@ -31,12 +31,15 @@ scenarios! {
     a_directory_snapshot_outlives_changes_of_quotas { sets: 2, parts: &[SPREAD] }
     a_snapshot_survives_a_merge { peers: 2 }
     a_restored_set_serves_no_snapshot {}
+    a_copy_that_began_before_the_stop_serves_no_snapshot {}
+    a_copy_of_the_last_stop_keeps_its_snapshots {}
+    a_copy_of_the_last_stop_keeps_its_snapshots as with_one_replica { replicas: 1 }
     a_replica_that_replaces_a_forced_one_brings_its_snapshots_back { parts: &[Part::VolumeOption("cluster.split-unit volume")] }
     damaged_history_is_eio_and_blocks_no_write { replicas: 1 }
     a_zeroed_version_is_not_an_interrupted_save { replicas: 1, seeds: 2 }
     a_full_disk_drops_no_snapshot {}
     a_scrub_repairs_a_kept_file_and_hides_a_suspect_block { parts: &[super::WITHOUT_CHECKSUMS] }
-    a_scrub_lists_the_snapshots_whose_history_differs {}
+    a_scrub_lists_the_history_that_differs {}
     damaged_history_does_not_hold_up_a_drain { sets: 2, replicas: 1, parts: &[SPREAD] }
     a_schedule_keeps_the_newest_across_a_failover {}
     a_reader_of_a_snapshot_outlives_its_client {}
@@ -315,13 +318,46 @@ fn a_snapshot_survives_a_merge(world: &World, _: &mut Random) {
 }
 
 fn a_restored_set_serves_no_snapshot(world: &World, _: &mut Random) {
-    let [app, ..] = world.apps();
-    app.commit("f");
+    world.apps()[0].commit("f");
+    take(world, "old");
+    let (pool, bricks) = (&world.pool, world.pool.brick_paths());
+    let backups = pool.while_stopped(&PEERS[..2], || Vec::from_iter(bricks.into_iter().map(Backup::of)));
+    pool.wait_healed();
+    pool.while_stopped(&PEERS[..2], || backups.into_iter().for_each(Backup::restore));
+    check_only_new_snapshots_serve(world);
+}
+
+fn a_copy_that_began_before_the_stop_serves_no_snapshot(world: &World, _: &mut Random) {
+    world.apps()[0].commit("f");
     take(world, "old");
     let bricks = world.pool.brick_paths();
     world.pool.while_stopped(&PEERS[..2], || {
-        bricks.into_iter().for_each(|it| Backup::of(it).restore())
+        for brick in bricks {
+            std::fs::remove_file(brick.join(mortar_common::name::STOP_SEAL)).unwrap();
+            Backup::of(brick).restore();
+        }
     });
+    check_only_new_snapshots_serve(world);
+}
+
+fn a_copy_of_the_last_stop_keeps_its_snapshots(world: &World, random: &mut Random) {
+    churn(world, random, 20);
+    let all = [take(world, "s")];
+    churn(world, random, 20);
+    let bricks = world.pool.brick_paths();
+    for _ in 0..2 {
+        world.pool.while_stopped(&PEERS[..2], || {
+            bricks.iter().for_each(|it| Backup::of(it.clone()).restore())
+        });
+        world.pool.wait_healed();
+        verify(world, &all);
+    }
+    assert!(!run(world, "info").contains("damaged"));
+}
+
+/// The volume must have the file `f` and the snapshot `old`.
+fn check_only_new_snapshots_serve(world: &World) {
+    let [app, ..] = world.apps();
     world
         .pool
         .wait_for_text(PEERS[2], "snapshot info", "old is damaged");
@@ -389,9 +425,6 @@ fn damaged_history_is_eio_and_blocks_no_write(world: &World, _: &mut Random) {
         .iter()
         .for_each(|it| assert_fails(other.load(&format!("/top/.snaps/s/{it}")), FsError::Io));
     assert!(other.load("/top/.snaps/s/sound").unwrap() == content(1, 1 << 20));
-    world
-        .pool
-        .wait_for_text(PEERS[2], "snapshot info", "s is damaged");
     corrupt(&version, 40);
     app.store("/top/rotten", b"newer").unwrap();
     app.remove("/top/bad").unwrap();
@@ -414,9 +447,7 @@ fn a_zeroed_version_is_not_an_interrupted_save(world: &World, random: &mut Rando
         .iter()
         .for_each(|it| assert_fails(other.load(&format!("/top/.snaps/s/{it}")), FsError::Io));
     app.store("/top/f", b"newer").unwrap();
-    world
-        .pool
-        .wait_for_text(PEERS[2], "snapshot info", "s is damaged");
+    assert_fails(other.load("/top/.snaps/s/f"), FsError::Io);
     assert_eq!(other.load("/top/f").unwrap(), b"newer");
     world.pool.mortar("snapshot delete s").unwrap();
 }
@@ -439,7 +470,7 @@ fn a_scrub_repairs_a_kept_file_and_hides_a_suspect_block(world: &World, _: &mut 
     app.empty("/.split-brain").unwrap();
 }
 
-fn a_scrub_lists_the_snapshots_whose_history_differs(world: &World, _: &mut Random) {
+fn a_scrub_lists_the_history_that_differs(world: &World, _: &mut Random) {
     let [app, other, _] = world.apps();
     app.commit("f");
     create(world, "older", "");
@@ -454,13 +485,10 @@ fn a_scrub_lists_the_snapshots_whose_history_differs(world: &World, _: &mut Rand
     }
     world.pool.scrub();
     assert_fails(other.load("/top/.snaps/hit/f"), FsError::Io);
-    for text in ["older is damaged", "hit is damaged"] {
-        world.pool.wait_for_text(PEERS[2], "snapshot info", text);
-    }
-    assert!(!run(world, "info").contains("newer is damaged"));
+    assert!(!run(world, "info").contains("damaged"));
     world
         .pool
-        .wait_for_text(PEERS[2], "volume heal v info", "mortar snapshot info");
+        .wait_for_text(PEERS[2], "volume heal v info", "data of snapshots");
     verify(world, &newer);
     run(world, "delete hit");
     run(world, "delete older");

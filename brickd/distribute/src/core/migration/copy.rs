@@ -342,6 +342,7 @@ impl<'a> Copier<'a> {
                         offset: start,
                         len: offset - start,
                         kill_suidgid: false,
+                        lose: false,
                     };
                     self.push(Item::Punch(punch))?;
                 }

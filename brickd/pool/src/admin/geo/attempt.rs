@@ -22,7 +22,9 @@ use mortar_proto::data::SnapshotAction::{
 use mortar_proto::registry::GeoRole::{
     self, GeoDemoted, GeoDemoting, GeoOpening, GeoPrimary, GeoPromoting, GeoSecondary,
 };
-use mortar_proto::registry::{self, GeoCost, GeoReport, GeoSession, GeoState, Snapshot, Volume};
+use mortar_proto::registry::{
+    self, Damage, GeoCost, GeoReport, GeoSession, GeoState, Snapshot, Volume,
+};
 use mortar_sys::{is_planted, now_ms};
 use prost::Message;
 
@@ -32,7 +34,7 @@ use super::session::TICK;
 use crate::admin::snapshots::explain;
 use crate::admin::snapshots::schedule::now_secs;
 use crate::admin::{AdminService, Refusal};
-use crate::volume_tree::round::{Base, Progress, Purpose, Round};
+use crate::volume_tree::round::{Base, Progress, Purpose, Round, Suspects, suspects_of};
 use crate::volume_tree::snapshot::SnapshotTree;
 use crate::volume_tree::{Node, Tree};
 
@@ -184,8 +186,12 @@ impl Attempt<'_> {
 
     async fn report(&self, failure: &str, running: Option<GeoCost>) -> Result<GeoSession, Refusal> {
         self.update(&|it| {
+            let damage = it.report().damage.filter(|_| it.role() == GeoSecondary);
             it.report = Some(GeoReport {
-                failure: failure.to_owned(),
+                failure: match (failure, damage) {
+                    ("", Some(damage)) => super::status::outdated_files(&damage),
+                    (failure, _) => failure.to_owned(),
+                },
                 running,
                 ..it.report()
             })
@@ -217,15 +223,20 @@ impl Attempt<'_> {
             .await
     }
 
-    async fn take_round(&self, copy_of: Option<u64>) -> Result<Snapshot, Refusal> {
+    /// `copy_of` is the content of the other site's snapshot, and what the copy lacks of it.
+    async fn take_round(
+        &self,
+        copy_of: Option<(u64, Option<&Damage>)>,
+    ) -> Result<Snapshot, Refusal> {
         self.admin
             .take_round(
                 self.name,
                 registry::Round {
                     session: self.session.id,
-                    content: copy_of.unwrap_or_else(random_id),
+                    content: copy_of.map_or_else(random_id, |it| it.0),
                     run: self.session.run,
                     is_copy: copy_of.is_some(),
+                    is_incomplete: copy_of.is_some_and(|it| it.1.is_some()),
                 },
             )
             .await
@@ -284,18 +295,18 @@ impl Attempt<'_> {
             )
         })?;
         let tree = SnapshotTree::new(self.tree(volume), last);
-        self.copy(
-            volume,
-            tree.clone(),
-            Some((
-                Base {
-                    tree,
-                    changed: Default::default(),
-                },
-                last.clone(),
-            )),
-        )
-        .await?;
+        let base = Base {
+            tree: tree.clone(),
+            changed: Default::default(),
+        };
+        let undone = self.copy(volume, tree, Some((base, last.clone())), Suspects::new());
+        if let Some(found) = undone.await? {
+            self.update(&|it| {
+                let report = it.report.get_or_insert_default();
+                report.damage.get_or_insert_default().include(&found);
+            })
+            .await?;
+        }
         self.enter(GeoOpening).await
     }
 
@@ -344,7 +355,8 @@ impl Attempt<'_> {
         volume: &Volume,
         source: SnapshotTree,
         base: Option<(Base, Snapshot)>,
-    ) -> Result<(), Refusal> {
+        suspects: Suspects,
+    ) -> Result<Option<Damage>, Refusal> {
         let epochs =
             |lists: Vec<FolderList>| Vec::from_iter(lists.iter().map(|it| (it.set, it.epoch)));
         let (before, target) = (epochs(self.order(SnapshotList).await?), self.tree(volume));
@@ -357,7 +369,11 @@ impl Attempt<'_> {
             purpose,
             source,
             target: target.clone(),
-            newest: volume.shown_round().map_or(0, |it| it.number),
+            shown: volume
+                .shown_round()
+                .map(|it| SnapshotTree::new(target.clone(), it)),
+            on_damage: self.admin.on_damage(),
+            suspects,
             progress: self.progress.clone(),
         };
         let outcome = self
@@ -365,14 +381,30 @@ impl Attempt<'_> {
             .with_tree(volume, "/", move |_| Ok(round.run(base)))
             .await?;
         self.progress.cost.lock().operations += target.operations();
-        outcome.map_err(|error| self.explain_round(volume, error))?;
+        let damage = outcome.map_err(|error| self.explain_round(volume, error))?;
         let after = epochs(self.order(SnapshotList).await?);
         if after != before && !is_planted("trust-round-across-epochs") {
             return Err(Refusal::new(
                 "a replica set of the secondary has changed: wait while the round is compared again",
             ));
         }
-        Ok(())
+        Ok(damage)
+    }
+
+    /// Returns the objects that may differ from the primary's although neither site has changed them since the
+    /// snapshot `base`, or `None` if any may.
+    async fn suspects(&self, base: &Snapshot) -> Result<Option<Suspects>, Refusal> {
+        let lists = self.order(SnapshotList).await?.into_iter();
+        let mut suspects =
+            Suspects::from_iter(lists.flat_map(|it| it.damaged).map(|it| (it, None)));
+        if base.is_incomplete_round() && !is_planted("forget-spared-files") {
+            let known = self.session.report().damage;
+            let Some(damage) = known.filter(|it| it.round == base.id && !it.is_abridged) else {
+                return Ok(None);
+            };
+            suspects.extend(suspects_of(&damage));
+        }
+        Ok(Some(suspects))
     }
 
     fn explain_round(&self, volume: &Volume, error: FsError) -> Refusal {
@@ -459,7 +491,16 @@ impl Attempt<'_> {
             self.delete_unused_rounds(volume, base.content()).await?;
         }
         let own = shown.clone();
-        let is_idle = offer.base.is_some()
+        let own_base = offer
+            .base
+            .as_ref()
+            .and_then(|theirs| bases.iter().rfind(|it| it.content() == theirs.content()));
+        let suspects = match own_base {
+            Some(base) => self.suspects(base).await?,
+            None => None,
+        };
+        let mut damage = None;
+        let is_idle = suspects.as_ref().is_some_and(Suspects::is_empty)
             && wanted.content() == shown.content()
             && self
                 .admin
@@ -475,23 +516,31 @@ impl Attempt<'_> {
                 )
                 .await?;
             }
-            let base = offer.base.and_then(|theirs| {
-                let changed = offer
-                    .changed
-                    .into_iter()
-                    .filter_map(|it| Some((it.gfid?, it.home)))
-                    .collect();
-                Some((
-                    Base {
-                        tree: link.tree(&theirs, &self.progress),
-                        changed,
-                    },
-                    (*bases.iter().rfind(|it| it.content() == theirs.content())?).clone(),
-                ))
-            });
-            self.copy(volume, link.tree(&wanted, &self.progress), base)
+            let base = offer
+                .base
+                .filter(|_| suspects.is_some())
+                .and_then(|theirs| {
+                    let changed = offer
+                        .changed
+                        .into_iter()
+                        .filter_map(|it| Some((it.gfid?, it.home)))
+                        .collect();
+                    Some((
+                        Base {
+                            tree: link.tree(&theirs, &self.progress),
+                            changed,
+                        },
+                        (*own_base?).clone(),
+                    ))
+                });
+            let source = link.tree(&wanted, &self.progress);
+            damage = self
+                .copy(volume, source, base, suspects.unwrap_or_default())
                 .await?;
-            self.take_round(Some(wanted.content())).await?;
+            let copy = self
+                .take_round(Some((wanted.content(), damage.as_ref())))
+                .await?;
+            damage.iter_mut().for_each(|it| it.round = copy.id);
         }
         let cost = GeoCost {
             millis: now_ms() - self.began_ms,
@@ -499,6 +548,10 @@ impl Attempt<'_> {
         };
         self.update(&|it| {
             let old = it.report();
+            // A checkpoint promises all data.
+            let checkpoint = damage
+                .as_ref()
+                .map_or(settings.checkpoint, |_| old.checkpoint);
             it.quotas.clone_from(&offer.quotas);
             it.settings = Some(settings)
                 .filter(|_| it.settings == self.session.settings)
@@ -506,15 +559,20 @@ impl Attempt<'_> {
             it.report = Some(GeoReport {
                 content: wanted.content(),
                 synced_secs: offer.secs,
-                checkpoint: settings.checkpoint,
-                checkpoint_secs: if old.checkpoint == settings.checkpoint {
+                checkpoint,
+                checkpoint_secs: if old.checkpoint == checkpoint {
                     old.checkpoint_secs
                 } else {
                     now_secs()
                 },
                 resync: settings.resync.max(old.resync),
                 last: if is_idle { old.last } else { Some(cost) },
-                ..GeoReport::default()
+                failure: damage
+                    .as_ref()
+                    .map(super::status::outdated_files)
+                    .unwrap_or_default(),
+                damage: damage.clone(),
+                running: None,
             });
         })
         .await

@@ -94,6 +94,7 @@ fn begin_demotion(session: &mut GeoSession, fence_number: u32) {
     session.report = Some(GeoReport {
         failure: String::new(),
         running: None,
+        damage: None,
         ..session.report()
     });
 }
@@ -302,6 +303,7 @@ impl AdminService {
             content: random_id(),
             run: 0,
             is_copy: false,
+            is_incomplete: false,
         };
         let taken = self.take_round(name, trial).await?;
         self.delete_snapshots(name, vec![taken.id]).await.map(drop)
@@ -581,6 +583,12 @@ impl AdminService {
                     ));
                 }
                 (_, GeoDemoted | GeoSecondary) => {}
+            }
+            if let Some(damage) = now.report().damage {
+                return Err(Refusal(format!(
+                    "{} cannot read {damage}: bring its bricks online and wait for a round, or add 'force' to go on with the older copies",
+                    now.other()
+                )));
             }
         }
         self.update_session(&volume.name, session.id, &|it| {

@@ -53,6 +53,8 @@ impl AdminService {
         // A primary that was rolled back has a lower count, which is no order.
         let base = match (settings.resync <= report.resync, common) {
             (false, _) => None,
+            // The two sides of the base differ, and only the former secondary's report has said where.
+            (true, Some(base)) if base.is_incomplete_round() => None,
             (true, Some(base)) => Some(base.clone()),
             // The loss of a replica set must not be replicated as a deletion.
             (true, None) => {
@@ -97,6 +99,7 @@ impl AdminService {
                         content: random_id(),
                         run: request.run,
                         is_copy: false,
+                        is_incomplete: false,
                     },
                 )
                 .await

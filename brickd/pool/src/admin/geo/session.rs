@@ -54,10 +54,13 @@ fn is_round_due(session: &GeoSession, idle: Duration) -> bool {
             (GeoDemoted | GeoSecondary, GeoPrimary) => {
                 settings.state() == GeoState::GeoStarted
                     && (idle >= settings.interval()
-                        || settings.checkpoint != report.checkpoint
+                        || settings.checkpoint != report.checkpoint && report.damage.is_none()
                         || settings.resync > report.resync)
             }
-            (GeoSecondary, GeoDemoted) => session.other_final != report.content,
+            (GeoSecondary, GeoDemoted) => {
+                session.other_final != report.content
+                    || report.damage.is_some() && idle >= settings.interval()
+            }
             (_, _) => false,
         }
 }

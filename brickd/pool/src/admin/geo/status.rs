@@ -3,7 +3,7 @@
 use mortar_proto::registry::GeoRole::{
     GeoDemoted, GeoDemoting, GeoOpening, GeoPrimary, GeoPromoting, GeoSecondary,
 };
-use mortar_proto::registry::{GeoSession, GeoState, MirrorKind, Volume, VolumeStatus};
+use mortar_proto::registry::{Damage, GeoSession, GeoState, MirrorKind, Volume, VolumeStatus};
 use serde_json::{Value, json};
 
 use crate::admin::snapshots::schedule::now_secs;
@@ -24,6 +24,13 @@ pub fn age_secs(session: &GeoSession) -> Option<i64> {
 pub(super) fn lost_role(name: &str) -> String {
     format!(
         "the registry is older than the bricks, which were being overwritten: if this volume was the secondary, run 'stop', 'mortar snapshot abort {name} force' and 'demote'"
+    )
+}
+
+/// Returns the failure of a round that has left out the objects of `damage`.
+pub(super) fn outdated_files(damage: &Damage) -> String {
+    format!(
+        "the last round was incomplete, because the primary cannot read {damage}: see 'mortar doctor' there. Everything else is copied, and later rounds try again"
     )
 }
 
@@ -61,6 +68,7 @@ pub fn stall_of(volume: &Volume, session: &GeoSession) -> Option<String> {
     };
     let pins = session.role() == GeoPrimary
         && (session.other_role() != GeoPrimary || !session.link_failure.is_empty())
+        && (session.report().damage.is_none() || !session.link_failure.is_empty())
         && volume.rounds(session.id).next().is_some();
     let release = format!(
         ". Meanwhile the primary keeps what is overwritten or removed; to give up the session and release that space, run 'mortar volume geo-replication {name} {} delete force'",
@@ -91,6 +99,12 @@ pub fn role_of(session: &GeoSession) -> &'static str {
     }
 }
 
+/// Returns the objects that a job has left out, as `--json` prints them.
+pub fn json_of_damage(damage: &Damage) -> Value {
+    let paths = Value::from_iter(damage.objects.iter().map(|it| it.path.clone()));
+    json!({ "count": damage.count, "paths": paths })
+}
+
 /// Returns the session as `--json` prints it.
 pub fn json_of(volume: &Volume, session: &GeoSession) -> Value {
     let (settings, report, age) = (session.settings(), session.report(), age_secs(session));
@@ -101,6 +115,7 @@ pub fn json_of(volume: &Volume, session: &GeoSession) -> Value {
         "age_secs": age, "last_synced_secs": age.map(|_| report.synced_secs),
         "interval_secs": settings.interval().as_secs(), "bandwidth_limit": settings.bytes_per_sec,
         "checkpoint": checkpoint, "running_round": report.running, "last_round": report.last,
+        "damage": report.damage.as_ref().map(json_of_damage),
         "rounds": Value::from_iter(volume.rounds(session.id).map(|it| it.name.clone())),
         "tls": session.site.as_ref().map(|it| it.security.is_some()),
     })

@@ -33,13 +33,14 @@ use mortar_proto::registry::change_snapshots::What;
 use mortar_proto::registry::{
     Mirror, MirrorProgress, QuotaState, Snapshot, SwapMirror, Volume, VolumeStatus,
 };
-use mortar_proto::wire::LEVEL_DIVIDED_FOLDERS;
+use mortar_proto::wire::{LEVEL_DIGESTS, LEVEL_DIVIDED_FOLDERS};
 
 use super::{Replies, order};
 use crate::admin::provisioning::Provisioning;
 use crate::admin::quota::jobs::responsible_peer;
 use crate::admin::{AdminService, Refusal};
 use crate::volume_tree::Tree;
+use crate::volume_tree::damage::OnDamage;
 use crate::volume_tree::mirror::Walk;
 use crate::volume_tree::snapshot::SnapshotTree;
 
@@ -135,6 +136,13 @@ impl AdminService {
     /// offline counts too, because it may return and continue the job.
     pub(super) fn can_take_over(&self) -> bool {
         self.all_peers_have(LEVEL_TAKEOVERS)
+    }
+
+    pub(in crate::admin) fn on_damage(&self) -> OnDamage {
+        match self.all_peers_have(LEVEL_DIGESTS) {
+            true => OnDamage::Continue,
+            false => OnDamage::Fail,
+        }
     }
 
     fn all_peers_have(&self, level: u32) -> bool {
@@ -391,6 +399,11 @@ impl Attempt<'_> {
                 from,
                 ..self.job.clone()
             },
+            match self.job.kind() {
+                // Kubernetes knows no incomplete claim.
+                MirrorClaim => OnDamage::Fail,
+                MirrorInPlace | MirrorBeside | MirrorClone | MirrorUnknown => admin.on_damage(),
+            },
         );
         walk.open_files = open_files;
         let progress = walk.progress.clone();
@@ -437,13 +450,13 @@ impl Attempt<'_> {
     }
 
     /// Like [`Attempt::walk`], and makes its changes durable.
-    async fn walk_durably(
+    async fn walk_durably<T: Send + 'static>(
         &mut self,
         open_files: BTreeSet<Gfid>,
-        work: fn(&mut Walk) -> Result<(), FsError>,
-    ) -> Result<MirrorProgress, Refusal> {
+        work: fn(&mut Walk) -> Result<T, FsError>,
+    ) -> Result<(T, MirrorProgress), Refusal> {
         let before = self.epochs().await?;
-        let ((), done) = self.walk(open_files, work).await?;
+        let done = self.walk(open_files, work).await?;
         self.admin.with_tree(&self.volume, "/", Tree::sync).await?;
         (self.epochs().await? == before)
             .then_some(done)
@@ -470,10 +483,10 @@ impl Attempt<'_> {
         if let Some(why) = self.late_conflict().await? {
             return self.give_up(why).await;
         }
-        let mut done = MirrorProgress::default();
+        let (mut damage, mut done) = (None, MirrorProgress::default());
         if self.job.kind() != MirrorInPlace || self.ensure_safety_snapshot().await? {
             let open_files = self.open_files(SnapshotHolders).await?;
-            done = self
+            (damage, done) = self
                 .walk_durably(
                     open_files.clone(),
                     if self.job.is_aborted {
@@ -494,7 +507,8 @@ impl Attempt<'_> {
             }
         }
         self.update(|it| {
-            (it.state, it.progress, it.failure) = (MirrorEnding.into(), Some(done), String::new())
+            (it.state, it.progress, it.failure) = (MirrorEnding.into(), Some(done), String::new());
+            it.damage = damage;
         })
         .await
     }
@@ -624,6 +638,8 @@ impl Attempt<'_> {
         .await?;
         let outcome = if self.job.is_aborted {
             "was aborted"
+        } else if self.job.damage.is_some() {
+            "has ended without its damaged files"
         } else {
             "is complete"
         };

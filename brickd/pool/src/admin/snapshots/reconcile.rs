@@ -157,9 +157,8 @@ fn corrected(view: &View, volume: &Volume, replies: &Replies, abandoned: &[u64])
             .collect::<Vec<_>>()
         {
             let is_new = list.highest == 0 && !snapshot.sets.contains(&list.set);
-            let is_sound = is_new
-                || folder_of(list, snapshot)
-                    .is_some_and(|it| it.state() == FolderReady && !it.has_lost_blocks);
+            let is_sound =
+                is_new || folder_of(list, snapshot).is_some_and(|it| it.state() == FolderReady);
             if !is_sound && !snapshot.damaged_sets.contains(&list.set) {
                 snapshot.damaged_sets.push(list.set);
             }

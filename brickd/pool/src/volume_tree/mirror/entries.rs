@@ -51,6 +51,7 @@ impl Walk {
                         return Ok(());
                     }
                     match self.target.find(directory, &entry.name)? {
+                        Some(object) if object.is_dir() && self.must_keep_name(&object)? => Ok(()),
                         Some(object) if self.owns(&object) => {
                             tasks.extend(unwanted(&object).then(|| {
                                 Task::Remove(directory, entry.name.clone(), Box::new(object))
@@ -62,10 +63,13 @@ impl Walk {
                         None => Ok(()),
                     }
                 })?,
+                Task::Remove(_, _, object) if self.must_keep_name(&object)? => {}
                 Task::Remove(parent, name, object) => {
                     Site::RestoredEntry.record(Node::of(&object).gfid);
                     match self.target.remove(parent, &name, &object) {
-                        Err(FsError::NotEmpty) if self.progress.lock().skipped > 0 => {}
+                        Err(FsError::NotEmpty)
+                            if self.progress.lock().skipped > 0
+                                || self.findings.may_hide_names() => {}
                         removed => removed?,
                     }
                 }

@@ -76,7 +76,8 @@ impl Walk {
             let mut subject = path.clone();
             let counted = self.source.each_entry(directory, |entry, mut from| {
                 subject = join(&path, &entry.name);
-                let Some(wanted) = self.header(&mut from)?.and_then(|it| it.object) else {
+                let header = self.readable_header(&mut from)?.flatten();
+                let Some(wanted) = header.and_then(|it| it.object) else {
                     return Ok(());
                 };
                 pending.extend(entry.is_dir().then(|| (from, subject.clone())));
@@ -159,7 +160,10 @@ impl Walk {
     ) -> Result<DiskSpace, FsError> {
         let mut bytes = present.size.saturating_sub(wanted.size);
         for window in (0..wanted.size.max(1)).step_by(SEARCH_BYTES as usize) {
-            let Some(blocks) = self.source.changes(&mut from, window)? else {
+            let changes = self
+                .on_damage
+                .catch(self.source.changes(&mut from, window))?;
+            let Some(blocks) = changes.flatten() else {
                 return Ok(DiskSpace::default());
             };
             bytes += blocks.len() as u64 * BLOCK_BYTES;

@@ -50,10 +50,10 @@ impl Pass<'_> {
             .as_ref()
             .filter(|_| pair.known == Known::Changes && size.max(pair.present.size) > PIECE_BYTES);
         let base = own
-            .map(|[_, own]| own.tree.header(&mut pair.to()))
+            .map(|[_, own]| self.catch(own.tree.header(&mut pair.to())))
             .transpose()?
-            .and_then(|it| it.object);
-        if pair.present.born < self.round.newest {
+            .and_then(|it| it?.object);
+        if pair.present.born < self.round.newest() {
             self.owe(
                 pair.present.home,
                 512 * base
@@ -110,11 +110,12 @@ impl Pass<'_> {
         let mut blocks = BTreeSet::new();
         for (base, mut node) in self.bases.iter().flatten().zip([pair.from, pair.to()]) {
             if base.changed.contains_key(&node.gfid) {
-                blocks.extend(
-                    base.tree
-                        .changes(&mut node, range.start)?
-                        .unwrap_or_default(),
-                );
+                match self.catch(base.tree.changes(&mut node, range.start))? {
+                    Some(changed) => blocks.extend(changed.unwrap_or_default()),
+                    None => blocks.extend(
+                        (range.start..range.start + SEARCH_BYTES).step_by(BLOCK_BYTES as usize),
+                    ),
+                }
             }
         }
         let blocks = Vec::from_iter(blocks.range(range.clone()).copied());
@@ -143,8 +144,8 @@ impl Pass<'_> {
         let size = pair.wanted().size;
         if size - offset > RUN_BYTES {
             let next = self
-                .source
-                .next_data(&mut { pair.from }, offset)?
+                .catch(self.source.next_data(&mut { pair.from }, offset))?
+                .unwrap_or(offset)
                 .min(self.target.next_data(pair.to(), offset)?);
             offset = offset.max(next - next % BLOCK_BYTES);
         }
@@ -163,6 +164,10 @@ impl Pass<'_> {
     }
 
     pub(super) fn copy_pieces(&self, pieces: Vec<(Arc<Pair>, Range<u64>)>) -> Result<(), FsError> {
+        let (spared, pieces): (Vec<_>, Vec<_>) = pieces
+            .into_iter()
+            .partition(|it| it.0.is_spared.load(Relaxed));
+        spared.into_iter().try_for_each(|it| self.release(it.0))?;
         let mut reads = Vec::new();
         for (pair, range) in &pieces {
             reads.push(read_of(
@@ -175,9 +180,11 @@ impl Pass<'_> {
             ));
         }
         for ((pair, range), mut answer) in pieces.into_iter().zip(self.source.ask_all(&reads)?) {
-            if result_of(&mut answer, &mut { pair.from })?.ok
-                != Some(Answer::PayloadLen((range.end - range.start) as u32))
-            {
+            let Some(result) = self.catch(result_of(&mut answer, &mut { pair.from }))? else {
+                self.narrow_down(pair, range)?;
+                continue;
+            };
+            if result.ok != Some(Answer::PayloadLen((range.end - range.start) as u32)) {
                 return Err(FsError::Io);
             }
             // An overwritten block is saved first.
@@ -200,5 +207,20 @@ impl Pass<'_> {
             self.release(pair)?;
         }
         Ok(())
+    }
+
+    /// Copies the readable blocks of `range`, which is damaged in the source.
+    fn narrow_down(&self, pair: Arc<Pair>, range: Range<u64>) -> Result<(), FsError> {
+        if range.end - range.start <= BLOCK_BYTES {
+            self.skip_piece(&pair, &range)?;
+        } else {
+            for start in range.clone().step_by(BLOCK_BYTES as usize) {
+                self.copy_pieces(vec![(
+                    pair.clone(),
+                    start..range.end.min(start + BLOCK_BYTES),
+                )])?;
+            }
+        }
+        self.release(pair)
     }
 }

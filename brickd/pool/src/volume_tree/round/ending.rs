@@ -1,6 +1,7 @@
 //! The last passes of a round: moves directories, removes what the source lacks, and syncs.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use bytes::Bytes;
 use mortar_common::destruction::Site;
@@ -17,11 +18,22 @@ use crate::volume_tree::tagging::unless_removed;
 /// A directory with more ancestors is in a cycle.
 const DEPTH_MAX: usize = 1 << 20;
 
+/// What becomes of an entry that the source lacks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fate {
+    Remove,
+    /// It stays, but the entries below it are examined.
+    Descend,
+    /// It stays with all below it, until a later round can read the source.
+    Keep,
+}
+
 impl Pass<'_> {
     pub(super) fn end(&self) -> Result<(), FsError> {
         let Later {
             names,
             surplus,
+            touched,
             vanished,
             ..
         } = std::mem::take(&mut *self.later.lock());
@@ -31,6 +43,7 @@ impl Pass<'_> {
                 .iter()
                 .map(|it| it.0)
                 .chain(surplus.iter().map(|it| it.0))
+                .chain(touched)
                 .chain([root])
                 .map(|it| (it.gfid, it)),
         );
@@ -50,31 +63,31 @@ impl Pass<'_> {
                 .sets()
                 .map(|it| Bytes::from(format!("{QUARANTINE_DIR}{}", it.0))),
         );
-        let copied = BTreeMap::from_iter(
-            self.source
-                .lookups(root, &quarantines)?
-                .into_iter()
-                .map(|it| (it.0, it.1.gfid)),
-        );
-        self.remove(surplus, |_| true)?;
+        let copied = self.catch(self.source.lookups(root, &quarantines))?;
+        let fate = self.surplus_fate();
+        self.remove(surplus, &fate)?;
         for directory in self.locate(vanished.iter().map(|it| it.gfid))?.values() {
             if let Some((parent, name)) =
                 unless_removed(self.target.entry_of(Node::of(directory)).map(Some))?
             {
                 let mtime = self.target.attributes(parent)?.mtime;
-                self.remove(vec![(parent, name)], |_| true)?;
+                self.remove(vec![(parent, name)], &fate)?;
                 self.target.set_mtime(parent, mtime)?;
             }
         }
         Tasks::run(
             touched.into_values().zip(headers).collect(),
-            |(node, wanted), _| match wanted.zip(self.target.existing(node)?) {
+            |(node, wanted), _| match wanted.found().zip(self.target.existing(node)?) {
                 Some(((_, header), present)) => self.copy_attributes(&header, &present),
                 None => Ok(()),
             },
         )?;
         self.target.sync()?;
         // A replica set may have quarantined what an earlier attempt has left without a name.
+        let Some(copied) = copied else {
+            return self.skip(Gfid::ROOT, "");
+        };
+        let copied = BTreeMap::from_iter(copied.into_iter().map(|it| (it.0, it.1.gfid)));
         let mut found = self.lookups(root, &quarantines)?;
         found.retain(|name, gfid| copied.get(name) != Some(gfid));
         if found.is_empty() {
@@ -83,7 +96,7 @@ impl Pass<'_> {
         // If that happened just before the snapshot of the base, no attempt would see it as a change.
         self.remove(
             Vec::from_iter(found.into_keys().map(|it| (root, it))),
-            |_| true,
+            |_| Ok(Fate::Remove),
         )
         .and(Err(FsError::Again))
     }
@@ -146,37 +159,48 @@ impl Pass<'_> {
         Err(FsError::Again)
     }
 
-    /// Walks the trees of `entries`, and removes the objects that are `unwanted`.
+    /// Walks the trees of `entries`, and removes the objects that have this `fate`.
     pub(super) fn remove(
         &self,
         entries: Vec<(Node, Bytes)>,
-        unwanted: impl Fn(&Object) -> bool + Sync,
+        fate: impl Fn(&Object) -> Result<Fate, FsError> + Sync,
     ) -> Result<(), FsError> {
         let remove = |parent, name: &Bytes, object: &Object| {
             Site::ReplicatedEntry.record(Node::of(object).gfid);
             unless_removed(self.target.remove(parent, name, object))
         };
-        let directories = Mutex::new(Vec::new());
+        let (directories, has_kept) = (Mutex::new(Vec::new()), AtomicBool::new(false));
         Tasks::run(entries, |(parent, name), tasks| {
-            match unless_removed(self.target.find(parent, &name))? {
-                Some(object) if object.is_dir() => {
+            let Some(object) = unless_removed(self.target.find(parent, &name))? else {
+                return Ok(());
+            };
+            match fate(&object)? {
+                Fate::Keep => {
+                    has_kept.store(true, Relaxed);
+                    self.compare_again(parent.gfid);
+                    Ok(())
+                }
+                fate @ (Fate::Remove | Fate::Descend) if object.is_dir() => {
                     let node = Node::of(&object);
                     directories
                         .lock()
-                        .extend(unwanted(&object).then_some((parent, name, object)));
+                        .extend((fate == Fate::Remove).then_some((parent, name, object)));
                     self.target
                         .at(node)
                         .entries(ReadDir::first(node.gfid))
                         .try_for_each(|it| it.map(|it| tasks.add((node, it.name))))
                 }
-                Some(object) if unwanted(&object) => remove(parent, &name, &object),
-                Some(_) | None => Ok(()),
+                Fate::Remove => remove(parent, &name, &object),
+                Fate::Descend => Ok(()),
             }
         })?;
         let directories = std::mem::take(&mut *directories.lock());
-        directories
-            .iter()
-            .rev()
-            .try_for_each(|(parent, name, object)| remove(*parent, name, object))
+        for (parent, name, object) in directories.iter().rev() {
+            match remove(*parent, name, object) {
+                Err(FsError::NotEmpty) if has_kept.load(Relaxed) => self.compare_again(parent.gfid),
+                removed => removed?,
+            }
+        }
+        Ok(())
     }
 }

@@ -13,7 +13,7 @@ use mortar_proto::data::{Create, HealObjectStep, Object, ReadDir};
 
 use super::misfits::Place;
 use super::{Known, Pair, Pass, Task, Tasks};
-use crate::volume_tree::snapshot::READS_MAX;
+use crate::volume_tree::snapshot::{Header, READS_MAX};
 use crate::volume_tree::{Node, is_internal};
 
 /// Maximum number of entries that wait for a later pass. Each takes about 100 bytes of memory.
@@ -40,7 +40,9 @@ impl Pass<'_> {
         };
         let [theirs, ours] = [(source, pair.from), (target, pair.to())].map(|(base, node)| {
             match base.changed.contains_key(&node.gfid) {
-                true => base.tree.changed_names(node),
+                true => self
+                    .catch(base.tree.changed_names(node))
+                    .map(Option::flatten),
                 false => Ok(Some(BTreeSet::new())),
             }
         });
@@ -64,33 +66,45 @@ impl Pass<'_> {
             .collect()
     }
 
+    /// Returns the entries of the source's `directory`: those with the given `names`, or else all.
+    fn source_entries(
+        &self,
+        directory: Node,
+        names: Option<&BTreeSet<Bytes>>,
+    ) -> Result<Vec<(Bytes, Node)>, FsError> {
+        if let Some(names) = names {
+            return self.source.lookups(directory, names);
+        }
+        let mut all = Vec::new();
+        self.source.each_entry(directory, |entry, node| {
+            all.push((entry.name.clone(), node));
+            Ok(())
+        })?;
+        Ok(all)
+    }
+
     pub(super) fn compare_entries(
         &self,
         pair: &Arc<Pair>,
         tasks: &Tasks<Task>,
     ) -> Result<(), FsError> {
         let ([theirs, ours], to) = (self.changed_names(pair)?, pair.to());
-        let (mut wanted, mut present) = (Vec::new(), BTreeMap::new());
-        if let (Some(theirs), Some(ours)) = (&theirs, &ours) {
-            let names = theirs | ours;
-            (wanted, present) = (
-                self.source.lookups(pair.from, &names)?,
-                self.lookups(to, &names)?,
-            );
-        } else {
-            self.source.each_entry(pair.from, |entry, node| {
-                wanted.push((entry.name.clone(), node));
-                Ok(())
-            })?;
-            if pair.known != Known::IsEmpty {
-                present = self
-                    .target
-                    .at(to)
-                    .entries(ReadDir::first(to.gfid))
-                    .map(|it| it.map(|it| (it.name, it.gfid.unwrap_or_default())))
-                    .collect::<Result<_, _>>()?;
-            }
-        }
+        let names = theirs
+            .zip(ours.as_ref())
+            .map(|(theirs, ours)| &theirs | ours);
+        let Some(wanted) = self.catch(self.source_entries(pair.from, names.as_ref()))? else {
+            return self.skip_listing(pair);
+        };
+        let mut present = match &names {
+            Some(names) => self.lookups(to, names)?,
+            None if pair.known == Known::IsEmpty => BTreeMap::new(),
+            None => self
+                .target
+                .at(to)
+                .entries(ReadDir::first(to.gfid))
+                .map(|it| it.map(|it| (it.name, it.gfid.unwrap_or_default())))
+                .collect::<Result<_, _>>()?,
+        };
         // The other site must not reach the history, or anything else of Mortar's own.
         if wanted.iter().any(|it| is_internal(it.1.gfid)) {
             return Err(FsError::NotPermitted);
@@ -130,7 +144,15 @@ impl Pass<'_> {
             Vec::new(),
         );
         for (entry, wanted) in entries.iter().zip(headers) {
-            let Some(wanted) = wanted else {
+            if matches!(wanted, Header::Unreadable) {
+                self.skip(
+                    entry.from.gfid,
+                    &self.target.describe_entry(directory.to(), &entry.name),
+                )?;
+                self.compare_again(directory.from.gfid);
+                continue;
+            }
+            let Some(wanted) = wanted.found() else {
                 // The source's entry is dangling.
                 self.later
                     .lock()
@@ -145,7 +167,10 @@ impl Pass<'_> {
                 found.get(&entry.from.gfid).copied(),
             ) {
                 Err(FsError::NoSpace) => self.is_full.store(true, Relaxed),
-                pair => pairs.extend(pair?),
+                pair => pairs.extend(pair?.map(|it| Pair {
+                    entry: Some((directory.to(), entry.name.clone())),
+                    ..it
+                })),
             }
         }
         self.visit(pairs, tasks)

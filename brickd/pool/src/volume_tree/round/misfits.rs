@@ -8,7 +8,6 @@ use mortar_proto::registry::Limits;
 
 use super::{Pass, Round};
 use crate::volume_tree::Node;
-use crate::volume_tree::search::join;
 
 /// Where a misfit is on the secondary.
 pub(super) enum Place {
@@ -94,7 +93,7 @@ impl Round {
         if let Some(Misfit { place, cause }) = misfit {
             let path = match place {
                 Place::Object(gfid) => self.target.describe(gfid),
-                Place::Entry(parent, name) => join(&self.target.describe(parent), &name),
+                Place::Entry(parent, name) => self.target.describe_entry(Node::new(parent), &name),
             };
             return Some(format!(
                 "the secondary cannot store {path}, because {cause} on the primary"

@@ -35,7 +35,8 @@ impl From<HistoryError> for Delay {
             HistoryError::FolderFull(number) => Delay::FolderFull(number),
             HistoryError::Unreadable(..)
             | HistoryError::Mismatch(..)
-            | HistoryError::Corrupt(_) => Delay::Failed(FsError::Io.into()),
+            | HistoryError::Corrupt(_)
+            | HistoryError::GivenUp(_) => Delay::Failed(FsError::Io.into()),
         }
     }
 }

@@ -10,7 +10,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use brickd_repair::heal::query::if_exists;
 use brickd_store::brick::{BrickError, Prospect};
 use mortar_common::Gfid;
-use mortar_common::history::FileKind;
 use mortar_proto::control::HealEntry;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{FileSums, Object, Op, StoreSums};
@@ -19,7 +18,6 @@ use mortar_sys::Mutex;
 use tracing::warn;
 
 use crate::Replica;
-use crate::primary::history::HistoryFailure;
 use crate::primary::replica_client::ReplicaClient;
 
 /// The checksum bucket that stores the list. No handle directory has this number.
@@ -46,8 +44,8 @@ impl Damage {
         match self {
             Damage::Unreadable if is_history(file) => {
                 "the file holds data of snapshots, and has an unreadable block or a range in which \
-                 the replicas differ: copy what you need from the snapshots that 'mortar snapshot \
-                 info' lists as damaged, and delete them"
+                 the replicas differ: one file or directory of those snapshots returns EIO, and a \
+                 restore leaves it out. This report ends when they are deleted"
             }
             Damage::Unreadable => {
                 "the file has an unreadable block, or a range in which the replicas differ: \
@@ -57,8 +55,8 @@ impl Damage {
             }
             Damage::Mismatch if is_history(file) => {
                 "the file holds data of snapshots, and does not match its checksum on any in-sync \
-                 replica: copy what you need from the snapshots that return EIO or that 'mortar \
-                 snapshot info' lists as damaged, check the copies, and delete those snapshots"
+                 replica: one file of those snapshots may be wrong, so check what you copy from \
+                 them. This report ends when they are deleted"
             }
             Damage::Mismatch => {
                 "the file's content does not match its checksum on any in-sync replica: restore \
@@ -194,7 +192,7 @@ impl Replica {
     /// Persists the list of damaged files on all in-sync replicas, in the background, if the list
     /// or the epoch has changed. Called every second, but acts only on the primary and only when
     /// the previous write has finished. Writes only to the local brick if a peer runs a release
-    /// that does not support the list. Also lists the snapshots that need such a file as damaged.
+    /// that does not support the list.
     pub(crate) fn store_damaged_files(self: &Arc<Self>) {
         let Some(damaged) = self.tenure().map(|it| Arc::clone(&it.damaged)) else {
             return;
@@ -214,7 +212,6 @@ impl Replica {
                 replace: true,
             };
             replica.store.store_checksums(&sums);
-            let is_reported = replica.report_damaged_history().is_ok();
             let can_store = replica.ports.min_peer_level() >= LEVEL_INTEGRITY;
             let mut others = replica.others_in_sync().1.into_iter().filter(|_| can_store);
             let op = Some(OpKind::StoreSums(sums));
@@ -222,28 +219,17 @@ impl Replica {
                 ReplicaClient::new(replica, other)
                     .query(vec![Op { op: op.clone() }])
                     .is_ok()
-            }) && is_reported
-            {
+            }) {
                 *damaged.stored.lock() = list;
             }
             damaged.is_storing.store(false, Ordering::Release);
         });
     }
 
-    /// Durably lists the snapshots that may need a damaged file as damaged. The caller must hold no
-    /// conflict key.
-    pub fn report_damaged_history(self: &Arc<Self>) -> Result<(), HistoryFailure> {
-        let mut files = self.still_damaged();
-        files.retain(|it| it.gfid.is_some_and(is_history));
-        if files.is_empty() {
-            return Ok(());
-        }
-        // A power loss can outdate the scrub's checksum of a version. Reads verify its own checksums.
-        self.report_lost_history(|kind, gfid| {
-            files
-                .iter()
-                .any(|it| it.gfid == Some(gfid) && (it.unreadable || kind == FileKind::Kept))
-        })
+    /// Returns the files outside the history that could not be repaired.
+    pub fn damaged_live_files(&self) -> Vec<Gfid> {
+        let all = self.still_damaged().into_iter().filter_map(|it| it.gfid);
+        all.filter(|it| !is_history(*it)).collect()
     }
 
     /// Returns the records of the files that could not be repaired and are still damaged. Only

@@ -64,7 +64,7 @@ impl Verifier {
         let Some(object) = if_exists(replica.store().object(gfid))? else {
             return Ok(());
         };
-        if is_covered(replica, gfid, &range) {
+        if replica.covers(gfid, &range) {
             return Ok(());
         }
         let scrubber = self.scrubber(replica);
@@ -103,7 +103,7 @@ impl Verifier {
     /// # Errors
     /// Fails if the replica set has changed or this brick has failed.
     pub fn has_one_size(&mut self, replica: &Arc<Replica>, gfid: Gfid) -> Result<bool, ScrubError> {
-        if is_covered(replica, gfid, &(0..u64::MAX)) {
+        if replica.covers(gfid, &(0..u64::MAX)) {
             return Ok(true);
         }
         let scrubber = self.scrubber(replica);
@@ -167,7 +167,7 @@ impl Verifier {
         gfid: Gfid,
         mut range: Range<u64>,
     ) -> Result<(), ScrubError> {
-        while !is_covered(replica, gfid, &range)
+        while !replica.covers(gfid, &range)
             && let Some(start) = self.next_data(replica, gfid, range.clone())?
             && let Some(Some((_, len, is_hole))) =
                 if_exists(replica.store().next_extent(gfid, start))?
@@ -261,14 +261,6 @@ impl Verifier {
         }
         objects.get(&gfid)
     }
-}
-
-/// Returns whether the brick verifies `range` of the file by itself.
-fn is_covered(replica: &Replica, gfid: Gfid, range: &Range<u64>) -> bool {
-    replica
-        .store()
-        .digests()
-        .is_some_and(|it| it.covers(gfid, range))
 }
 
 /// Returns whether `range` of the file has the same checksum on all in-sync replicas. Takes no

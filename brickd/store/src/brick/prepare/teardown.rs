@@ -101,6 +101,7 @@ pub(super) fn remove_metadata(path: &Path, remove_dir: bool) -> Result<(), Errno
         }
     }
     let root = rustix::fs::open(path, OPEN_DIR, Mode::empty())?;
+    crate::brick::stop_seal::remove(&root, 0)?;
     xattr::remove(XattrTarget::Fd(root.as_fd()), disk_format::XATTR)?;
     match std::fs::remove_dir_all(&private) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(plain(error)),

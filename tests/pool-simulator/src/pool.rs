@@ -380,8 +380,9 @@ impl Pool {
         eventually("all replicas are in sync", || {
             self.check_healed().or_else(|info| {
                 let is_connected = info.matches("Status: Connected").count() == self.bricks().len();
-                let status = self.volume("status v")?;
-                (is_connected && !info.contains("not in sync") && !status.contains("heal"))
+                let is_listed = self.epoch()["in_sync"].as_array().map(Vec::len)
+                    == Some(self.replicas_of(0).len());
+                (is_connected && is_listed && !info.contains("not in sync"))
                     .then_some(())
                     .ok_or(info)
             })

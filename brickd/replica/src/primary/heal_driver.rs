@@ -148,6 +148,7 @@ impl Replica {
             "heal started"
         );
         let port = DriverPort::new(self, target, marks, Arc::clone(run));
+        let compares_all = port.heal_log().with_records(|it| it.scope()) == CompareScope::All;
         // A heal from a brick that has just been emptied would remove the last copy of its files.
         let intact = self.check_entries_if_healable(DeletionCheck::Immediate);
         let intact = intact.map_err(HealError::Source);
@@ -155,8 +156,7 @@ impl Replica {
             Ok(()) => Healer::new(&port, self.heal_driver.control(), &run.progress).run(),
             Err(error) => error,
         };
-        let has_compared_all = port.heal_log().with_records(|it| it.scope()) == CompareScope::All;
-        if has_compared_all && self.is_in_sync(target) && self.partner_bricks() == [target] {
+        if compares_all && self.is_in_sync(target) && self.partner_bricks() == [target] {
             // The differences that a scrub has found are gone.
             self.scrub.lock().take_if(|it| it.has_ended());
         }

@@ -14,6 +14,7 @@ use brickd_namespace::keys::{Key, Keys, Mode, keys_of_all};
 use brickd_namespace::lease_table::{Author, broken_by};
 use brickd_namespace::plan::{OtherSets, PlanError};
 use brickd_store::brick::BrickError;
+use mortar_common::history::HistoryName;
 use mortar_common::{FsError, Gfid, ProjectId};
 use mortar_proto::data::FsyncStep;
 use mortar_proto::data::change::Step;
@@ -374,11 +375,19 @@ impl Replica {
                     warn!(
                         "{error}: that file or directory returns EIO in this and the older snapshots"
                     );
-                    self.run_rounds(others, |it, _| it.give_up(name))?;
+                    self.give_up_version(others, name)?;
                 }
                 HistoryError::GivenUp(_) => return Err(FsError::Io.into()),
             }
         }
+    }
+
+    fn give_up_version(
+        self: &Arc<Self>,
+        others: Option<OtherSets<'_>>,
+        name: HistoryName,
+    ) -> Outcome<()> {
+        self.run_rounds(others, |it, _| it.give_up(name))
     }
 
     /// Marks all folders as damaged.

@@ -147,6 +147,13 @@ impl File {
         })
     }
 
+    /// Reads some bytes past the page cache.
+    pub fn read_at(&self, offset: u64, len: u32) -> Result<Vec<u8>, Failed> {
+        self.syscall("pread", |inode| {
+            self.request_data(inode, offset, len, ReadTarget::Application)
+        })
+    }
+
     fn read_directly(&self, inode: &Inode) -> Result<Vec<u8>, FsError> {
         let mut data = Vec::new();
         loop {

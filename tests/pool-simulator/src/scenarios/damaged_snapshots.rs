@@ -46,7 +46,11 @@ fn flip(files: &[PathBuf], offset: usize) {
     damage::expect();
     assert!(!files.is_empty());
     for path in files {
-        let file = fs::File::options().read(true).write(true).open(path).unwrap();
+        let file = fs::File::options()
+            .read(true)
+            .write(true)
+            .open(path)
+            .unwrap();
         let (mtime, mut byte) = (file.metadata().unwrap().modified().unwrap(), [0]);
         file.read_exact_at(&mut byte, offset as u64).unwrap();
         file.write_all_at(&[byte[0] ^ 1], offset as u64).unwrap();
@@ -57,9 +61,15 @@ fn flip(files: &[PathBuf], offset: usize) {
 /// Returns the replicas of the version of the object at `places`, in the snapshot folder `number`.
 fn versions_of(places: &[PathBuf], bricks: &[PathBuf], number: u32) -> Vec<PathBuf> {
     let gfid = damage::gfid_of(&places[0]).to_string();
-    let folders = bricks.iter().map(|it| it.join(format!(".mortar-history/{number}")));
+    let folders = bricks
+        .iter()
+        .map(|it| it.join(format!(".mortar-history/{number}")));
     let files = folders.flat_map(|it| fs::read_dir(it).unwrap());
-    Vec::from_iter(files.map(|it| it.unwrap().path()).filter(|it| it.ends_with(&gfid)))
+    Vec::from_iter(
+        files
+            .map(|it| it.unwrap().path())
+            .filter(|it| it.ends_with(&gfid)),
+    )
 }
 
 fn overwrite(app: &App, path: &str, seed: u64) {
@@ -77,7 +87,9 @@ fn replace(app: &App, path: &str, seed: u64) {
 fn wait_for_content(app: &App, path: &str, seed: u64) {
     eventually(path, || {
         let seen = app.load(path).map_err(|it| it.error);
-        (seen == Ok(content(seed, BYTES))).then_some(()).ok_or(seen.map(|it| it.len()))
+        (seen == Ok(content(seed, BYTES)))
+            .then_some(())
+            .ok_or(seen.map(|it| it.len()))
     });
 }
 
@@ -86,15 +98,20 @@ fn assert_lacks_one_block(app: &App, path: &str, seed: u64) {
     let file = eventually(path, || app.open(path, libc::O_RDONLY));
     let expected = content(seed, BYTES);
     for offset in [0, BYTES - BLOCK] {
-        assert!(file.read(offset as u64, BLOCK).unwrap() == expected[offset..offset + BLOCK]);
+        assert!(
+            file.read_at(offset as u64, BLOCK as u32).unwrap() == expected[offset..offset + BLOCK]
+        );
     }
-    assert_fails(file.read(DAMAGED_AT as u64, BLOCK), FsError::Io);
+    assert_fails(file.read_at(DAMAGED_AT as u64, BLOCK as u32), FsError::Io);
 }
 
 /// Runs `command`, a job that reads the snapshot `s`, and checks that it names the `damaged` paths.
 #[track_caller]
 fn run_incomplete(world: &World, command: &str, damaged: &[&str]) {
-    let refusal = world.pool.mortar(&format!("snapshot {command}")).unwrap_err();
+    let refusal = world
+        .pool
+        .mortar(&format!("snapshot {command}"))
+        .unwrap_err();
     assert!(damaged.iter().all(|it| refusal.contains(it)), "{refusal}");
     let job = outcome_of(world, "s").unwrap();
     assert_eq!(job["state"], "incomplete", "{job}");
@@ -103,18 +120,27 @@ fn run_incomplete(world: &World, command: &str, damaged: &[&str]) {
 }
 
 fn a_restore_keeps_the_copies_of_damaged_files(world: &World, _: &mut Random) {
-    let ([app, ..], damaged) = (world.apps(), ["/top/changed", "/top/replaced", "/top/removed"]);
+    let ([app, ..], damaged) = (
+        world.apps(),
+        ["/top/changed", "/top/replaced", "/top/removed"],
+    );
     for path in damaged.iter().chain(&["/top/sound"]) {
         app.store(path, &content(1, BYTES)).unwrap();
     }
     create(world, "s", "");
-    damaged.iter().for_each(|it| flip(&world.places_of(it), DAMAGED_AT));
-    ["/top/changed", "/top/sound"].iter().for_each(|it| overwrite(&app, it, 2));
+    damaged
+        .iter()
+        .for_each(|it| flip(&world.places_of(it), DAMAGED_AT));
+    ["/top/changed", "/top/sound"]
+        .iter()
+        .for_each(|it| overwrite(&app, it, 2));
     replace(&app, "/top/replaced", 2);
     app.remove("/top/removed").unwrap();
     run_incomplete(world, "restore s --directory /top", &damaged);
     wait_for_content(&app, "/top/sound", 1);
-    damaged[..2].iter().for_each(|it| wait_for_content(&app, it, 2));
+    damaged[..2]
+        .iter()
+        .for_each(|it| wait_for_content(&app, it, 2));
     assert_lacks_one_block(&app, "/top/removed", 1);
     assert!(!run(world, "info").contains("damaged"));
     app.remove("/top/removed").unwrap();
@@ -131,11 +157,18 @@ fn a_restore_keeps_what_is_below_an_unreadable_directory(world: &World, _: &mut 
     app.store("/top/hit/newer", &content(2, BYTES)).unwrap();
     overwrite(&app, "/top/sound", 2);
     app.store("/top/surplus", b"").unwrap();
-    let is_in_place = world.plan.parts.iter().any(|it| matches!(it, Quota));
+    let is_in_place = world.plan.has(&Quota);
     // A restore beside the directory goes by paths, and moves what it does not know to the kept tree.
-    let now = if is_in_place { "/top/renamed" } else { "/top/hit" };
+    let now = if is_in_place {
+        "/top/renamed"
+    } else {
+        "/top/hit"
+    };
     app.rename("/top/hit", now).unwrap();
-    flip(&versions_of(&world.places_of(now), &world.pool.brick_paths(), 1), 0);
+    flip(
+        &versions_of(&world.places_of(now), &world.pool.brick_paths(), 1),
+        0,
+    );
     run_incomplete(world, "restore s --directory /top", &["/top/hit"]);
     wait_for_content(&app, "/top/sound", 1);
     wait_for_content(&app, &format!("{now}/inside"), 1);
@@ -163,7 +196,9 @@ fn a_clone_names_its_damaged_files(world: &World, _: &mut Random) {
 
 fn a_corrupt_version_costs_one_file(world: &World, _: &mut Random) {
     let ([app, other, _], paths) = (world.apps(), ["/top/hit", "/top/sound"]);
-    paths.iter().for_each(|it| app.store(it, &content(1, BYTES)).unwrap());
+    paths
+        .iter()
+        .for_each(|it| app.store(it, &content(1, BYTES)).unwrap());
     create(world, "older", "");
     paths.iter().for_each(|it| app.chmod(it, 0o600).unwrap());
     create(world, "s", "");
@@ -181,7 +216,9 @@ fn a_corrupt_version_costs_one_file(world: &World, _: &mut Random) {
     };
     ["s", "older"].into_iter().for_each(verify);
     run(world, "delete s");
-    eventually("the folder is emptied", || (!versions[0].exists()).then_some(()).ok_or(()));
+    eventually("the folder is emptied", || {
+        (!versions[0].exists()).then_some(()).ok_or(())
+    });
     verify("older");
     assert!(!run(world, "info").contains("damaged"));
 }
@@ -193,7 +230,9 @@ fn a_round_keeps_the_copies_of_damaged_files(world: &World, _: &mut Random) {
     }
     sync(world);
     pool.geo("pause");
-    ["/top/changed", "/top/sound"].iter().for_each(|it| overwrite(&app, it, 2));
+    ["/top/changed", "/top/sound"]
+        .iter()
+        .for_each(|it| overwrite(&app, it, 2));
     replace(&app, "/top/replaced", 2);
     app.store("/top/new", &content(2, BYTES)).unwrap();
     let damaged = ["/top/changed", "/top/replaced", "/top/new"];
@@ -205,14 +244,18 @@ fn a_round_keeps_the_copies_of_damaged_files(world: &World, _: &mut Random) {
     assert!(damaged.iter().all(|it| status.contains(it)), "{status}");
     for seed in [2, 3] {
         wait_for_content(&there, "/top/sound", seed);
-        damaged[..2].iter().for_each(|it| wait_for_content(&there, it, 1));
+        damaged[..2]
+            .iter()
+            .for_each(|it| wait_for_content(&there, it, 1));
         assert_lacks_one_block(&there, "/top/new", 2);
         overwrite(&app, "/top/sound", 3);
     }
     pool.volume("geo-replication v demote").unwrap_err();
     // No change on the primary shows that the files are readable again.
     flip(&places, DAMAGED_AT);
-    damaged.iter().for_each(|it| wait_for_content(&there, it, 2));
+    damaged
+        .iter()
+        .for_each(|it| wait_for_content(&there, it, 2));
     sync(world);
     assert!(pool.session()["damage"].is_null());
 }
@@ -220,7 +263,12 @@ fn a_round_keeps_the_copies_of_damaged_files(world: &World, _: &mut Random) {
 fn a_round_keeps_what_moved_into_an_unreadable_directory(world: &World, _: &mut Random) {
     let ([app, ..], pool, there) = (world.apps(), &world.pool, far(world).app());
     app.mkdir("/top/hit").unwrap();
-    for path in ["/top/hit/lost", "/top/moved", "/top/removed", "/top/renamed"] {
+    for path in [
+        "/top/hit/lost",
+        "/top/moved",
+        "/top/removed",
+        "/top/renamed",
+    ] {
         app.store(path, &content(1, BYTES)).unwrap();
     }
     sync(world);
@@ -232,7 +280,9 @@ fn a_round_keeps_what_moved_into_an_unreadable_directory(world: &World, _: &mut 
     app.store("/top/hit/lost", &content(2, BYTES)).unwrap();
     damage::expect();
     let places = world.places_of("/top/hit/lost");
-    places.iter().for_each(|it| fs::rename(it, it.with_file_name("stray")).unwrap());
+    places
+        .iter()
+        .for_each(|it| fs::rename(it, it.with_file_name("stray")).unwrap());
     // A failed lookup verifies a directory only once a minute.
     sleep(Duration::from_secs(61));
     pool.geo("config interval 5");
@@ -244,7 +294,9 @@ fn a_round_keeps_what_moved_into_an_unreadable_directory(world: &World, _: &mut 
     for path in ["/top/removed", "/top/renamed"] {
         assert_fails(there.stat(path), FsError::NotFound);
     }
-    places.iter().for_each(|it| fs::rename(it.with_file_name("stray"), it).unwrap());
+    places
+        .iter()
+        .for_each(|it| fs::rename(it.with_file_name("stray"), it).unwrap());
     wait_for_content(&there, "/top/hit/lost", 2);
     sync(world);
 }
@@ -252,7 +304,11 @@ fn a_round_keeps_what_moved_into_an_unreadable_directory(world: &World, _: &mut 
 /// Returns the replicas of `/top/NAME` at the secondary.
 fn far_places(world: &World, name: &str) -> Vec<PathBuf> {
     let bricks = far(world).pool.brick_paths().into_iter();
-    Vec::from_iter(bricks.map(|it| it.join("top").join(name)).filter(|it| it.exists()))
+    Vec::from_iter(
+        bricks
+            .map(|it| it.join("top").join(name))
+            .filter(|it| it.exists()),
+    )
 }
 
 fn a_damaged_secondary_fetches_its_block_again(world: &World, _: &mut Random) {
@@ -276,6 +332,9 @@ fn a_promotion_names_what_it_cannot_undo(world: &World, random: &mut Random) {
     let has_data = |it: &PathBuf| it.is_file() && it.metadata().unwrap().len() > 200_000;
     flip(&Vec::from_iter(files.filter(has_data)), 0);
     let reply = pool.geo("promote force");
-    assert!(reply.contains("incomplete") && reply.contains("/file"), "{reply}");
+    assert!(
+        reply.contains("incomplete") && reply.contains("/file"),
+        "{reply}"
+    );
     assert_eq!(pool.session()["role"], "primary");
 }

@@ -1,5 +1,6 @@
 //! One brick is replaced by an older copy. It never serves the old state, nor overwrites its partner.
 
+use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 use mortar_proto::data::LockType;
@@ -109,7 +110,6 @@ fn a_restored_primary_reports_no_loss_after_its_heal(world: &World, _: &mut Rand
 
 /// Only a comparison notices the mode that is changed on one brick.
 fn only_a_common_clean_stop_spares_the_comparison(world: &World, _: &mut Random) {
-    use std::os::unix::fs::PermissionsExt;
     let (pool, hosts) = (&world.pool, &PEERS[..2]);
     let places = Vec::from_iter(pool.brick_paths().iter().map(|it| it.join("top/f")));
     let are_equal = || {

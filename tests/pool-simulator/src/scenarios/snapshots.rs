@@ -321,9 +321,13 @@ fn a_restored_set_serves_no_snapshot(world: &World, _: &mut Random) {
     world.apps()[0].commit("f");
     take(world, "old");
     let (pool, bricks) = (&world.pool, world.pool.brick_paths());
-    let backups = pool.while_stopped(&PEERS[..2], || Vec::from_iter(bricks.into_iter().map(Backup::of)));
+    let backups = pool.while_stopped(&PEERS[..2], || {
+        Vec::from_iter(bricks.into_iter().map(Backup::of))
+    });
     pool.wait_healed();
-    pool.while_stopped(&PEERS[..2], || backups.into_iter().for_each(Backup::restore));
+    pool.while_stopped(&PEERS[..2], || {
+        backups.into_iter().for_each(Backup::restore)
+    });
     check_only_new_snapshots_serve(world);
 }
 
@@ -347,7 +351,9 @@ fn a_copy_of_the_last_stop_keeps_its_snapshots(world: &World, random: &mut Rando
     let bricks = world.pool.brick_paths();
     for _ in 0..2 {
         world.pool.while_stopped(&PEERS[..2], || {
-            bricks.iter().for_each(|it| Backup::of(it.clone()).restore())
+            bricks
+                .iter()
+                .for_each(|it| Backup::of(it.clone()).restore())
         });
         world.pool.wait_healed();
         verify(world, &all);

@@ -376,6 +376,8 @@ impl Replica {
                         "{error}: that file or directory returns EIO in this and the older snapshots"
                     );
                     self.give_up_version(others, name)?;
+                    // Its new mark is readable.
+                    lost.clear();
                 }
                 HistoryError::GivenUp(_) => return Err(FsError::Io.into()),
             }

@@ -301,21 +301,13 @@ fn a_round_keeps_what_moved_into_an_unreadable_directory(world: &World, _: &mut 
     sync(world);
 }
 
-/// Returns the replicas of `/top/NAME` at the secondary.
-fn far_places(world: &World, name: &str) -> Vec<PathBuf> {
-    let bricks = far(world).pool.brick_paths().into_iter();
-    Vec::from_iter(
-        bricks
-            .map(|it| it.join("top").join(name))
-            .filter(|it| it.exists()),
-    )
-}
-
 fn a_damaged_secondary_fetches_its_block_again(world: &World, _: &mut Random) {
     let ([app, ..], there) = (world.apps(), far(world).app());
     app.store("/top/hit", &content(1, BYTES)).unwrap();
     world.pool.checkpoint();
-    flip(&far_places(world, "hit"), DAMAGED_AT);
+    let mut places = far(world).pool.stored_files();
+    places.retain(|it| it.metadata().unwrap().len() == BYTES as u64);
+    flip(&places, DAMAGED_AT);
     assert_lacks_one_block(&there, "/top/hit", 1);
     assert!(sync(world) < BYTES as u64 / 3);
 }

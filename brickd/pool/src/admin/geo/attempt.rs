@@ -527,13 +527,13 @@ impl Attempt<'_> {
                         .collect();
                     Some((
                         Base {
-                            tree: link.tree(&theirs, &self.progress),
+                            tree: link.tree(&theirs, &self.progress, self.admin.on_damage()),
                             changed,
                         },
                         (*own_base?).clone(),
                     ))
                 });
-            let source = link.tree(&wanted, &self.progress);
+            let source = link.tree(&wanted, &self.progress, self.admin.on_damage());
             damage = self
                 .copy(volume, source, base, suspects.unwrap_or_default())
                 .await?;

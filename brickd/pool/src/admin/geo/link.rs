@@ -18,6 +18,7 @@ use tonic::{Code, Response, Status};
 
 use crate::admin::{AdminService, BoxFuture, Refusal};
 use crate::volume_tree::changes::CHANGED_MAX;
+use crate::volume_tree::damage::OnDamage;
 use crate::volume_tree::round::Progress;
 use crate::volume_tree::snapshot::SnapshotTree;
 
@@ -184,7 +185,12 @@ impl Link {
     }
 
     /// Returns a snapshot of the other site. Its reads block through outages and pauses, so that a round keeps its position.
-    pub fn tree(self: &Arc<Self>, snapshot: &Snapshot, progress: &Arc<Progress>) -> SnapshotTree {
+    pub fn tree(
+        self: &Arc<Self>,
+        snapshot: &Snapshot,
+        progress: &Arc<Progress>,
+        on_damage: OnDamage,
+    ) -> SnapshotTree {
         let (link, progress, id, runtime) = (
             self.clone(),
             progress.clone(),
@@ -196,6 +202,7 @@ impl Link {
                 call: Some(link.call.clone()),
                 snapshot: id,
                 reads,
+                accepts_damage: on_damage == OnDamage::Continue,
             };
             let (link, progress, (send, reply)) = (
                 link.clone(),

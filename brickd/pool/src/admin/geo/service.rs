@@ -250,6 +250,7 @@ impl Geo for GeoService {
                 call,
                 snapshot,
                 reads,
+                accepts_damage,
             },
         ) = (transport_of(&request), request.into_inner());
         let call = call.unwrap_or_default();
@@ -314,7 +315,7 @@ impl Geo for GeoService {
                 .iter()
                 .position(|it| it.result.as_ref().is_some_and(|it| it.errno == errno))
         };
-        if let Some(at) = with(libc::EIO) {
+        if let Some(at) = with(libc::EIO).filter(|_| !accepts_damage) {
             let gfid = gfids[at];
             let path = self
                 .admin

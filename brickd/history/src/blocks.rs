@@ -91,15 +91,6 @@ impl Version {
             .next_multiple_of(PAGE_BYTES)
             + block * BLOCK_BYTES
     }
-
-    /// Returns the block whose table entry or data is at `offset` of this version.
-    pub fn block_at(&self, offset: u64) -> Option<u64> {
-        let block = match offset.checked_sub(self.data_offset(0)) {
-            Some(in_data) => in_data / BLOCK_BYTES,
-            None => offset.checked_sub(self.entry_offset(0))? / ENTRY_BYTES,
-        };
-        (self.object().is_file() && block < self.block_count()).then_some(block)
-    }
 }
 
 impl Unchecked {

@@ -17,7 +17,6 @@
 mod blocks;
 mod cache;
 mod catalog;
-mod copies;
 mod cost;
 mod cut;
 mod folders;
@@ -45,7 +44,6 @@ use mortar_proto::data::{DiskSpace, FallocateStep, Object};
 
 pub use cache::Cache;
 pub use catalog::Catalog;
-pub use copies::{Copies, ReadCopy};
 pub use cut::CutNotes;
 pub use folders::{Place, files_in, folder_counter, read_folder};
 pub use offline::Offline;
@@ -131,8 +129,6 @@ impl<'a> std::ops::Deref for History<'a> {
 /// What a read needs. A stopped brick has that too.
 pub struct Reader<'a> {
     store: &'a dyn Objects,
-    /// Supplies the content of a version in place of `store`.
-    copy: Option<ReadCopy<'a>>,
     /// The folders. It must have been fetched under the conflict keys.
     pub catalog: &'a Catalog,
     /// What has been read before.
@@ -203,7 +199,6 @@ impl<'a> Reader<'a> {
     pub fn new(store: &'a dyn Objects, catalog: &'a Catalog, cache: &'a Cache) -> Self {
         Reader {
             store,
-            copy: None,
             catalog,
             cache,
             lost: &[],
@@ -222,9 +217,6 @@ impl<'a> Reader<'a> {
     fn bytes(&self, gfid: Gfid, range: Range<u64>) -> Result<Option<Vec<u8>>> {
         if self.lost.contains(&(gfid, range.clone())) {
             return Ok(None);
-        }
-        if let Some(read) = self.copy {
-            return Ok(read(range));
         }
         let mut bytes = Vec::new();
         match self.store.read(

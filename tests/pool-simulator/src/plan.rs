@@ -209,6 +209,7 @@ impl Plan {
             | Theme::Takeovers
             | Theme::Snapshots
             | Theme::Damage
+            | Theme::Checksums
             | Theme::Jobs => Vec::new(),
         };
         let mut parts = Vec::from_iter(VOLUME_OPTIONS.map(Part::VolumeOption));
@@ -255,7 +256,7 @@ impl Plan {
             }
             // A lock and its data are mostly in different sets.
             Theme::Takeovers => (random.pick(&[1, 2, 2, 2, 2, 3]), false),
-            Theme::Failovers | Theme::Sites | Theme::Jobs | Theme::Damage => {
+            Theme::Failovers | Theme::Sites | Theme::Jobs | Theme::Damage | Theme::Checksums => {
                 (random.pick(&[1, 1, 2]), false)
             }
             Theme::Durability | Theme::Refusals | Theme::Geo => (random.pick(&[1, 2, 2, 3]), false),

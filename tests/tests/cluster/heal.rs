@@ -7,4 +7,5 @@ mod heal_cost;
 mod lost_brick;
 mod restored_brick;
 mod reused_gfids;
+mod verified_reads;
 mod xattr_room;

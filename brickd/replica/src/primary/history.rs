@@ -361,9 +361,14 @@ impl Replica {
                     let repair = || Ok(self.read_and_repair(gfid, range.clone())?.is_some());
                     repair_or_lose((gfid, range.clone()), &repair)?;
                 }
-                HistoryError::Mismatch(name, gfid, ref ranges) => {
+                HistoryError::Mismatch(_, gfid, ref ranges) => {
                     // Another request may have repaired it already, so the next read decides.
-                    let repair = || self.repair_version((name, gfid), ranges).map(|()| true);
+                    let repair = || {
+                        let mut verifier = Verifier::default();
+                        let mut ranges = ranges.iter().cloned();
+                        ranges.try_for_each(|it| verifier.verify(self, gfid, it, None))?;
+                        Ok(true)
+                    };
                     if !repair_or_lose((gfid, ranges.last().cloned().unwrap_or_default()), &repair)?
                     {
                         warn!(

@@ -12,7 +12,6 @@ mod cover;
 mod damaged;
 mod directory;
 mod error;
-mod history;
 mod read_lease;
 mod repair;
 #[cfg(test)]
@@ -322,7 +321,6 @@ impl<'a> Scrubber<'a> {
             }
             drop(guard);
         }
-        let ranges = self.repair_if_version(gfid, ranges, findings)?;
         let ranges = self.without_truncated(gfid, ranges)?;
         if ranges.is_empty() {
             return Ok(());

@@ -3,6 +3,7 @@
 mod busy_restore;
 mod clone;
 mod directory_race;
+mod disk_images;
 mod full_directories;
 mod full_volume;
 mod large_files;
@@ -41,6 +42,7 @@ use crate::random::Random;
 use crate::snapshots::Image;
 use crate::world::{TOP, World};
 use directory_race::DirectoryRace;
+use disk_images::DiskImages;
 use full_directories::{Class, FullDirectories};
 use full_volume::make_room;
 use large_files::LargeFiles;
@@ -112,6 +114,7 @@ pub enum Kind {
     SiteSwitch,
     /// Files or names are damaged on one replica.
     Damage,
+    DiskImages,
 }
 
 pub enum Activity {
@@ -140,6 +143,7 @@ pub enum Activity {
     ManyFiles(ManyFiles),
     SiteSwitch(Random),
     Damage(Box<SilentDamage>),
+    DiskImages(DiskImages),
     /// This host returns, and has missed some calls.
     Heal(Host),
     /// The replica set with these bricks is drained.
@@ -189,6 +193,7 @@ impl Kind {
             | Kind::Snapshot
             | Kind::SnapshotDeletion
             | Kind::ManyFiles
+            | Kind::DiskImages
             | Kind::Restore
             | Kind::Round
             | Kind::Demotion => Faults::Struck,
@@ -321,6 +326,7 @@ impl Activity {
             }
             Activity::ManyFiles(files) => files.run(world),
             Activity::Damage(damage) => damage.run(world, excuses),
+            Activity::DiskImages(images) => images.run(world, excuses),
             Activity::SiteSwitch(random) => site_switch::run(world, random.clone()),
             Activity::RangeLocks(random) => range_locks::run(world, excuses, random.clone()),
             Activity::LargeFiles(files) => files.run(world, excuses),
@@ -429,6 +435,7 @@ impl Episodes<'_> {
                 !has_secondary && (self.sets == 1 || !plan.has(&Part::VolumeOption(SPREAD))),
             ),
             (Kind::Damage, !has_secondary && !has_logs(self.world)),
+            (Kind::DiskImages, !has_logs(self.world)),
             (Kind::RemovedLinks, self.sets > 1),
             (Kind::BusyRestore, true),
             (Kind::Clone, !has_secondary && plan.peers != 2),
@@ -554,6 +561,9 @@ impl Episodes<'_> {
                     self.number,
                     self.random.fork(),
                 )))
+            }
+            Kind::DiskImages => {
+                Activity::DiskImages(DiskImages::prepare(world, self.random.fork()))
             }
             Kind::SiteSwitch => Activity::SiteSwitch(self.random.fork()),
             Kind::RoundWithoutRoom => {
@@ -716,6 +726,7 @@ impl Episodes<'_> {
             Activity::DirectoryRace(race) => race.conclude(world),
             Activity::ManyFiles(files) => files.conclude(world),
             Activity::Damage(damage) => damage.conclude(world, excuses),
+            Activity::DiskImages(images) => images.conclude(world, excuses),
             Activity::StalledLog(..)
             | Activity::RefusedLog(_)
             | Activity::RemovedLinks(..)

@@ -29,10 +29,12 @@ pub enum Theme {
     Sites,
     /// Bricks are damaged silently.
     Damage,
+    /// Crashes part the data of files from their checksums.
+    Checksums,
 }
 
 impl Theme {
-    pub const ALL: [Theme; 14] = [
+    pub const ALL: [Theme; 15] = [
         Theme::Durability,
         Theme::Crashes,
         Theme::Failovers,
@@ -47,6 +49,7 @@ impl Theme {
         Theme::Geo,
         Theme::Sites,
         Theme::Damage,
+        Theme::Checksums,
     ];
 
     /// Consecutive seeds take the themes in turn.
@@ -59,7 +62,9 @@ impl Theme {
         match self {
             Theme::Jobs => 10,
             Theme::Sites => 4,
-            Theme::Space | Theme::Stalls | Theme::Failovers | Theme::Damage => 14,
+            Theme::Space | Theme::Stalls | Theme::Failovers | Theme::Damage | Theme::Checksums => {
+                14
+            }
             Theme::Durability
             | Theme::Crashes
             | Theme::Refusals
@@ -124,6 +129,7 @@ impl Theme {
             ],
             Theme::Sites => &[(Kind::SiteSwitch, 1)],
             Theme::Damage => &[(Kind::Damage, 1)],
+            Theme::Checksums => &[(Kind::DiskImages, 1)],
         }
     }
 
@@ -137,6 +143,7 @@ impl Theme {
                 Step::DirectoryRemoval,
             ],
             Theme::Refusals => &[Step::Refusal],
+            Theme::Checksums => &[Step::DiskChange, Step::SyncReply],
             Theme::Geo => &[Step::DiskAccess, Step::Destruction],
             Theme::Failovers
             | Theme::Directories
@@ -162,6 +169,14 @@ impl Theme {
                 Strike::Kill,
                 Strike::KillAll,
                 Strike::Blackout,
+            ],
+            Theme::Checksums => &[
+                Strike::Kill,
+                Strike::PowerLoss,
+                Strike::KillAll,
+                Strike::Blackout,
+                Strike::Blackout,
+                Strike::BlackoutOfOthers,
             ],
             Theme::Failovers => &[
                 Strike::KillThenBlackout,

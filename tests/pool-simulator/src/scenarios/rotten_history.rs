@@ -159,7 +159,7 @@ fn a_scrub_repairs_a_zeroed_table_of_holes(world: &World, _: &mut Random) {
     assert!(other.load("/top/.snaps/s/f").unwrap() == vec![0; BYTES]);
 }
 
-/// The table of a large file spans several of the ranges that are repaired at a time.
+/// The table of a large file spans more blocks than are repaired at a time.
 fn a_repaired_header_exposes_no_zeroed_table(world: &World, _: &mut Random) {
     const FAR: u64 = 1 << 30;
     let [app, other, _] = world.apps();
@@ -170,14 +170,15 @@ fn a_repaired_header_exposes_no_zeroed_table(world: &World, _: &mut Random) {
     let copies = saved_copies(world);
     punch_from(&copies[0], 0);
     assert_eq!(other.stat("/top/.snaps/s/f").unwrap().size, FAR + 3);
+    let old = other.open("/top/.snaps/s/f", libc::O_RDONLY).unwrap();
+    assert_eq!(old.read_at(FAR, 3).unwrap(), &b"old"[..]);
+    world.pool.scrub();
     let [repaired, intact] = [&copies[0], &copies[1]].map(|it| {
         let mut start = vec![0; 1 << 18];
         fs::File::open(it).unwrap().read_exact(&mut start).unwrap();
         start
     });
     assert!(repaired == intact);
-    // Nobody has read the saved block.
-    world.pool.scrub();
 }
 
 fn a_scrub_loses_nothing_to_a_truncated_backup(world: &World, _: &mut Random) {

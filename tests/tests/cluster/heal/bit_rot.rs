@@ -1,4 +1,4 @@
-//! Bit rot: a scrub compares the replicas under live I/O. A stored checksum or a majority selects
+//! Bit rot in files without block checksums: a scrub compares the replicas under live I/O. An earlier scrub or a majority selects
 //! the correct version. Otherwise both versions are kept for the administrator to choose from.
 
 use std::fs::{self, File};
@@ -88,9 +88,10 @@ fn split_brain(cluster: &Cluster) -> String {
         .ok()
 }
 
-#[test(guarantee)]
+#[test]
 fn mismatch_between_two_replicas_keeps_both_until_resolved() {
     let cluster = Cluster::with_brick_disks(FileSystem::Ext4);
+    cluster.disable_checksums();
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
     populate(&mount);
     let meter = StallMeter::start(mount.path());
@@ -150,6 +151,7 @@ fn mismatch_between_two_replicas_keeps_both_until_resolved() {
 #[test]
 fn a_scheduled_scrub_stores_checksums_that_decide_after_a_failover() {
     let cluster = Cluster::with_brick_disks(FileSystem::Ext4);
+    cluster.disable_checksums();
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
     let (old, new) = (cluster.primary(VOLUME), cluster.backup(VOLUME));
     write_file(&mount, "one");
@@ -197,6 +199,7 @@ fn majority_of_three_replicas_repairs_bit_rot() {
     let names = ["gfs01", "gfs02", "gfs03"];
     let specs = names.map(|name| cluster.host(name).brick_disk(FileSystem::Ext4));
     cluster.bootstrap_single_set(&names, &specs);
+    cluster.disable_checksums();
     let mount = cluster.mount("client", "gfs01,gfs02,gfs03:/v01", "");
     populate(&mount);
     let (primary, backup) = (cluster.primary(VOLUME), cluster.backup(VOLUME));

@@ -1,4 +1,5 @@
-//! A heal or a migration must not overwrite an intact replica with data from a corrupt primary.
+//! A heal or a migration must not overwrite an intact replica with data from a corrupt primary, even in
+//! files without block checksums.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -67,6 +68,7 @@ fn assert_only_the_corrupt_ranges_fail(path: &Path) {
 /// none.
 fn with_two_files() -> (Cluster, Mount) {
     let cluster = Cluster::three_peers();
+    cluster.disable_checksums();
     let mount = cluster.mount("client", SOURCE, "");
     fs::write(mount.join("summed"), content()).unwrap();
     scrub(cluster.primary(VOLUME));
@@ -254,6 +256,7 @@ fn a_rebalance_repairs_or_skips_a_corrupt_file() {
     let disks = |set| hosts.map(|host| host.disk_of_set(set, 600));
     let bricks = disks(0);
     cluster.bootstrap_with_bricks(&["gfs01", "gfs02", "gfs03"], &bricks, 2);
+    cluster.disable_checksums();
     let mount = cluster.mount("client", SOURCE, "");
     let primary = cluster.primary(VOLUME);
     let stored = |host: &Host, name: &str| {
@@ -297,6 +300,7 @@ fn old_bricks_are_not_removed_while_they_hold_the_only_intact_version() {
     let hosts = ["gfs01", "gfs02"].map(|name| cluster.host(name));
     let set = |dir: &str| hosts.map(|host| host.brick_spec(dir));
     cluster.bootstrap_with_bricks(&["gfs01", "gfs02", "gfs03"], &set("a"), 2);
+    cluster.disable_checksums();
     let mount = cluster.mount("client", SOURCE, "");
     fs::write(mount.join("file"), content()).unwrap();
     let mortar = |words: &str, dir: &str, step: &str| {

@@ -154,13 +154,14 @@ impl Replica {
     }
 
     /// Returns whether the file `gfid` is recorded as damaged and still is. A recorded file is
-    /// still damaged if its data is unchanged, or if it has a range marked as lost (reads return
-    /// EIO). Otherwise its record is removed.
+    /// still damaged if it has a range marked as lost (reads return EIO), or if it had none and its
+    /// data is unchanged. Otherwise its record is removed.
     pub fn is_damaged(&self, gfid: Gfid) -> bool {
         let Some(record) = self.with_damaged(|files| files.get(&gfid).cloned()) else {
             return false;
         };
-        let is_unchanged = |it: Object| it.data_counter == record.data_counter;
+        let is_unchanged =
+            |it: Object| record.mtime.is_some() && it.data_counter == record.data_counter;
         let is_damaged = self.store.object(gfid).is_ok_and(is_unchanged)
             || self.store.has_lost_range(gfid, 0..u64::MAX);
         if !is_damaged {
@@ -173,8 +174,13 @@ impl Replica {
         let Some(object) = if_exists(self.store.object(gfid))? else {
             return Ok(());
         };
+        let mut record = record_of(&object, damage);
+        // The brick may regain a lost range without a change of the file.
+        record
+            .mtime
+            .take_if(|_| self.store.has_lost_range(gfid, 0..u64::MAX));
         let is_new = self.with_damaged(|files| {
-            files.len() >= LISTED_MAX || files.insert(gfid, record_of(&object, damage)).is_none()
+            files.len() >= LISTED_MAX || files.insert(gfid, record).is_none()
         });
         match damage {
             _ if !is_new => {}

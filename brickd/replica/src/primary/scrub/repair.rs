@@ -157,16 +157,6 @@ impl Scrubber<'_> {
         Ok(())
     }
 
-    /// Extends the replicas of a file that are shorter than `size`. The caller must hold the file's lock.
-    pub(super) fn extend(&self, gfid: Gfid, size: u64) -> Result<(), ScrubError> {
-        let set = SetAttrStep {
-            gfid: Some(gfid),
-            size: Some(size),
-            ..Default::default()
-        };
-        self.order(Step::Setattr(set), Bytes::new(), None)
-    }
-
     fn restore_mtime(&self, gfid: Gfid, before: &Object) -> Result<(), ScrubError> {
         let set = SetAttrStep {
             gfid: Some(gfid),

@@ -1,6 +1,11 @@
 //! `.mortar/digest/BUCKET/GFID`: the sums of a large file, 4 bytes each, little-endian. The array is sparse,
 //! and a missing entry or array counts as zeros.
 
+mod log;
+mod logged;
+#[cfg(test)]
+mod tests;
+
 use std::collections::BTreeMap;
 use std::ffi::CString;
 use std::ops::Range;
@@ -29,11 +34,26 @@ const WRITE_SUMS_MAX: u64 = 65_536;
 
 /// The arrays of a brick, with a cache of open descriptors, the most recently used last.
 #[derive(Default)]
-pub(in crate::brick) struct Arrays(Mutex<Vec<(Gfid, Array)>>);
+pub(in crate::brick) struct Arrays {
+    open: Mutex<Vec<(Gfid, Arc<OwnedFd>)>>,
+    logs: logged::Logs,
+}
 
-/// An open array.
-#[derive(Clone)]
-pub(super) struct Array(Arc<OwnedFd>);
+/// An open array, with its log.
+pub(super) struct Array {
+    fd: Arc<OwnedFd>,
+    log: Option<Arc<log::Log>>,
+}
+
+/// Sums by the indexes of their blocks.
+pub(super) type Sums = BTreeMap<u64, Sum>;
+
+/// Changes of an array. They apply in the order of the fields.
+pub(super) struct Update<'a> {
+    pub truncate_to: Option<u64>,
+    pub cleared: &'a [Range<u64>],
+    pub sums: &'a Sums,
+}
 
 fn path_below(name: &[u8]) -> Result<CString, Errno> {
     CString::new([DIRECTORY, b"/", name].concat()).map_err(|_| Errno::INVAL)
@@ -44,7 +64,11 @@ fn path_of(gfid: Gfid) -> Result<CString, Errno> {
 }
 
 fn create_bucket(private: BorrowedFd<'_>, gfid: Gfid) -> Result<(), Errno> {
-    for path in [path_below(b"")?, path_below(HandleName::of(gfid).bucket())?] {
+    create_directory(private, HandleName::of(gfid).bucket())
+}
+
+fn create_directory(private: BorrowedFd<'_>, name: &[u8]) -> Result<(), Errno> {
+    for path in [path_below(b"")?, path_below(name)?] {
         match rustix::fs::mkdirat(private, &*path, Mode::from_raw_mode(0o700)) {
             Ok(()) | Err(Errno::EXIST) => {}
             Err(error) => return Err(error),
@@ -57,7 +81,9 @@ impl Arrays {
     /// Opens the array of `gfid`, if it exists. `private` is `.mortar`.
     pub(super) fn open(&self, private: BorrowedFd<'_>, gfid: Gfid) -> Result<Option<Array>, Errno> {
         match self.open_with(private, gfid, OFlags::empty()) {
-            Err(Errno::NOENT) => Ok(None),
+            Err(Errno::NOENT) if self.logs.of(private, gfid)?.is_none() => Ok(None),
+            // Only damage leaves a log without its array.
+            Err(Errno::NOENT) => self.create(private, gfid).map(Some),
             opened => opened.map(Some),
         }
     }
@@ -69,11 +95,34 @@ impl Arrays {
     ) -> Result<Option<Array>, Errno> {
         match rustix::fs::openat(private, &*path_of(gfid)?, OPEN, Mode::empty()) {
             Err(Errno::NOENT) => Ok(None),
-            opened => opened.map(|it| Some(Array(Arc::new(it)))),
+            opened => Ok(Some(Array {
+                fd: Arc::new(opened?),
+                log: logged::load_one(private, gfid)?.map(Arc::new),
+            })),
         }
     }
 
-    pub(super) fn create(&self, private: BorrowedFd<'_>, gfid: Gfid) -> Result<Array, Errno> {
+    /// Applies `update` to the array of `gfid`, without a sync.
+    pub(super) fn update(
+        &self,
+        private: BorrowedFd<'_>,
+        gfid: Gfid,
+        update: &Update<'_>,
+    ) -> Result<(), Errno> {
+        let array = match update.sums.is_empty() {
+            true => self.open(private, gfid)?,
+            false => Some(self.create(private, gfid)?),
+        };
+        array.map_or(Ok(()), |it| self.store((private, gfid), &it, update))
+    }
+
+    /// Makes the sums of `gfid` durable.
+    pub(super) fn sync(&self, private: BorrowedFd<'_>, gfid: Gfid) -> Result<(), Errno> {
+        self.logs.sync(private, gfid)?;
+        self.open(private, gfid)?.map_or(Ok(()), |it| it.sync())
+    }
+
+    fn create(&self, private: BorrowedFd<'_>, gfid: Gfid) -> Result<Array, Errno> {
         match self.open_with(private, gfid, OFlags::CREATE) {
             Err(Errno::NOENT) => create_bucket(private, gfid)
                 .and_then(|()| self.open_with(private, gfid, OFlags::CREATE)),
@@ -87,25 +136,27 @@ impl Arrays {
         gfid: Gfid,
         flags: OFlags,
     ) -> Result<Array, Errno> {
-        let mut open = self.0.lock();
-        let array = match open.iter().rposition(|it| it.0 == gfid) {
+        let log = self.logs.of(private, gfid)?;
+        let mut open = self.open.lock();
+        let fd = match open.iter().rposition(|it| it.0 == gfid) {
             Some(at) => open.remove(at).1,
             None => {
                 let (flags, mode) = (flags | OPEN | OFlags::RDWR, Mode::from_raw_mode(0o600));
                 let fd = rustix::fs::openat(private, &*path_of(gfid)?, flags, mode)?;
-                Array(Arc::new(fd))
+                Arc::new(fd)
             }
         };
         if open.len() == OPEN_MAX {
             open.remove(0);
         }
-        open.push((gfid, array.clone()));
-        Ok(array)
+        open.push((gfid, Arc::clone(&fd)));
+        Ok(Array { fd, log })
     }
 
     /// A missing array is not an error.
     pub fn remove(&self, private: BorrowedFd<'_>, gfid: Gfid) -> Result<(), Errno> {
-        let mut open = self.0.lock();
+        self.logs.remove(private, gfid)?;
+        let mut open = self.open.lock();
         open.retain(|it| it.0 != gfid);
         match rustix::fs::unlinkat(private, &*path_of(gfid)?, AtFlags::empty()) {
             Err(Errno::NOENT) => Ok(()),
@@ -118,10 +169,16 @@ impl Arrays {
         if from == to || self.open(private, from)?.is_none() {
             return Ok(());
         }
+        match self.open_with(private, to, OFlags::empty()) {
+            Ok(_) => return self.remove(private, from),
+            // Crash recovery repeats the call until the array has moved too.
+            Err(Errno::NOENT) => self.logs.rename(private, from, to)?,
+            Err(error) => return Err(error),
+        }
         if HandleName::of(from).bucket() != HandleName::of(to).bucket() {
             create_bucket(private, to)?;
         }
-        self.0.lock().retain(|it| it.0 != from);
+        self.open.lock().retain(|it| it.0 != from);
         let (old, new) = (path_of(from)?, path_of(to)?);
         match rustix::fs::renameat_with(private, &*old, private, &*new, RenameFlags::NOREPLACE) {
             Err(Errno::EXIST) => self.remove(private, from),
@@ -130,7 +187,7 @@ impl Arrays {
     }
 
     pub fn close_all(&self) {
-        let open = std::mem::take(&mut *self.0.lock());
+        let open = std::mem::take(&mut *self.open.lock());
         drop(open);
     }
 }
@@ -138,8 +195,19 @@ impl Arrays {
 impl Array {
     /// Reads the sums from the index `first` on. Those beyond the end of the array stay as they are.
     pub fn read(&self, first: u64, into: &mut [Sum]) -> Result<(), Errno> {
+        // In the other order, a concurrent merge could hide a sum.
+        let blocks = first..first + into.len() as u64;
+        let logged = self.log.as_ref().map(|it| it.sums_in(blocks));
+        let read = self.read_merged(first, into);
+        for (index, sum) in logged.into_iter().flatten() {
+            into[(index - first) as usize] = sum;
+        }
+        read
+    }
+
+    fn read_merged(&self, first: u64, into: &mut [Sum]) -> Result<(), Errno> {
         let mut bytes = Vec::new();
-        read_into(&self.0, first * SUM_BYTES, size_of_val(into), &mut bytes)?;
+        read_into(&self.fd, first * SUM_BYTES, size_of_val(into), &mut bytes)?;
         for (sum, stored) in into.iter_mut().zip(bytes.as_chunks().0) {
             *sum = Sum::from_le_bytes(*stored);
         }
@@ -148,15 +216,27 @@ impl Array {
 
     /// Returns the first index from `first` on that is not in a hole.
     pub fn next_stored(&self, first: u64) -> Result<Option<u64>, Errno> {
-        match rustix::fs::seek(&self.0, SeekFrom::Data(first * SUM_BYTES)) {
-            Ok(offset) => Ok(Some(offset / SUM_BYTES)),
-            Err(Errno::NXIO) => Ok(None),
+        let logged = self.log.as_ref().and_then(|it| it.next_from(first));
+        match rustix::fs::seek(&self.fd, SeekFrom::Data(first * SUM_BYTES)) {
+            Ok(offset) => Ok(Some(logged.unwrap_or(u64::MAX).min(offset / SUM_BYTES))),
+            Err(Errno::NXIO) => Ok(logged),
             Err(error) => Err(error),
         }
     }
 
-    /// Stores `sums`, by their indexes.
-    pub fn write(&self, sums: &BTreeMap<u64, Sum>) -> Result<(), Errno> {
+    /// Applies `update`, with `sums` in place of its own.
+    fn apply(&self, update: &Update<'_>, sums: &Sums) -> Result<(), Errno> {
+        if let Some(len) = update.truncate_to {
+            rustix::fs::ftruncate(&self.fd, len * SUM_BYTES)?;
+        }
+        for blocks in update.cleared {
+            let len = (blocks.end - blocks.start) * SUM_BYTES;
+            punch(&self.fd, blocks.start * SUM_BYTES, len)?;
+        }
+        self.write(sums)
+    }
+
+    fn write(&self, sums: &Sums) -> Result<(), Errno> {
         let mut indexes = sums.keys().copied().peekable();
         while let Some(first) = indexes.next() {
             let (mut last, mut count) = (first, 1);
@@ -167,27 +247,18 @@ impl Array {
             }
             let mut run = vec![0; (last - first + 1) as usize];
             if count < run.len() {
-                self.read(first, &mut run)?;
+                self.read_merged(first, &mut run)?;
             }
             for (index, sum) in sums.range(first..=last) {
                 run[(index - first) as usize] = *sum;
             }
             let bytes = Vec::from_iter(run.into_iter().flat_map(Sum::to_le_bytes));
-            durable::write_all(&self.0, first * SUM_BYTES, &bytes)?;
+            durable::write_all(&self.fd, first * SUM_BYTES, &bytes)?;
         }
         Ok(())
     }
 
-    pub fn clear(&self, indexes: &Range<u64>) -> Result<(), Errno> {
-        let len = (indexes.end - indexes.start) * SUM_BYTES;
-        punch(&self.0, indexes.start * SUM_BYTES, len)
-    }
-
-    pub fn truncate(&self, len: u64) -> Result<(), Errno> {
-        rustix::fs::ftruncate(&self.0, len * SUM_BYTES)
-    }
-
-    pub fn sync(&self) -> Result<(), Errno> {
-        durable::sync_file(self.0.as_fd())
+    fn sync(&self) -> Result<(), Errno> {
+        durable::sync_file(self.fd.as_fd())
     }
 }

@@ -10,6 +10,7 @@ use rustix::io::Errno;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::File;
+use super::arrays::Update;
 use super::sums::{SMALL_BYTES_MAX, sums_of};
 use super::table::{BlockSums, Extent};
 use crate::brick::ballast::BallastUse;
@@ -155,13 +156,14 @@ impl Inner {
             return Ok(());
         }
         self.retry_with_ballast(BallastUse::UserData, || {
-            let array = self
-                .digests
-                .arrays
-                .create(self.private.as_fd(), file.gfid())?;
-            array.truncate(first)?;
-            array.write(&sums)?;
-            array.sync()
+            let (arrays, private) = (&self.digests.arrays, self.private.as_fd());
+            let update = Update {
+                truncate_to: Some(first),
+                cleared: &[],
+                sums: &sums,
+            };
+            arrays.update(private, file.gfid(), &update)?;
+            arrays.sync(private, file.gfid())
         })?;
         let extent = if end == step.size {
             Extent::Whole

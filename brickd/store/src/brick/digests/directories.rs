@@ -232,11 +232,7 @@ impl Inner {
     pub(in crate::brick) fn take_total(&self, directory: &CachedInode, total: Option<u64>) {
         self.set_total(directory, self.total_to_keep(total));
         directory.schedule.reset();
-        self.digests
-            .directories
-            .damaged
-            .lock()
-            .remove(&directory.gfid);
+        self.end_damage(directory.gfid);
     }
 
     /// Fails if the directory `gfid` is damaged. Verifies it first if that is due on this `occasion`.
@@ -315,8 +311,17 @@ impl Inner {
             self.digests.counters.lock().totals.adopted_directories += u64::from(found != expected);
         }
         schedule.postpone(self.now_ms(), entries);
-        directories.damaged.lock().remove(&gfid);
+        self.end_damage(gfid);
         Ok(true)
+    }
+
+    /// A listing that was cached meanwhile may lack a name that has returned.
+    fn end_damage(&self, directory: Gfid) {
+        let damaged = &self.digests.directories.damaged;
+        if damaged.lock().contains_key(&directory) {
+            self.listings.invalidate(directory);
+            damaged.lock().remove(&directory);
+        }
     }
 
     fn record_damaged_directory(&self, directory: &CachedInode, entries: u64) {
@@ -425,7 +430,7 @@ impl Inner {
         let (total, _) = self.scan_names((gfid, &fd), Counted::WithGfid, u64::MAX)?;
         if expected.is_none_or(|it| it == total) {
             self.set_total(&inode, Some(total));
-            self.digests.directories.damaged.lock().remove(&gfid);
+            self.end_damage(gfid);
         }
         drop(changing);
         Ok(())

@@ -8,6 +8,7 @@ use mortar_common::Gfid;
 use rustix::io::Errno;
 
 use super::File;
+use super::arrays::Update;
 use super::sums::{Condition, Digest, SMALL_BYTES_MAX, Sum, blocks_of, crc_of, sums_of};
 use crate::brick::ballast::BallastUse;
 use crate::brick::durable;
@@ -449,23 +450,18 @@ impl Inner {
     }
 
     fn write_array(&self, gfid: Gfid, unwritten: &mut Unwritten) -> Result<(), Errno> {
-        let (arrays, private) = (&self.digests.arrays, self.private.as_fd());
-        let array = match unwritten.sums.is_empty() {
-            true => arrays.open(private, gfid)?,
-            false => Some(arrays.create(private, gfid)?),
+        let update = Update {
+            truncate_to: (unwritten.tail == Tail::Obsolete).then_some(unwritten.stored),
+            cleared: &unwritten.cleared,
+            sums: &unwritten.sums,
         };
-        let mut tail = unwritten.tail;
-        if let Some(array) = array {
-            if tail == Tail::Obsolete {
-                array.truncate(unwritten.stored)?;
-                tail = Tail::Nothing;
-            }
-            let mut cleared = unwritten.cleared.iter();
-            cleared.try_for_each(|it| array.clear(it))?;
-            array.write(&unwritten.sums)?;
-        } else {
-            tail = Tail::Nothing;
-        }
+        self.digests
+            .arrays
+            .update(self.private.as_fd(), gfid, &update)?;
+        let tail = match unwritten.tail {
+            Tail::Nothing | Tail::Obsolete => Tail::Nothing,
+            Tail::Unknown => Tail::Unknown,
+        };
         let end = unwritten.sums.last_key_value().map_or(0, |it| it.0 + 1);
         *unwritten = Unwritten::over(unwritten.stored.max(end), tail);
         Ok(())
@@ -474,11 +470,9 @@ impl Inner {
     /// Makes the data and the sums of `file` durable.
     pub(super) fn sync_sums(&self, file: File<'_>) -> Result<(), Errno> {
         self.write_back(file.inode)?;
-        let array = self
-            .digests
+        self.digests
             .arrays
-            .open(self.private.as_fd(), file.gfid())?;
-        array.map_or(Ok(()), |it| it.sync())?;
+            .sync(self.private.as_fd(), file.gfid())?;
         durable::sync_file(file.fd.as_fd())
     }
 }

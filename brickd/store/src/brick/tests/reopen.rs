@@ -53,6 +53,8 @@ fn stored_state_and_heal_logs_persist() {
         synced: 12,
         last_number: 15,
         applied: 0,
+        clean_stop: Default::default(),
+        is_copy_of_stop: false,
         recorded: vec![CopySynced {
             brick: 78,
             number: 11,

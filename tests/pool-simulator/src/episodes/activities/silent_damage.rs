@@ -23,7 +23,7 @@ const FILES: usize = 4;
 /// Those above 128 KiB have their checksums in an array.
 const SIZES: [usize; 6] = [100, 4_096, 30_000, 131_072, 135_000, 300_000];
 /// After this time without a change, the bricks have synced their checksums.
-const UNTIL_SYNCED: Duration = Duration::from_millis(4_500);
+pub(super) const UNTIL_SYNCED: Duration = Duration::from_millis(4_500);
 const INNER: &str = "inner";
 
 /// What is done with the damaged files under the fault.

@@ -162,7 +162,7 @@ impl<'a> Episodes<'a> {
         // A logged change that only some disks refuse cannot be undone.
         let may_evict = strike != Strike::Nothing
             || kind.may_evict()
-            || activity.has_damaged_name()
+            || activity.may_evict()
             || kind == Kind::Refusals && logger.is_some();
         assert!(
             may_evict || evictions() == evictions_before,
@@ -294,8 +294,7 @@ impl<'a> Episodes<'a> {
                 _ => None,
             },
             // A replica that refuses a logged change leaves its set.
-            may_lack_replicas: kind == Kind::Refusals && logger.is_some()
-                || activity.has_damaged_name(),
+            may_lack_replicas: kind == Kind::Refusals && logger.is_some() || activity.may_evict(),
         };
         std::thread::scope(|scope| {
             let work = scope.spawn(|| {

@@ -55,23 +55,7 @@ pub fn resize(world: &World, (pool, replicas): (&Pool, usize), random: &mut Rand
     let set = random.pick(&sets);
     let is_listed = |bricks: &str| pool.bricks().join(" ").contains(bricks);
     if random.percent(25) {
-        let old = random.any(set.split(' ')).unwrap();
-        let is_free = |host: &Host| {
-            !set.replace(old, "")
-                .contains(&address_of(*host).to_string())
-        };
-        let new = pool.new_brick(
-            random
-                .any(pool.brick_hosts.iter().copied().filter(is_free))
-                .unwrap(),
-        );
-        let _excuse = world.checker.excuse(Excuse::Replacement);
-        // A command that has failed may have begun all the same.
-        drop(pool.volume(&format!("replace-brick v {old} {new} commit force")));
-        return eventually("a replaced brick is removed", || {
-            let count = pool.bricks().len();
-            count.is_multiple_of(replicas).then_some(()).ok_or(count)
-        });
+        return replace_brick(world, (pool, replicas), &set, random);
     }
     let _excuse = world.checker.excuse(Excuse::SetRemoval);
     eventually("a replica set is drained and removed", || {
@@ -90,5 +74,31 @@ pub fn resize(world: &World, (pool, replicas): (&Pool, usize), random: &mut Rand
                 started,
             )),
         }
+    });
+}
+
+/// Replaces one of the bricks in `set`.
+pub fn replace_brick(
+    world: &World,
+    (pool, replicas): (&Pool, usize),
+    set: &str,
+    random: &mut Random,
+) {
+    let old = random.any(set.split(' ')).unwrap();
+    let is_free = |host: &Host| {
+        !set.replace(old, "")
+            .contains(&address_of(*host).to_string())
+    };
+    let new = pool.new_brick(
+        random
+            .any(pool.brick_hosts.iter().copied().filter(is_free))
+            .unwrap(),
+    );
+    let _excuse = world.checker.excuse(Excuse::Replacement);
+    // A command that has failed may have begun all the same.
+    drop(pool.volume(&format!("replace-brick v {old} {new} commit force")));
+    eventually("a replaced brick is removed", || {
+        let count = pool.bricks().len();
+        count.is_multiple_of(replicas).then_some(()).ok_or(count)
     });
 }

@@ -16,7 +16,9 @@ use mortar_proto::control::{
 use mortar_proto::registry::{Command, Outcome, ReplicaSet, View, Volume};
 use tonic::transport::{Channel, Endpoint};
 
-use super::{CLI_TIMEOUT, Cluster, FileSystem, Host, PORT, churn, program, run, wait_until};
+use super::{
+    CLI_TIMEOUT, Cluster, FileSystem, Host, PORT, VOLUME, churn, program, run, wait_until,
+};
 use crate::scale;
 
 /// Name of the volume created by constructors such as [`Cluster::two_hosts`] and
@@ -288,6 +290,21 @@ impl Cluster {
             );
             std::thread::sleep(Duration::from_millis(100));
         }
+    }
+
+    /// Makes the new files of the default volume like those of an older release.
+    #[track_caller]
+    pub fn disable_checksums(&self) {
+        let run = |words| {
+            self.any_peer()
+                .mortar(&format!("volume bitrot {VOLUME} {words}"))
+                .ok()
+        };
+        run("disable");
+        wait_until(IN_SYNC_TIMEOUT, "no brick keeps checksums", || {
+            let status = run("scrub status");
+            !status.contains("Checksums: complete") && !status.contains("Checksums: partial")
+        });
     }
 
     /// Waits until `volume heal V info` lists no entries for any brick, and asserts that all

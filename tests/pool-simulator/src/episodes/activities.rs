@@ -37,7 +37,7 @@ use crate::os::log::offline_reasons;
 use crate::os::scheduler::sleep;
 use crate::pauses;
 use crate::plan::{CLIENTS, FULL, Part, QUICK_FAILBACK, SPREAD};
-use crate::pool::{eventually, eventually_every};
+use crate::pool::{Pool, eventually, eventually_every};
 use crate::random::Random;
 use crate::snapshots::Image;
 use crate::world::{TOP, World};
@@ -265,10 +265,33 @@ impl Kind {
     }
 }
 
+/// Drains the replica set with these `bricks`, without removing it.
+fn drain(pool: &Pool, bricks: &str) {
+    eventually_every(POLL_INTERVAL, "a replica set is drained", || {
+        match pool.volume(&format!("remove-brick v {bricks} status")) {
+            Ok(status) if status.contains("run 'commit'") => Ok(()),
+            Ok(status) => Err(Ok(status)),
+            Err(_) => Err(pool.volume(&format!("remove-brick v {bricks} start"))),
+        }
+    });
+}
+
+fn stop_drain(pool: &Pool, bricks: &str) {
+    eventually("the drain is stopped", || {
+        let stopped = pool.volume(&format!("remove-brick v {bricks} stop"));
+        stopped
+            .map(drop)
+            .or_else(|why| match why.contains("not being") {
+                true => Ok(()),
+                false => Err(why),
+            })
+    });
+}
+
 impl Activity {
-    /// Returns whether a replica leaves its set once it finds a damaged directory.
-    pub fn has_damaged_name(&self) -> bool {
-        matches!(self, Activity::Damage(it) if it.has_damaged_name())
+    /// Returns whether a replica may leave its set, because it is replaced or has a damaged directory.
+    pub fn may_evict(&self) -> bool {
+        matches!(self, Activity::Damage(it) if it.may_evict())
     }
 
     /// Lets a replica that has left its set be healed. Until then, `doctor` must name the cause. A brick that has gone
@@ -340,13 +363,7 @@ impl Activity {
             Activity::Heal(_) => pool.wait_healed(),
             Activity::Migration(bricks) => {
                 sleep(WARM_UP);
-                eventually_every(POLL_INTERVAL, "a replica set is drained", || {
-                    match pool.volume(&format!("remove-brick v {bricks} status")) {
-                        Ok(status) if status.contains("run 'commit'") => Ok(()),
-                        Ok(status) => Err(Ok(status)),
-                        Err(_) => Err(pool.volume(&format!("remove-brick v {bricks} start"))),
-                    }
-                });
+                drain(pool, bricks);
             }
             Activity::Expansion(bricks) => {
                 sleep(WARM_UP);
@@ -754,17 +771,7 @@ impl Episodes<'_> {
                 name_race::DIRECTORIES.iter().try_for_each(clear)
             }),
             Activity::FullVolume | Activity::Failback => make_room(world),
-            Activity::Migration(bricks) => {
-                eventually("the drain is stopped", || {
-                    let stopped = world.pool.volume(&format!("remove-brick v {bricks} stop"));
-                    stopped
-                        .map(drop)
-                        .or_else(|why| match why.contains("not being") {
-                            true => Ok(()),
-                            false => Err(why),
-                        })
-                });
-            }
+            Activity::Migration(bricks) => stop_drain(&world.pool, &bricks),
             Activity::Expansion(_) => {
                 self.sets = world.pool.bricks().len() / world.plan.replicas;
             }

@@ -35,7 +35,7 @@ fn damage_is_neither_read_nor_spread_by_a_restart() {
     mount.unmount();
     let (primary, backup) = (cluster.primary(VOLUME), cluster.backup(VOLUME));
     let [first, second] = [primary, backup].map(|it| it.brick("disk/brick"));
-    primary.mortar("--mode=script volume stop v01").ok();
+    primary.mortar("volume stop v01").ok();
     primary.flip_bit(&first.join("small"), b"mark of small");
     backup.flip_bit(&second.join("large"), b"mark of large");
     File::create(first.join("truncated")).unwrap();

@@ -104,6 +104,11 @@ impl Image {
     }
 }
 
+/// The first attempt may report the loss of an earlier episode.
+fn sync_top(app: &App) {
+    eventually("the names are synced", || app.fsync_dir(TOP));
+}
+
 impl DiskImages {
     pub fn prepare(world: &World, mut random: Random) -> DiskImages {
         let [app, ..] = world.apps();
@@ -123,7 +128,7 @@ impl DiskImages {
             image.sync(&file).and_then(|()| file.close()).unwrap();
             image
         }));
-        app.fsync_dir(TOP).unwrap();
+        sync_top(&app);
         sleep(UNTIL_SYNCED);
         DiskImages {
             images: Mutex::new(images),
@@ -165,6 +170,6 @@ impl DiskImages {
         for image in images {
             eventually("an image is removed", || app.remove(&image.path));
         }
-        app.fsync_dir(TOP).unwrap();
+        sync_top(&app);
     }
 }

@@ -32,6 +32,21 @@ enum Use {
     Nothing,
     Reads,
     ReadsAndWrites,
+    /// One brick of their replica set is replaced.
+    Replacement,
+    /// Their replica set is drained.
+    Migration,
+}
+
+impl Use {
+    fn draw(world: &World, random: &mut Random) -> Use {
+        let mut all = vec![Use::Nothing, Use::Reads, Use::ReadsAndWrites];
+        if world.plan.replicas > 1 && world.plan.peers > 2 {
+            all.push(Use::Replacement);
+            all.extend((world.plan.sets > 1).then_some(Use::Migration));
+        }
+        random.pick(&all)
+    }
 }
 
 struct Subject {
@@ -42,6 +57,8 @@ struct Subject {
 
 pub struct SilentDamage {
     directory: String,
+    /// Those of the replica set that has the directory.
+    bricks: String,
     snapshot: Option<String>,
     subjects: Mutex<Vec<Subject>>,
     /// The directory that has lost a name on one replica.
@@ -94,11 +111,12 @@ impl SilentDamage {
         app.fsync_dir(&directory).unwrap();
         sleep(UNTIL_SYNCED);
         let mut damage = SilentDamage {
+            bricks: world.pool.bricks_of(world.set_of(&directory)),
             directory,
             snapshot,
             subjects: Mutex::new(subjects),
             incomplete: None,
-            usage: random.pick(&[Use::Nothing, Use::Reads, Use::ReadsAndWrites]),
+            usage: Use::draw(world, &mut random),
             random: random.fork(),
         };
         match random.percent(30) && world.plan.replicas > 1 {
@@ -141,8 +159,8 @@ impl SilentDamage {
     }
 
     /// Returns whether a replica may leave its set.
-    pub fn has_damaged_name(&self) -> bool {
-        self.incomplete.is_some()
+    pub fn may_evict(&self) -> bool {
+        self.incomplete.is_some() || self.usage == Use::Replacement
     }
 
     pub fn run(&self, world: &World, excuses: &Excuses) {
@@ -150,7 +168,20 @@ impl SilentDamage {
             self.random.clone(),
             std::mem::take(&mut *self.subjects.lock().unwrap()),
         );
-        for _ in (0..2 * FILES).filter(|_| self.usage != Use::Nothing) {
+        let calls = match self.usage {
+            Use::Nothing => 0,
+            Use::Reads | Use::ReadsAndWrites => 2 * FILES,
+            Use::Replacement => {
+                let pool = (&world.pool, world.plan.replicas);
+                crate::maintenance::replace_brick(world, pool, &self.bricks, &mut random);
+                0
+            }
+            Use::Migration => {
+                super::drain(&world.pool, &self.bricks);
+                0
+            }
+        };
+        for _ in 0..calls {
             sleep(random.millis(0..60));
             let (app, at) = (world.any_app(&mut random), random.below(subjects.len()));
             let subject = &mut subjects[at];
@@ -198,6 +229,9 @@ impl SilentDamage {
     /// Checks that everything is intact on all replicas after a scrub, and removes it.
     pub fn conclude(self, world: &World, excuses: &Excuses) {
         let subjects = std::mem::take(&mut *self.subjects.lock().unwrap());
+        if self.usage == Use::Migration {
+            super::stop_drain(&world.pool, &self.bricks);
+        }
         // A write to a damaged block while the intact replica is away makes that one stale.
         let may_be_lost = world.plan.replicas == 1
             || self.usage == Use::ReadsAndWrites && excuses.strikes() > 0

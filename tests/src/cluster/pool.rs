@@ -16,9 +16,7 @@ use mortar_proto::control::{
 use mortar_proto::registry::{Command, Outcome, ReplicaSet, View, Volume};
 use tonic::transport::{Channel, Endpoint};
 
-use super::{
-    CLI_TIMEOUT, Cluster, FileSystem, Host, PORT, VOLUME, churn, program, run, wait_until,
-};
+use super::{CLI_TIMEOUT, Cluster, FileSystem, Host, PORT, churn, program, run, wait_until};
 use crate::scale;
 
 /// Name of the volume created by constructors such as [`Cluster::two_hosts`] and

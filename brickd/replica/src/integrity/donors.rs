@@ -9,7 +9,8 @@ use brickd_store::steps::{Effect, step_info};
 use mortar_common::{BrickId, FsError, Gfid};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::result::Ok as Answer;
-use mortar_proto::data::{self, FetchBlocks, Op, RawBlocks};
+use mortar_proto::data::{self, BlockState, FetchBlocks, Op, RawBlock, RawBlocks};
+use mortar_proto::wire::LEVEL_DIGESTS;
 use mortar_sys::{is_planted, now_ms};
 use prost::Message;
 
@@ -77,6 +78,18 @@ impl Replica {
         Ok(data::Result {
             ok: Some(Answer::Bytes(blocks.encode_to_vec().into())),
             ..data::Result::default()
+        })
+    }
+
+    /// Returns whether all other replicas are in sync, and reply that they cannot verify the block at `offset`.
+    pub fn is_lost_everywhere(self: &Arc<Self>, gfid: Gfid, offset: u64) -> bool {
+        let is_verified = |it: &RawBlock| it.state() == BlockState::BlockVerified;
+        self.partner_bricks().into_iter().all(|brick| {
+            let donation = self.fetch_from(brick, (gfid, &(offset..offset + 1)), Standing::Stale);
+            let is_in_sync = self.in_sync_incarnation(brick).is_some();
+            // An older release does not know the request.
+            let is_old = self.ports.min_peer_level() < LEVEL_DIGESTS;
+            is_in_sync && donation.map_or(is_old, |it| !it.blocks.blocks.iter().any(is_verified))
         })
     }
 

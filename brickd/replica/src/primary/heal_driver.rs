@@ -156,8 +156,8 @@ impl Replica {
             Ok(()) => Healer::new(&port, self.heal_driver.control(), &run.progress).run(),
             Err(error) => error,
         };
-        if compares_all && self.is_in_sync(target) && self.partner_bricks() == [target] {
-            // The differences that a scrub has found are gone.
+        if compares_all && self.is_in_sync(target) {
+            // The differences that a scrub has found are gone, or the next one finds them again.
             self.scrub.lock().take_if(|it| it.has_ended());
         }
         let (bytes, count) = (run.progress.bytes_healed(), run.progress.records_healed());

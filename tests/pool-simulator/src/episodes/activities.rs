@@ -265,11 +265,12 @@ impl Kind {
     }
 }
 
-/// Drains the replica set with these `bricks`, without removing it.
-fn drain(pool: &Pool, bricks: &str) {
+/// Drains the replica set with these `bricks`, without removing it, or until its status has the word `obstacle`.
+fn drain(pool: &Pool, bricks: &str, obstacle: Option<&str>) {
     eventually_every(POLL_INTERVAL, "a replica set is drained", || {
         match pool.volume(&format!("remove-brick v {bricks} status")) {
             Ok(status) if status.contains("run 'commit'") => Ok(()),
+            Ok(status) if obstacle.is_some_and(|it| status.contains(it)) => Ok(()),
             Ok(status) => Err(Ok(status)),
             Err(_) => Err(pool.volume(&format!("remove-brick v {bricks} start"))),
         }
@@ -363,7 +364,7 @@ impl Activity {
             Activity::Heal(_) => pool.wait_healed(),
             Activity::Migration(bricks) => {
                 sleep(WARM_UP);
-                drain(pool, bricks);
+                drain(pool, bricks, None);
             }
             Activity::Expansion(bricks) => {
                 sleep(WARM_UP);

@@ -30,6 +30,8 @@ scenarios! {
     a_drain_keeps_the_replica_of_a_truncated_file { sets: 2, parts: &[SPREAD, WITHOUT_CHECKSUMS] }
     a_drain_does_not_copy_a_hole_that_only_the_primary_has { sets: 2, replicas: 3, parts: &[SPREAD] }
     a_drain_keeps_the_damage_that_it_finds { sets: 2, parts: &[SPREAD, WITHOUT_CHECKSUMS] }
+    a_drain_waits_for_the_intact_replica { sets: 2, parts: &[SPREAD] }
+    a_merge_waits_for_the_intact_replica {}
     a_kept_file_that_fails_its_checksum_is_listed {}
     a_rotten_hole_entry_frees_no_kept_block { parts: &[WITHOUT_CHECKSUMS] }
     a_rotten_hole_entry_is_not_merged { parts: &[WITHOUT_CHECKSUMS] }
@@ -233,6 +235,39 @@ fn a_drain_keeps_the_damage_that_it_finds(world: &World, _: &mut Random) {
     world.remove_set(0);
     assert_fails(app.load(&format!("/.snaps/s{path}")), FsError::Io);
     run(world, "delete s");
+}
+
+fn a_drain_waits_for_the_intact_replica(world: &World, _: &mut Random) {
+    let (pool, path) = (&world.pool, file_in_a_snapshot(world));
+    world.apps()[0].remove(&path).unwrap();
+    corrupt(&saved_copies(world)[0], 100_000);
+    pool.while_stopped(&[pool.replicas_of(0)[1].host], || {
+        world.drain(0);
+        sleep(Duration::from_secs(20))
+    });
+    pool.run(&format!("remove-brick v {} commit", pool.bricks_of(0)));
+    assert_intact(world, &path);
+}
+
+fn a_merge_waits_for_the_intact_replica(world: &World, _: &mut Random) {
+    let (pool, path) = (&world.pool, file_in_a_snapshot(world));
+    overwrite_last_byte(world, &path);
+    let older = saved_copies(world).swap_remove(0);
+    create(world, "newer", "");
+    let file = world.apps()[0].open(&path, libc::O_RDWR).unwrap();
+    file.write(0, &content(2, BYTES)).unwrap();
+    file.close().unwrap();
+    let [primary, backup] = [0, 1].map(|it| pool.replicas_of(0).swap_remove(it));
+    let folder = primary.path.join(".mortar-history/2");
+    pool.while_stopped(&[backup.host], || {
+        corrupt(&folder.join(older.file_name().unwrap()), 100_000);
+        run(world, "delete newer");
+        sleep(Duration::from_secs(10));
+    });
+    eventually("the folder is removed", || {
+        (!folder.exists()).then_some(()).ok_or(())
+    });
+    assert_intact(world, &path);
 }
 
 fn a_kept_file_that_fails_its_checksum_is_listed(world: &World, _: &mut Random) {

@@ -177,7 +177,7 @@ impl SilentDamage {
                 0
             }
             Use::Migration => {
-                super::drain(&world.pool, &self.bricks);
+                super::drain(&world.pool, &self.bricks, Some("damaged"));
                 0
             }
         };

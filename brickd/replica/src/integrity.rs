@@ -25,7 +25,7 @@ use crate::core::Role;
 /// A replica that is in doubt waits this long for the others to be in sync. Until then it would adopt damage
 /// that they could repair.
 const DONOR_WAIT: Duration = Duration::from_secs(600);
-/// A disk on which more files have needed a repair since the brick started counts as failed.
+/// A disk on which more files, or more unreadable blocks, have needed a repair since the brick started counts as failed.
 pub(crate) const REPAIRED_FILES_MAX: u64 = 512;
 
 /// How an incarnation first came in sync.
@@ -143,7 +143,10 @@ impl Replica {
         if !digests.damaged_directories().is_empty() && self.has_turn() {
             self.run_alone(|it| &it.may_leave, Replica::yield_to_intact_directory);
         }
-        if digests.state().repaired_files > REPAIRED_FILES_MAX && self.role().1.in_sync.len() > 1 {
+        let state = digests.state();
+        if state.repaired_files.max(state.unreadable_blocks) > REPAIRED_FILES_MAX
+            && self.role().1.in_sync.len() > 1
+        {
             self.disk_failed(&too_many_repairs());
         }
     }
@@ -197,7 +200,7 @@ impl Replica {
 pub(crate) fn too_many_repairs() -> BrickError {
     BrickError::Disk {
         what: format!(
-            "more than {REPAIRED_FILES_MAX} files of this brick have needed a repair since it started"
+            "more than {REPAIRED_FILES_MAX} files or unreadable blocks of this brick have needed a repair since it started"
         ),
         source: std::io::Error::from_raw_os_error(libc::EIO),
     }

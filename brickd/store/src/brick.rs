@@ -278,9 +278,11 @@ impl Brick {
     /// opened is treated as a bad block and does not fail the brick. Any other disk error marks the
     /// brick as failed.
     fn read_error(&self, error: Errno, gfid: Gfid) -> BrickError {
-        match error == Errno::IO && self.inner.file(gfid).is_ok() {
-            true => BrickError::Unreadable(gfid),
-            false => self.object_error(error, "read", gfid),
+        match (error == Errno::IO).then(|| self.inner.file(gfid)) {
+            Some(Ok(_)) => BrickError::Unreadable(gfid),
+            // The file has been freed since, which says nothing about the disk.
+            Some(Err(Errno::NOENT)) => self.object_error(Errno::NOENT, "read", gfid),
+            Some(Err(_)) | None => self.object_error(error, "read", gfid),
         }
     }
 

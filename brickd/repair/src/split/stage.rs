@@ -20,6 +20,8 @@ const BLOCK_BYTES: u64 = 512;
 /// Files with more blocks than this (1 MiB) are copied only after checking the survivor's free
 /// space.
 const SPACE_CHECK_BLOCKS_MIN: u64 = 2_048;
+/// What such a file leaves free for clients, and for the checksums that are not written back yet.
+const SPARE_BYTES: u64 = 4 << 20;
 
 /// Copies the object `source_gfid` (data and metadata) from the fenced brick `source` to the
 /// surviving replica, as a new object `gfid` at `dentry`, and syncs it. First unlinks any leftover
@@ -37,8 +39,8 @@ pub(super) fn stage_object(
         // Left over from an interrupted attempt.
         survivor.unlink(dentry, leftover)?;
     }
-    if object.blocks > SPACE_CHECK_BLOCKS_MIN
-        && survivor.free_space()? < object.blocks * BLOCK_BYTES
+    if object.blocks >= SPACE_CHECK_BLOCKS_MIN
+        && survivor.free_space()? < object.blocks * BLOCK_BYTES + SPARE_BYTES
     {
         // Starting anyway would use up the free space that clients need.
         return Err(FsError::NoSpace.into());

@@ -447,7 +447,7 @@ mod tests {
                 assert!(cut_short.is_none() || cut == 17, "{cut}");
             }
         }
-        assert_eq!(ObjectXattr::decode(&[5; 17], 0), None);
+        assert_eq!(ObjectXattr::decode(&[6; 17], 0), None);
         assert_eq!(ObjectXattr::decode(&[], 0), None);
     }
 

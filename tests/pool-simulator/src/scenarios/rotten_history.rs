@@ -10,6 +10,7 @@ use mortar_common::FsError;
 
 use super::snapshots::{create, run};
 use super::{SPREAD, WITHOUT_CHECKSUMS, assert_fails, scenarios};
+use crate::faults::ServerFault;
 use crate::os::damage;
 use crate::os::disk::corrupt;
 use crate::os::scheduler::sleep;
@@ -241,10 +242,10 @@ fn a_drain_waits_for_the_intact_replica(world: &World, _: &mut Random) {
     let (pool, path) = (&world.pool, file_in_a_snapshot(world));
     world.apps()[0].remove(&path).unwrap();
     corrupt(&saved_copies(world)[0], 100_000);
-    pool.while_stopped(&[pool.replicas_of(0)[1].host], || {
-        world.drain(0);
-        sleep(Duration::from_secs(20))
-    });
+    let backup = pool.replicas_of(0)[1].host;
+    world.drain(0);
+    // A migration begins only while all replicas are in sync.
+    ServerFault::Freeze.run(pool, backup, Duration::from_secs(20));
     pool.run(&format!("remove-brick v {} commit", pool.bricks_of(0)));
     assert_intact(world, &path);
 }

@@ -210,6 +210,7 @@ fn suggested_fix_for_a_content_mismatch_outside_the_first_set_works() {
     let hosts = ["gfs01", "gfs02"].map(|name| cluster.host(name));
     let bricks = ["a", "b"].map(|set| hosts.map(|host| host.brick_spec(set)));
     cluster.bootstrap_with_bricks(&["gfs01", "gfs02", "gfs03"], &bricks.concat(), 2);
+    cluster.disable_checksums();
     let mount = cluster.mount("client", SOURCE, "");
     for number in 0..60 {
         fs::write(mount.join(format!("{number:02}")), "right").unwrap();

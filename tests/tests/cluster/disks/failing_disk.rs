@@ -149,7 +149,7 @@ fn read_errors_evict_the_replica_and_the_other_one_serves() {
                     why: "the test injects read errors",
                 },
                 AllowedLogLine {
-                    text: "unreadable blocks of a file were repaired",
+                    text: "blocks of a file were repaired",
                     why: "the first errors are treated as bad blocks",
                 },
             ],

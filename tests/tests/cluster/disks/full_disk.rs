@@ -108,7 +108,7 @@ fn replica_with_a_full_disk_stays_in_sync() {
 
 const MKFS_FEW_INODES: &str = "mkfs.ext4 -q -F -N 2048";
 /// Number of inodes that are freed again for files with content.
-const FREED_INODES: usize = 300;
+const FREED_INODES: usize = 600;
 const HEAL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Creates and mounts a volume with replicas on gfs01 and gfs02. `mkfs` holds each disk's mkfs

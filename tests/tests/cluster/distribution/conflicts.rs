@@ -28,6 +28,8 @@ impl Volume {
         let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client"]);
         let bricks = SETS.map(|set| HOSTS.map(|host| cluster.host(host).brick_spec(set)));
         cluster.bootstrap_with_bricks(&["gfs01", "gfs02", "gfs03"], &bricks.concat(), 2);
+        // A difference between the replicas would otherwise be repaired.
+        cluster.disable_checksums();
         let mount = cluster.mount("client", SOURCE, "");
         let volume = Volume { mount, cluster };
         for (set, name) in ["near", "far"].into_iter().enumerate() {

@@ -59,6 +59,7 @@ fn hidden_directories_are_private_and_do_not_collide_with_users_names() {
 #[test]
 fn a_pointer_directory_that_was_named_after_the_versions_directory_is_renamed() {
     let cluster = cluster();
+    cluster.disable_checksums();
     let mount = cluster.mount("client", SOURCE, "");
     let far = create_dir_in_set(&cluster, &mount, 1, "far");
     let host = cluster.host(HOSTS[0]);

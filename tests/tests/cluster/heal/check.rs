@@ -64,6 +64,8 @@ fn settle(cluster: &Cluster) {
 #[test(guarantee)]
 fn check_reports_all_brick_damage_and_nothing_else() {
     let (cluster, mount) = mounted();
+    // The brick would repair most of the damage.
+    cluster.disable_checksums();
     populate(mount.path());
     // An unlinked file that is still open.
     let unlinked = File::create(mount.join("unlinked")).unwrap();
@@ -194,6 +196,7 @@ fn check_reports_inconsistencies_between_replica_sets() {
     let hosts = ["gfs01", "gfs02"];
     let cluster = Cluster::new(&["gfs01", "gfs02", "client"]);
     cluster.bootstrap_sets(&hosts, 2, 2);
+    cluster.disable_checksums();
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
     for number in 0..30 {
         fs::write(mount.join(format!("file{number}")), "some text").unwrap();

@@ -223,6 +223,10 @@ impl Inner {
     }
 
     fn free_existing(&self, gfid: Gfid, stat: &Stat) -> Result<(), Errno> {
+        self.while_freeing(|| self.free_with_array(gfid, stat))
+    }
+
+    fn free_with_array(&self, gfid: Gfid, stat: &Stat) -> Result<(), Errno> {
         let handle = HandleName::of(gfid);
         let blocks = stat.st_blocks.max(0).cast_unsigned() * 512;
         let kept = match blocks <= FREE_WHOLE_BYTES_MAX {

@@ -58,7 +58,7 @@ pub(in crate::brick) struct DoubtState {
     /// The doubt stems from the last stop alone.
     is_new: AtomicBool,
     doubt: RwLock<Option<Doubt>>,
-    /// Read-locked while a file changes its gfid, which may hide it from a walk.
+    /// Read-locked while a file changes its gfid, which may hide it from a walk, or is freed.
     renaming: RwLock<()>,
     /// The gfids of such files, while a walk runs.
     renamed: Mutex<Option<Vec<Gfid>>>,
@@ -211,6 +211,22 @@ impl Inner {
         }
         self.note_renamed();
         rename()
+    }
+
+    /// Runs `free`, which removes the array of a file before the file.
+    pub(in crate::brick) fn while_freeing<T>(&self, free: impl FnOnce() -> T) -> T {
+        let _renaming = self.digests.doubt.renaming.read();
+        free()
+    }
+
+    /// Fails with ENOENT if `file` has been freed or kept under another gfid. A read does not prevent that, and must
+    /// not take its effects for damage.
+    pub(super) fn check_exists(&self, file: File<'_>) -> Result<(), Errno> {
+        drop(self.digests.doubt.renaming.write());
+        match file.inode.state().freed {
+            true => Err(Errno::NOENT),
+            false => Ok(()),
+        }
     }
 
     /// Verifies the sums that a file in doubt may have had in its digest. A heal rewrites only the blocks that

@@ -148,6 +148,7 @@ impl Inner {
         if size_on_disk >= len {
             return Ok(());
         }
+        self.check_exists(file)?;
         tracing::warn!(brick = %self.path.display(), gfid = %file.gfid(), size = len, size_on_disk, "a file was truncated on this brick, outside of Mortar");
         let mut missing = blocks_of(&(size_on_disk..len));
         let mut lost = Vec::new();
@@ -171,6 +172,7 @@ impl Inner {
         let (Some(first), Some(last)) = (suspects.first(), suspects.last()) else {
             return Ok(());
         };
+        self.check_exists(file)?;
         let (gfid, is_in_doubt) = (file.gfid(), self.is_in_doubt(file.gfid()));
         let donations = self.fetch(file, first.bytes.start..last.bytes.end, is_in_doubt);
         let (mut replaced, mut regained, mut lost, mut adopted) =

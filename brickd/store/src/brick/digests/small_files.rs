@@ -91,6 +91,7 @@ impl Inner {
             file.inode.sums.lock().load(digest, sums);
             return Ok(());
         }
+        self.check_exists(file)?;
         let is_in_doubt = self.is_in_doubt(file.gfid()) && digest.condition == Condition::Unknown;
         if sums.is_none() {
             let donations = self.fetch(file, 0..size, is_in_doubt);

@@ -37,6 +37,7 @@ impl Inner {
         let _changing = file.inode.changing.lock();
         match self.repair(file, range.clone()) {
             Err(error) if crate::brick::inner::is_exhausted(error) => Err(error),
+            Err(Errno::NOENT) => Err(Errno::NOENT),
             // The next attempt tells whether these bytes are affected.
             Ok(()) | Err(_) => self.try_read(file, range, source, into),
         }

@@ -292,3 +292,19 @@ fn readers_never_see_part_of_an_append() {
         }
     });
 }
+
+#[test]
+fn a_read_that_overlaps_the_removal_of_its_file_reports_no_damage() {
+    use crate::brick::digests::{BrickDigests, File, Source};
+
+    let fix = Fixture::new();
+    BrickDigests(fix.brick()).allow().unwrap();
+    let (inner, gfid) = (&fix.brick().inner, fix.file(Gfid::ROOT, "large"));
+    fix.write(gfid, 0, &[1; 200_000]);
+    inner.sync_all().unwrap();
+    let (inode, fd) = inner.file(gfid).unwrap();
+    fix.apply(unlink(Gfid::ROOT, "large", gfid, false));
+    let file = File::new(&inode, &fd);
+    let read = inner.read_verified(file, 0..10, Source::PageCache, &mut Vec::new());
+    assert_eq!(read, Err(rustix::io::Errno::NOENT));
+}

@@ -63,6 +63,8 @@ pub struct SilentDamage {
     subjects: Mutex<Vec<Subject>>,
     /// The directory that has lost a name on one replica.
     incomplete: Option<String>,
+    /// Only a replica that is known to be current can repair a checksum.
+    has_wrong_checksum: bool,
     usage: Use,
     random: Random,
 }
@@ -116,6 +118,7 @@ impl SilentDamage {
             snapshot,
             subjects: Mutex::new(subjects),
             incomplete: None,
+            has_wrong_checksum: false,
             usage: Use::draw(world, &mut random),
             random: random.fork(),
         };
@@ -132,7 +135,7 @@ impl SilentDamage {
         damage
     }
 
-    fn damage_data(&self, world: &World, random: &mut Random) {
+    fn damage_data(&mut self, world: &World, random: &mut Random) {
         let subjects = self.subjects.lock().unwrap();
         let live = subjects.iter().filter(|it| !it.is_in_snapshot());
         let mut places = Vec::from_iter(live.map(|it| any_replica(world, &it.path, random)));
@@ -142,9 +145,10 @@ impl SilentDamage {
             places.extend(files.into_iter().map(|it| (replica.clone(), it)));
         }
         for (replica, place) in places {
-            random
-                .pick(&Damage::ALL)
-                .inflict((replica.host, &replica.path), &place, random);
+            let damage = random.pick(&Damage::ALL);
+            self.has_wrong_checksum |=
+                matches!(damage, Damage::FlippedChecksum | Damage::LostChecksums);
+            damage.inflict((replica.host, &replica.path), &place, random);
         }
     }
 
@@ -234,7 +238,8 @@ impl SilentDamage {
         }
         // A write to a damaged block while the intact replica is away makes that one stale.
         let may_be_lost = world.plan.replicas == 1
-            || self.usage == Use::ReadsAndWrites && excuses.strikes() > 0
+            || (self.usage == Use::ReadsAndWrites || self.has_wrong_checksum)
+                && excuses.strikes() > 0
             || self.may_be_adopted(world, excuses);
         world.mounts.iter().for_each(|it| it.drop_caches());
         for subject in &subjects {

@@ -25,7 +25,11 @@ const MIN_FULL_TIME: Duration = Duration::from_secs(5);
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Log lines that are expected if one replica is evicted while the other keeps serving.
-const EVICTION_LOGS: [AllowedLogLine<'static>; 3] = [
+const EVICTION_LOGS: [AllowedLogLine<'static>; 4] = [
+    AllowedLogLine {
+        text: "cannot store the checksums of a file",
+        why: "its disk was full",
+    },
     AllowedLogLine {
         text: "another replica failed to apply a replicated change",
         why: "its disk was full",

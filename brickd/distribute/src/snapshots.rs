@@ -388,13 +388,6 @@ impl Distributor {
                 let (name, _) = file?;
                 let plan = |history: &History<'_>, cursor| {
                     self.check_history_is_idle(name.owner)?;
-                    // The merge would free what an offline replica may have intact.
-                    if !history.lost.is_empty()
-                        && !self.replica.is_fully_replicated()
-                        && !mortar_sys::is_planted("merge-loss-while-degraded")
-                    {
-                        return Err(FsError::Again.into());
-                    }
                     history.reclaim(name, cursor)
                 };
                 match self.with_other_sets(|others| self.replica.run_rounds(others, plan)) {

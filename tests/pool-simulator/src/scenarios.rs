@@ -6,6 +6,7 @@ mod appends;
 mod bricks;
 mod caches;
 mod change_logs;
+mod checksums;
 mod client_restarts;
 mod crashes;
 mod damaged_snapshots;
@@ -164,6 +165,7 @@ pub fn all() -> impl Iterator<Item = &'static Scenario> {
         restored_sets::ALL,
         restores::ALL,
         rotten_history::ALL,
+        checksums::ALL,
         damaged_snapshots::ALL,
         round_trips::ALL,
         sessions::ALL,

@@ -123,6 +123,8 @@ pub struct Healer<'a> {
     short_of_space: bool,
     /// Objects needed by the object being healed that the target lacks and has no free inode for.
     lacking_inode: HashSet<Gfid>,
+    /// The damaged directories whose names the target has just been found to have.
+    intact_on_target: HashSet<Gfid>,
     /// Files and directories that are damaged on the source, with the time of the last attempt.
     unreadable: HashMap<Gfid, Instant>,
     /// Number of blocks that this heal has recorded as lost on the target.
@@ -150,6 +152,7 @@ impl<'a> Healer<'a> {
             comparisons_left: 1,
             short_of_space: false,
             lacking_inode: HashSet::new(),
+            intact_on_target: HashSet::new(),
             unreadable: HashMap::new(),
             lost_blocks: 0,
             verifies: false,
@@ -201,7 +204,9 @@ impl<'a> Healer<'a> {
                 self.check_stopped()?;
                 match self.heal_dirty_object(gfid) {
                     Err(HealError::Source(BrickError::DamagedDirectory(directory, _))) => {
-                        if directory != gfid || !self.keep_names_if_intact(gfid)? {
+                        if directory == gfid && self.keep_names_if_intact(gfid)? {
+                            self.intact_on_target.insert(gfid);
+                        } else {
                             self.unreadable.insert(gfid, mortar_sys::now());
                         }
                         self.heal_log().record_progress(self.attempt, |dirty| {

@@ -264,6 +264,13 @@ impl Replica {
         let (mut cursor, mut verifier) = (Some(0), Verifier::default());
         while let Some(at) = cursor {
             let plan = |history: &History<'_>| {
+                // The heal would then overwrite or free what an offline replica may have intact.
+                if !history.lost.is_empty()
+                    && !self.is_fully_replicated()
+                    && !mortar_sys::is_planted("save-loss-while-degraded")
+                {
+                    return Err(FsError::Io.into());
+                }
                 plan(history, at).and_then(|round| {
                     history
                         .require(keys_of_all(round.steps.iter().map(|it| &it.0), None))

@@ -33,6 +33,7 @@ scenarios! {
     a_drain_keeps_the_damage_that_it_finds { sets: 2, parts: &[SPREAD, WITHOUT_CHECKSUMS] }
     a_drain_waits_for_the_intact_replica { sets: 2, parts: &[SPREAD] }
     a_merge_waits_for_the_intact_replica {}
+    a_save_waits_for_the_intact_replica {}
     a_kept_file_that_fails_its_checksum_is_listed {}
     a_rotten_hole_entry_frees_no_kept_block { parts: &[WITHOUT_CHECKSUMS] }
     a_rotten_hole_entry_is_not_merged { parts: &[WITHOUT_CHECKSUMS] }
@@ -268,6 +269,23 @@ fn a_merge_waits_for_the_intact_replica(world: &World, _: &mut Random) {
     eventually("the folder is removed", || {
         (!folder.exists()).then_some(()).ok_or(())
     });
+    assert_intact(world, &path);
+}
+
+fn a_save_waits_for_the_intact_replica(world: &World, _: &mut Random) {
+    let (pool, path) = (&world.pool, file_in_a_snapshot(world));
+    let [primary, backup] = [0, 1].map(|it| pool.replicas_of(0).swap_remove(it));
+    let overwrite = || {
+        let file = world.apps()[0].open(&path, libc::O_RDWR)?;
+        file.write(0, &content(2, BYTES))
+            .and_then(|()| file.close())
+    };
+    pool.while_stopped(&[backup.host], || {
+        corrupt(&primary.path.join(&path[1..]), 100_000);
+        assert_fails(overwrite(), FsError::Io);
+    });
+    pool.wait_in_sync();
+    overwrite().unwrap();
     assert_intact(world, &path);
 }
 

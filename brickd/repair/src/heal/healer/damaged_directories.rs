@@ -1,9 +1,11 @@
 //! Heals a directory that the source does not verify. A name that it lacks may be lost, or may have been
-//! removed, so nothing is removed on the target.
+//! removed, so nothing is removed or replaced on the target.
 
 use brickd_store::brick::{BrickError, total_of};
 use mortar_common::Gfid;
-use mortar_proto::data::{Object, ReadDir};
+use mortar_proto::data::op::Op as OpKind;
+use mortar_proto::data::{Lookup, Object, Op, ReadDir};
+use mortar_sys::is_planted;
 
 use super::super::port::{HealError, Key};
 use super::super::query::if_exists;
@@ -22,6 +24,34 @@ impl Healer<'_> {
             digests.check_directory(parent)?;
         }
         Ok(found)
+    }
+
+    /// Fails if `object` would replace another one on the target, and `parent` is damaged. The source may have lost
+    /// that other one, and then taken its `name` for free.
+    pub(super) fn check_replacement(
+        &self,
+        parent: Gfid,
+        name: &[u8],
+        object: &Object,
+    ) -> Result<(), HealError> {
+        let checked = self
+            .port
+            .source()
+            .digests()
+            .map(|it| it.check_directory(parent));
+        let Some(Err(error)) = checked.filter(|_| !is_planted("replace-lost-name")) else {
+            return Ok(());
+        };
+        let lookup = Lookup {
+            parent: Some(parent),
+            name: name.to_vec().into(),
+        };
+        let op = Some(OpKind::Lookup(lookup));
+        match self.port.query_target(vec![Op { op }])?.pop() {
+            Some(it) if it.errno == libc::ENOENT => Ok(()),
+            Some(it) if it.objects.first().is_some_and(|it| it.gfid == object.gfid) => Ok(()),
+            Some(_) | None => Err(error.into()),
+        }
     }
 
     /// Returns whether the target has exactly the names that the damaged directory `gfid` should have. Those

@@ -75,6 +75,7 @@ impl Healer<'_> {
     pub(super) fn heal_entries(&mut self, parent: Gfid) -> Result<TransferOutcome, HealError> {
         let mut done = TransferOutcome::Done;
         let (mut after, mut damage) = (Vec::new(), None);
+        let may_replace = self.intact_on_target.remove(&parent);
         loop {
             self.check_stopped()?;
             let names = self
@@ -86,7 +87,12 @@ impl Healer<'_> {
             let last = last.clone();
             let mut pending = Vec::with_capacity(names.len());
             for (name, counter) in names {
-                let object = match self.look_up_verified(parent, &name) {
+                let object = match self.look_up_verified(parent, &name).and_then(|found| {
+                    if let Some(object) = found.filter(|_| !may_replace) {
+                        self.check_replacement(parent, &name, &object)?;
+                    }
+                    Ok(found)
+                }) {
                     // The names that the source has can still be healed.
                     Err(error @ HealError::Source(BrickError::DamagedDirectory(..))) => {
                         damage = Some(error);

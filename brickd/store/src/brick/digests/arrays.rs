@@ -116,6 +116,11 @@ impl Arrays {
         array.map_or(Ok(()), |it| self.store((private, gfid), &it, update))
     }
 
+    /// Returns whether the log of `gfid` has lost records, so that some sums may be older than their blocks.
+    pub(super) fn has_gaps(&self, private: BorrowedFd<'_>, gfid: Gfid) -> Result<bool, Errno> {
+        Ok(self.logs.of(private, gfid)?.is_some_and(|it| it.has_gaps))
+    }
+
     /// Makes the sums of `gfid` durable.
     pub(super) fn sync(&self, private: BorrowedFd<'_>, gfid: Gfid) -> Result<(), Errno> {
         self.logs.sync(private, gfid)?;

@@ -194,6 +194,10 @@ impl Inner {
             self.restore_size(file)?;
             self.change_sums(file.inode, |it| it.remove());
             self.note_uncovered();
+            // After a crash, the stored size would undo a truncation.
+            if !mortar_sys::is_planted("keep-digest-while-disabled") {
+                self.write_back_attributes(file.inode, &mut file.inode.state())?;
+            }
             return Ok(None);
         }
         let is_resize = matches!(edit, Edit::Resize(_));

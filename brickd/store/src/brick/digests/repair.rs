@@ -6,6 +6,7 @@
 //! the primary may still order a write of what an in-sync replica has.
 
 use std::ops::Range;
+use std::os::fd::AsFd;
 
 use bytes::Bytes;
 use mortar_common::Gfid;
@@ -175,11 +176,20 @@ impl Inner {
         self.check_exists(file)?;
         let (gfid, is_in_doubt) = (file.gfid(), self.is_in_doubt(file.gfid()));
         let donations = self.fetch(file, first.bytes.start..last.bytes.end, is_in_doubt);
+        let has_sound_sums = !self.digests.arrays.has_gaps(self.private.as_fd(), gfid)?;
         let (mut replaced, mut regained, mut lost, mut adopted) =
             (Vec::new(), Vec::new(), Vec::new(), 0);
         for suspect in &suspects {
             let at = (suspect.index - first.index) as usize;
-            let mut donated = donations.iter();
+            // The sum may be the damaged part, and as old as the bytes of a stale replica.
+            let vouches = |it: &Donation| {
+                let block = it.block(at).filter(|_| it.standing > Standing::Stale);
+                block.is_some_and(|it| it.state() == BlockState::BlockVerified)
+            };
+            let may_be_stale = has_sound_sums && !donations.iter().any(vouches);
+            let mut donated = donations
+                .iter()
+                .filter(|it| may_be_stale || it.standing > Standing::Stale);
             let donated = donated.find_map(|it| suspect.take_from(it, at, is_in_doubt));
             match suspect.verdict(donated, is_in_doubt) {
                 Verdict::Intact => regained.push(suspect.bytes.clone()),
@@ -278,7 +288,7 @@ impl Inner {
         file: File<'_>,
         change: impl FnOnce() -> Result<(), Errno>,
     ) -> Result<(), Errno> {
-        let target = XattrTarget::Fd(std::os::fd::AsFd::as_fd(file.fd));
+        let target = XattrTarget::Fd(file.fd.as_fd());
         let has_capability = || file.inode.state().presence & Presence::Capability as u32 != 0;
         let capability = has_capability().then(|| xattr::get_all(target, xattr::CAPABILITY));
         let changed = change();

@@ -101,15 +101,18 @@ pub(super) struct Log {
     waiting: Mutex<Sums>,
     /// The number of records on the disk.
     records: Mutex<u64>,
+    /// Some were torn or unreadable when it was loaded.
+    pub has_gaps: bool,
 }
 
 impl Log {
-    /// Reads the log of `gfid` in `directory`. A torn or unreadable record costs only the sum of its block.
+    /// Reads the log of `gfid` in `directory`. Skips the records that are torn or unreadable.
     pub fn load(directory: &OwnedFd, gfid: Gfid) -> Result<Self, Errno> {
         let file = rustix::fs::openat(directory, name_of(gfid)?, OPEN, Mode::empty())?;
         let len = rustix::fs::fstat(&file)?.st_size.cast_unsigned();
         let (records, mut waiting) = (len.div_ceil(RECORD_BYTES as u64), Sums::new());
         let (mut bytes, piece_bytes) = (Vec::new(), READ_RECORDS as usize * RECORD_BYTES);
+        let mut intact = 0;
         for offset in (0..len).step_by(piece_bytes) {
             bytes.clear();
             match read_into(&file, offset, piece_bytes, &mut bytes) {
@@ -117,11 +120,12 @@ impl Log {
                 Err(error) => return Err(error),
             }
             let decoded = bytes.as_chunks().0.iter().filter_map(Record::decode);
-            decoded.for_each(|it| it.apply_to(&mut waiting));
+            intact += decoded.map(|it| it.apply_to(&mut waiting)).count() as u64;
         }
         Ok(Log {
             waiting: Mutex::new(waiting),
             records: Mutex::new(records),
+            has_gaps: intact < records && !mortar_sys::is_planted("ignore-gaps-in-log"),
         })
     }
 

@@ -20,13 +20,17 @@ impl Replica {
     /// rest. Blocks that the disk cannot read become zeros.
     ///
     /// # Errors
-    /// Fails if the replica set changes meanwhile.
+    /// Fails if the replica set changes meanwhile, and for a file while a replica is out of sync.
     pub fn accept(self: &Arc<Self>, gfid: Gfid) -> Result<(), ScrubError> {
         let digests = self.store.digests().ok_or(FsError::NotSupported)?;
         let (epoch, others) = self.others_in_sync();
         let scrubber = Scrubber::new(self, Arc::default(), epoch, others);
         scrubber.check_running()?;
         let object = self.store.object(gfid)?;
+        // The heal of a damaged directory waits for this command.
+        if !object.is_dir() && !self.is_fully_replicated() {
+            return Err(ScrubError::Degraded);
+        }
         Site::DifferingRange.record(gfid);
         match object.is_dir() {
             true => digests.accept_directory(gfid)?,

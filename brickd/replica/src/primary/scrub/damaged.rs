@@ -26,7 +26,8 @@ pub(super) const DAMAGED_BUCKET: u32 = u32::MAX - 1;
 const LISTED_MAX: usize = 1000;
 
 const DIRECTORY_REMEDY: &str = "the directory has lost an entry, and no replica in sync is intact: start the bricks that \
-     are offline. If none is, save this directory from every brick and look in lost+found. Then run \
+     are offline. If none is, save this directory from every brick, and look in lost+found and in the result of \
+     'mortar salvage'. Then run \
      'mortar volume heal VOLUME accept PATH', and copy back what is missing";
 
 /// The kind of damage in a file.
@@ -45,13 +46,14 @@ impl Damage {
             Damage::Unreadable if is_history(file) => {
                 "the file holds data of snapshots, and has an unreadable block or a range in which \
                  the replicas differ: one file or directory of those snapshots returns EIO, and a \
-                 restore leaves it out. This report ends when they are deleted"
+                 restore ends as incomplete. This report ends when they are deleted"
             }
             Damage::Unreadable => {
                 "the file has an unreadable block, or a range in which the replicas differ: \
-                 restore it from a backup, or copy the correct version from a brick to a \
+                 start the bricks that are offline. If none is, restore it from a backup, or copy the correct version from a brick to a \
                  temporary location and from there over the file. Do not copy from a brick that \
-                 was rebuilt after the damage was found: it has only zeros in that range"
+                 was rebuilt after the damage was found: it has only zeros in that range. 'mortar \
+                 volume heal VOLUME accept PATH' keeps the bytes as they are, also in snapshots"
             }
             Damage::Mismatch if is_history(file) => {
                 "the file holds data of snapshots, and does not match its checksum on any in-sync \

@@ -22,6 +22,9 @@ pub enum ScrubError {
     /// A replica returned EIO.
     #[error("scrub or repair failed: a replica could not read the data from its disk (EIO)")]
     Unreadable,
+    /// A file is not accepted, because the heal would overwrite a replica that may be intact.
+    #[error("a brick that may have it intact is not in sync; start or replace that brick")]
+    Degraded,
     /// The two versions of the file cannot be kept as a conflict.
     #[error(
         "cannot save both versions of a mismatched file for the administrator to choose from (in \

@@ -41,6 +41,14 @@ struct Suspect {
     is_lost: bool,
 }
 
+/// What can show that another replica's bytes are right.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Evidence {
+    SumOrDonor,
+    /// The sum may be the damaged part, and as old as the bytes of a stale replica.
+    DonorOnly,
+}
+
 /// What becomes of a [`Suspect`].
 enum Verdict {
     /// Its own bytes match the sum after all.
@@ -59,7 +67,12 @@ impl Suspect {
     }
 
     /// Returns the bytes of this block, which is number `at` in `donation`, if they can be trusted.
-    fn take_from(&self, donation: &Donation, at: usize, is_in_doubt: bool) -> Option<Bytes> {
+    fn take_from(
+        &self,
+        (donation, at): (&Donation, usize),
+        evidence: Evidence,
+        is_in_doubt: bool,
+    ) -> Option<Bytes> {
         let block = donation.block(at)?;
         if is_in_doubt && block.data.len() < self.len() {
             return None;
@@ -72,7 +85,15 @@ impl Suspect {
             && block.state() == BlockState::BlockVerified
             && block.data.len() == self.len()
             && !(is_in_doubt && sum == 0);
-        (self.is_sum_proof && sum == self.sum || is_current).then(|| bytes.into())
+        let is_proven = evidence == Evidence::SumOrDonor && self.is_sum_proof && sum == self.sum;
+        (is_proven || is_current).then(|| bytes.into())
+    }
+
+    /// Returns whether a replica that is not stale verifies other bytes than the sum expects.
+    fn is_contradicted(&self, donations: &[Donation], at: usize) -> bool {
+        let fresh = donations.iter().filter(|it| it.standing > Standing::Stale);
+        let mut blocks = fresh.filter_map(|it| it.block(at));
+        blocks.any(|it| it.state() == BlockState::BlockVerified && sum_of(&it.data) != self.sum)
     }
 
     fn verdict(&self, donated: Option<Bytes>, is_in_doubt: bool) -> Verdict {
@@ -181,16 +202,12 @@ impl Inner {
             (Vec::new(), Vec::new(), Vec::new(), 0);
         for suspect in &suspects {
             let at = (suspect.index - first.index) as usize;
-            // The sum may be the damaged part, and as old as the bytes of a stale replica.
-            let vouches = |it: &Donation| {
-                let block = it.block(at).filter(|_| it.standing > Standing::Stale);
-                block.is_some_and(|it| it.state() == BlockState::BlockVerified)
+            let evidence = match has_sound_sums && !suspect.is_contradicted(&donations, at) {
+                true => Evidence::SumOrDonor,
+                false => Evidence::DonorOnly,
             };
-            let may_be_stale = has_sound_sums && !donations.iter().any(vouches);
-            let mut donated = donations
-                .iter()
-                .filter(|it| may_be_stale || it.standing > Standing::Stale);
-            let donated = donated.find_map(|it| suspect.take_from(it, at, is_in_doubt));
+            let mut donated = donations.iter();
+            let donated = donated.find_map(|it| suspect.take_from((it, at), evidence, is_in_doubt));
             match suspect.verdict(donated, is_in_doubt) {
                 Verdict::Intact => regained.push(suspect.bytes.clone()),
                 Verdict::Replace(bytes) => replaced.push((suspect, bytes)),

@@ -34,6 +34,7 @@ scenarios! {
     a_drain_waits_for_the_intact_replica { sets: 2, parts: &[SPREAD] }
     a_merge_waits_for_the_intact_replica {}
     a_save_waits_for_the_intact_replica {}
+    a_version_that_is_removed_on_the_primary_is_not_saved_again {}
     a_kept_file_that_fails_its_checksum_is_listed {}
     a_rotten_hole_entry_frees_no_kept_block { parts: &[WITHOUT_CHECKSUMS] }
     a_rotten_hole_entry_is_not_merged { parts: &[WITHOUT_CHECKSUMS] }
@@ -286,6 +287,17 @@ fn a_save_waits_for_the_intact_replica(world: &World, _: &mut Random) {
     });
     pool.wait_in_sync();
     overwrite().unwrap();
+    assert_intact(world, &path);
+}
+
+fn a_version_that_is_removed_on_the_primary_is_not_saved_again(world: &World, _: &mut Random) {
+    let ([app, ..], path) = (world.apps(), file_in_a_snapshot(world));
+    app.store(&path, &content(2, BYTES)).unwrap();
+    let version = saved_copies(world).swap_remove(0);
+    sleep(Duration::from_secs(5));
+    damage::expect();
+    fs::remove_file(version).unwrap();
+    eventually("the file is written", || app.store(&path, b"newer"));
     assert_intact(world, &path);
 }
 

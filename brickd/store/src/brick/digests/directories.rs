@@ -163,6 +163,16 @@ enum Counted {
     WithGfid,
 }
 
+/// Returns whether another program has changed `directory` since its write-back.
+fn has_foreign_mtime(directory: &CachedInode, fd: &OwnedFd) -> Result<bool, Errno> {
+    let state = *directory.state();
+    if state.names.is_none() || state.dirty != Dirty::Clean || is_planted("ignore-foreign-mtime") {
+        return Ok(false);
+    }
+    let stat = rustix::fs::fstat(fd)?;
+    Ok(stat.st_mtime != state.mtime.secs || stat.st_mtime_nsec != u64::from(state.mtime.nanos))
+}
+
 impl Inner {
     /// Runs `call`, the system call that makes `changes` in one or two directories, and updates their totals.
     pub(in crate::brick) fn change_entries<const N: usize>(
@@ -264,6 +274,10 @@ impl Inner {
     /// Returns `false` if the directory is damaged.
     fn verify_directory(&self, gfid: Gfid, occasion: Occasion) -> Result<bool, Errno> {
         let (inode, fd) = self.dir(gfid)?;
+        let occasion = match occasion {
+            Occasion::Lookup if has_foreign_mtime(&inode, &fd)? => Occasion::Listing,
+            Occasion::Lookup | Occasion::Listing | Occasion::Decision => occasion,
+        };
         let (directories, schedule) = (&self.digests.directories, &inode.schedule);
         let is_listed = || directories.damaged.lock().contains_key(&gfid);
         if inode.state().names.is_none() || !schedule.is_due(occasion, self.now_ms()) {

@@ -17,6 +17,7 @@ mod op_class;
 mod op_target;
 pub mod quota;
 mod rebalance;
+pub mod restore_marks;
 mod results;
 pub mod security;
 pub mod snapshots;

@@ -28,6 +28,7 @@ mod lease;
 mod lost_epochs;
 mod order;
 mod reconfiguration;
+mod restores;
 mod rollback;
 #[cfg(test)]
 mod scenarios;
@@ -94,6 +95,8 @@ pub struct Core {
     applied_at_start: u64,
     /// The brick was a file-level copy at startup. See `StoredState::copied`.
     copied_at_start: bool,
+    /// See `StoredState::is_copy_of_stop`.
+    copy_of_stop_at_start: bool,
     /// Files had been deleted directly from the brick at startup. See `StoredState::emptied`.
     emptied_at_start: bool,
     /// See `StoredState::healed_in`.

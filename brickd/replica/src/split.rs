@@ -268,7 +268,15 @@ impl Replica {
     /// each with the path of its other version. The list is capped by `REPORT_ENTRIES_MAX`, and is
     /// empty on a disk error.
     pub fn split_entries(&self) -> Vec<HealEntry> {
-        let listed = if self.is_fenced_by_split_brain() {
+        let listed = if self.is_ahead_of_restore() {
+            Ok(vec![HealEntry {
+                path: "/".to_owned(),
+                gfid: Gfid::ROOT.to_string(),
+                why: "any file may differ from the restored backup".to_owned(),
+                split_brain: true,
+                ..HealEntry::default()
+            }])
+        } else if self.is_fenced_by_split_brain() {
             let others = self.partner_bricks().into_iter();
             Ok(others
                 .flat_map(|brick| self.standalone_entries(brick))
@@ -362,6 +370,16 @@ impl Replica {
     /// Returns whether this replica is fenced because of a split-brain.
     pub fn is_fenced_by_split_brain(&self) -> bool {
         self.role().0 == super::core::Role::Split
+    }
+
+    /// See [`crate::core::Core::first_change_missing_in_copy`].
+    pub fn first_change_missing_in_copy(&self) -> Option<u64> {
+        self.lock_core().first_change_missing_in_copy()
+    }
+
+    /// Returns whether this replica is fenced because the set has continued from an older backup.
+    pub fn is_ahead_of_restore(&self) -> bool {
+        self.lock_core().is_ahead_of_restore()
     }
 
     /// Returns the log of the changes that this replica made without quorum while `partner` was

@@ -68,7 +68,16 @@ fn state(host: &BrickHost, volume: &Volume, brick: &reg::Brick, me: &reg::Peer) 
             {
                 state.bytes_reserved = state.bytes_free.saturating_sub(usable.bytes);
             }
-            if replica.is_fenced_by_split_brain()
+            if replica.is_fenced_by_split_brain() && replica.is_ahead_of_restore() {
+                state.is_ahead_of_restore = true;
+                state.detail = format!(
+                    "split-brain: the replica set has continued from a backup that is older than this \
+                     brick, whose data is preserved. Copy what only one side has with 'mortar salvage' or \
+                     from a mount, then run 'mortar volume heal {} split-brain source-brick HOST:BRICK' to \
+                     keep that brick and overwrite the others",
+                    volume.name
+                );
+            } else if replica.is_fenced_by_split_brain()
                 && let Some(why) = host.split_brain_status_note(volume, BrickId(brick.id))
             {
                 state.detail = format!("{}; {why}", state.detail);
@@ -102,6 +111,7 @@ fn describe_replica(state: &mut BrickState, distributor: &Distributor) {
     state.incarnation = replica.setting().incarnation.0;
     state.online = true;
     state.lacks_journal = replica.store().lacks_journal();
+    state.first_change_missing_in_copy = replica.first_change_missing_in_copy().unwrap_or(0);
     state.checksums = Some(replica.checksum_state());
     state.quota_version = replica.quota_enforcer().version();
     if role == Role::Primary {
@@ -173,8 +183,15 @@ fn describe_replica(state: &mut BrickState, distributor: &Distributor) {
 }
 
 /// Returns the `volume status` note for a primary: a message if changes are blocked because its
-/// disk is full, otherwise an empty string.
+/// disk is full, or a heal by its damage. Otherwise it is empty.
 fn primary_status_note(replica: &Replica) -> String {
+    if replica.may_block_heal() && replica.blocked_change_error().is_none() {
+        return format!(
+            "a heal may wait for a damaged directory of this brick: 'mortar volume heal {} info' says \
+             what to do",
+            replica.setting().volume_name
+        );
+    }
     replica
         .blocked_change_error()
         .map_or_else(String::new, |why| {

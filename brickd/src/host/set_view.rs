@@ -37,6 +37,7 @@ impl BrickHost {
             last_in_sync: bricks.iter().filter_map(last_in_sync).collect(),
             epoch: set.epoch.clone().unwrap_or_default(),
             history: history_for(set, brick.0),
+            restores: set.restore_marks(),
             bricks,
             votes: self.votes(view),
             synced: set

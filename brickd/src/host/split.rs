@@ -116,6 +116,7 @@ impl BrickHost {
             return;
         };
         let merges = replica.is_fenced_by_split_brain()
+            && !replica.is_ahead_of_restore()
             && (merges_splits(volume) || self.is_fenced_without_changes(volume));
         if !merges || !self.merging.lock().insert(me) {
             return;

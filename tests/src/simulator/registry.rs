@@ -112,6 +112,7 @@ impl World {
         };
         RegistryView {
             synced: 0,
+            restores: Vec::new(),
             last_in_sync: self.bricks().into_iter().filter_map(last_in_sync).collect(),
             epoch: epoch.clone(),
             history: history.to_vec(),

@@ -7,6 +7,7 @@ use mortar_common::ids::random_id;
 use mortar_proto::control::{BrickState, CopyReason, CopyRole};
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{ChangeEpoch, Copy, Epoch, Peer, ReplicaSet, Volume, VolumeStatus};
+use mortar_proto::restore_marks::RestoreMark;
 
 use super::state_reason::reason_of;
 use super::status::mask_other_generations;
@@ -265,8 +266,8 @@ impl AdminService {
             set: set.index,
             expect_number: epoch.number,
             expect_id: epoch.id,
+            lone: Vec::from_iter(self.restore_mark(name, set, &next).await),
             next: Some(next),
-            lone: Vec::new(),
         };
         self.propose(What::ChangeEpoch(command)).await?;
         tracing::info!(
@@ -276,6 +277,20 @@ impl AdminService {
              in-sync replica of its set"
         );
         Ok(())
+    }
+
+    /// Returns the mark that protects absent originals from the forced epoch `next`, if its primary is a restored
+    /// backup. There is none if an original is running: the administrator has chosen against it.
+    async fn restore_mark(&self, name: &str, set: &ReplicaSet, next: &Epoch) -> Option<Epoch> {
+        let states = self.brick_states(&self.registry.view(), name).await;
+        let first_missing = states.get(&next.primary)?.first_change_missing_in_copy;
+        let mut running = set
+            .bricks
+            .iter()
+            .filter_map(|it| states.get(it))
+            .filter(|it| it.incarnation != 0);
+        let are_copies = running.all(|it| it.first_change_missing_in_copy != 0);
+        (are_copies && first_missing != 0).then(|| RestoreMark::entry(next, first_missing))
     }
 
     /// Polls `peer` until its `brick` of volume `name` is running, and returns the id of that

@@ -239,7 +239,8 @@ impl AdminService {
 /// assumed if `volume` is configured to merge file by file, one replica is fenced, and another is
 /// primary.
 fn is_merging<'a>(volume: &Volume, states: impl Iterator<Item = &'a BrickState> + Clone) -> bool {
-    let fenced = |state: &BrickState| reason_of(state) == CopyReason::ReasonSplit;
+    let fenced =
+        |it: &BrickState| reason_of(it) == CopyReason::ReasonSplit && !it.is_ahead_of_restore;
     let serves = |state: &BrickState| state.role() == CopyRole::CopyPrimary;
     merges_splits(volume) && states.clone().any(fenced) && states.clone().any(serves)
 }

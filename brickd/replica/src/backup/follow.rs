@@ -156,7 +156,10 @@ impl Replica {
         let accepted =
             self.lock_core()
                 .accept_stream(from, incarnation, epoch, hello.joined, now_ms());
-        let is_rolled_back = self.lock_core().is_rolled_back();
+        let is_rolled_back = {
+            let core = self.lock_core();
+            core.is_rolled_back() || core.has_missed_restore()
+        };
         let stored = self.store.stored_state();
         let mut answer = Hello {
             from_brick: self.setting().me.0,

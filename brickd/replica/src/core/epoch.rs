@@ -44,6 +44,9 @@ impl Core {
         });
         match relation {
             Relation::Same => self.on_epoch_confirmed(now_ms, &mut out),
+            Relation::Newer if self.is_ahead_of_restore_in(&view) => {
+                self.fence_on_split_brain(&mut out);
+            }
             Relation::Newer => {
                 self.adopt(view.epoch.clone(), view.history.clone(), &mut out);
             }

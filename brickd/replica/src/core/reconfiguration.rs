@@ -431,7 +431,7 @@ impl Core {
 
     /// Like [`Core::propose_members`], for a complete successor of the current epoch.
     pub(super) fn propose_epoch(&mut self, next: Epoch, now_ms: u64, out: &mut Vec<Command>) {
-        let (expect, ancestors) = match self.stale_registry_epoch() {
+        let (expect, mut ancestors) = match self.stale_registry_epoch() {
             Some(expect) => {
                 let mut ancestors = self.unregistered_after(expect);
                 ancestors.push(self.epoch.clone());
@@ -439,6 +439,7 @@ impl Core {
             }
             None => (self.epoch_ref(), Vec::new()),
         };
+        ancestors.extend(self.mark_of_restore(&next));
         let proposal = Proposal {
             expect,
             next,

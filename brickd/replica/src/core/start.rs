@@ -59,6 +59,7 @@ impl Core {
             synced_at_start: Some(stored.synced),
             applied_at_start: stored.applied,
             copied_at_start: stored.copied,
+            copy_of_stop_at_start: stored.is_copy_of_stop,
             healed_in: stored.healed_in,
             emptied_at_start: stored.emptied,
             rolled_back: stored.emptied && epoch.in_sync.len() > 1,

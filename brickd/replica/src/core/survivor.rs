@@ -144,6 +144,7 @@ impl Core {
             .max()
             .unwrap_or(0);
         let next = self.next_epoch(newest.max(registry.number), in_sync, self.me);
+        ancestors.extend(self.mark_of_return(&next));
         self.newer = None;
         let proposal = Proposal {
             expect,

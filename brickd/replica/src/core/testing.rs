@@ -137,6 +137,7 @@ impl Harness {
     ) -> Vec<Command> {
         let view = RegistryView {
             synced: 0,
+            restores: Vec::new(),
             last_in_sync: self.last_in_sync.clone(),
             epoch: epoch.clone(),
             history: history.to_vec(),

@@ -281,6 +281,8 @@ pub struct RegistryView {
     pub epoch: Epoch,
     /// Its ancestors, newest last.
     pub history: Vec<EpochRef>,
+    /// Where in that history the set has continued from other disks.
+    pub restores: Vec<mortar_proto::restore_marks::RestoreMark>,
     /// The set's bricks. The first becomes the primary of a new set.
     pub bricks: Vec<BrickId>,
     /// For each of them that was ever in sync, the number of the last epoch in which it was.

@@ -17,7 +17,7 @@ use rustix::fs::FallocateFlags;
 use super::scheduler::{self, observe};
 use super::{Host, Process};
 use crate::random::Random;
-pub use backup::Backup;
+pub use backup::{Backup, Original};
 pub use simulated::{Effect, enlarge_directory, file_clock, fill_directory, while_denied};
 
 /// Holds all files of the simulation. The real directory is hidden.

@@ -7,7 +7,7 @@ use mortar_proto::data::LockType;
 
 use super::failovers::QUICK_FAILBACK;
 use super::scenarios;
-use crate::os::disk::{Backup, Disk, Effect, corrupt};
+use crate::os::disk::{Backup, Disk, Effect, Original, corrupt};
 use crate::os::scheduler::sleep;
 use crate::plan::PEERS;
 use crate::pool::{Replica, eventually};
@@ -18,6 +18,7 @@ scenarios! {
     a_primary_that_was_rolled_back_by_seconds_does_not_take_over { peers: 2 }
     a_brick_from_a_torn_backup_does_not_take_over { peers: 2 }
     a_backup_from_before_an_eviction_does_not_overwrite_the_evicted_replica {}
+    an_original_is_not_healed_from_an_older_backup { seeds: 2 }
     a_power_loss_during_an_eviction_damages_no_snapshot {}
     only_a_common_clean_stop_spares_the_comparison {}
     a_restored_primary_reports_no_loss_after_its_heal { parts: &[QUICK_FAILBACK] }
@@ -36,6 +37,60 @@ fn a_primary_that_was_rolled_back_by_seconds_does_not_take_over(world: &World, _
     let (backup, _) = back_up_between_commits(world);
     world.pool.while_killed(&PEERS[..2], || backup.restore());
     assert_eq!(world.contents(TOP).unwrap(), ["first", "kept"]);
+}
+
+/// Both bricks are restored and serve. Then one original returns, or both do.
+fn an_original_is_not_healed_from_an_older_backup(world: &World, random: &mut Random) {
+    let (pool, hosts) = (&world.pool, &PEERS[..2]);
+    let back_up = || Vec::from_iter(pool.brick_paths().into_iter().map(Backup::of));
+    let (replicas, mut expected) = (pool.replicas_of(0), vec!["first"]);
+    world.apps()[0].commit("first");
+    for (returning, chosen, name) in [(1, 0, "a"), (1, 1, "b"), (2, 1, "c")] {
+        let backups = match random.percent(50) {
+            true => pool.while_stopped(hosts, back_up),
+            false => back_up(),
+        };
+        pool.wait_healed();
+        world.apps()[0].commit(name);
+        world.sync_disks();
+        let originals = pool.while_stopped(hosts, || {
+            let originals = Vec::from_iter(replicas.iter().map(|it| Original::of(&it.path)));
+            backups.into_iter().for_each(Backup::restore);
+            originals
+        });
+        sleep(Duration::from_secs(5));
+        if pool.check_healed().is_err() {
+            pool.run(&format!("start v force {}", replicas[0]));
+        }
+        pool.wait_healed();
+        world.apps()[0].commit("on-backup");
+        pool.while_stopped(hosts, || {
+            originals
+                .into_iter()
+                .take(returning)
+                .for_each(Original::put_back)
+        });
+        pool.wait_for_text(PEERS[2], "volume status v", "older than this brick");
+        sleep(Duration::from_secs(20));
+        assert!(replicas[0].path.join("top").join(name).exists());
+        pool.run(&format!(
+            "heal v split-brain source-brick {}",
+            replicas[chosen]
+        ));
+        pool.wait_healed();
+        expected.push(if chosen < returning {
+            name
+        } else {
+            "on-backup"
+        });
+        expected.sort_unstable();
+        for replica in &replicas {
+            let entries = replica.path.join("top").read_dir().unwrap();
+            let mut names = Vec::from_iter(entries.map(|it| it.unwrap().file_name()));
+            names.sort();
+            assert_eq!(names, expected);
+        }
+    }
 }
 
 /// The primary evicts its backup, but loses power before it has stored that epoch and its last changes.

@@ -12,6 +12,7 @@ use super::{A, B, C, order};
 fn view_with(harness: &mut Harness, bricks: &[BrickId]) -> Vec<Command> {
     let view = RegistryView {
         synced: 0,
+        restores: Vec::new(),
         last_in_sync: Vec::new(),
         epoch: harness.core.epoch().clone(),
         history: harness.core.history().to_vec(),

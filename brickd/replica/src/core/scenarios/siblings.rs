@@ -218,6 +218,7 @@ impl Pool {
         let known = &self.registry[set];
         RegistryView {
             synced: 0,
+            restores: Vec::new(),
             last_in_sync: Vec::new(),
             epoch: known.epoch.clone(),
             history: known.history.clone(),

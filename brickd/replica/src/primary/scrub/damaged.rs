@@ -105,11 +105,12 @@ impl Replica {
             return Vec::new();
         }
         let files: Vec<Gfid> = damaged.iter().filter_map(|record| record.gfid).collect();
+        let for_volume = |text: &str| text.replace("VOLUME", &self.setting().volume_name);
         let mut paths = self.store.paths_of(&[&files[..], &directories].concat());
         let directories = Vec::from_iter(directories.into_iter().map(|gfid| HealEntry {
             path: paths.remove(&gfid).unwrap_or_default(),
             gfid: gfid.to_string(),
-            why: DIRECTORY_REMEDY.to_owned(),
+            why: for_volume(DIRECTORY_REMEDY),
             damaged: true,
             ..HealEntry::default()
         }));
@@ -121,7 +122,7 @@ impl Replica {
             HealEntry {
                 path: paths.remove(&gfid).unwrap_or_default(),
                 gfid: gfid.to_string(),
-                why: damage.remedy(gfid).to_owned(),
+                why: for_volume(damage.remedy(gfid)),
                 damaged: true,
                 ..HealEntry::default()
             }
@@ -132,6 +133,11 @@ impl Replica {
             .map(entry)
             .chain(directories)
             .collect()
+    }
+
+    /// Returns whether a replica is out of sync while this primary has a damaged directory.
+    pub fn may_block_heal(&self) -> bool {
+        !self.damaged_directories().is_empty() && !self.is_fully_replicated()
     }
 
     fn damaged_directories(&self) -> Vec<Gfid> {

@@ -43,6 +43,7 @@ impl FakePorts {
     fn view(&self) -> RegistryView {
         RegistryView {
             synced: 0,
+            restores: Vec::new(),
             last_in_sync: Vec::new(),
             epoch: self.epoch.lock().clone(),
             history: Vec::new(),

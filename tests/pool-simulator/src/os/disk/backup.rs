@@ -39,6 +39,30 @@ impl Backup {
     }
 }
 
+/// A brick that was moved aside on its disk.
+pub struct Original {
+    brick: PathBuf,
+    aside: PathBuf,
+}
+
+impl Original {
+    /// Leaves a copy in the place of `brick`, which must not be in use.
+    pub fn of(brick: &Path) -> Original {
+        let (brick, aside) = (brick.to_owned(), brick.with_extension("original"));
+        if aside.exists() {
+            fs::remove_dir_all(&aside).unwrap();
+        }
+        fs::rename(&brick, &aside).unwrap();
+        copy_tree(&aside, &brick);
+        Original { brick, aside }
+    }
+
+    pub fn put_back(self) {
+        fs::remove_dir_all(&self.brick).unwrap();
+        fs::rename(self.aside, self.brick).unwrap();
+    }
+}
+
 /// Takes no simulated time. Preallocated files become sparse: their space may be taken when they are copied back.
 fn copy_tree(from: &Path, to: &Path) {
     observe(|| copy(from, to, &mut BTreeMap::new())).unwrap();

@@ -1,0 +1,61 @@
+//! Keeps a restored backup from overwriting the original brick, if that returns later.
+//!
+//! A copy that takes over, or is forced to, leaves a [`RestoreMark`] in the registry. An original with later changes does not pass
+//! the mark, but is fenced. Neither side has logged what the other lacks, so nothing is merged: the
+//! administrator chooses a side, and the heal compares everything.
+
+use mortar_proto::registry::Epoch;
+use mortar_proto::restore_marks::RestoreMark;
+
+use super::{Core, RegistryView};
+
+impl Core {
+    /// Returns the number from which this brick may lack changes, if it is a copy that is not in sync.
+    pub fn first_change_missing_in_copy(&self) -> Option<u64> {
+        // Any other copy may have read a file before its last change.
+        let has_last_change = u64::from(self.copy_of_stop_at_start);
+        let is_copy = self.copied_at_start
+            && !self.is_member()
+            && !mortar_sys::is_planted("heal-original-from-backup");
+        is_copy.then(|| (self.applied_at_start + has_last_change).max(1))
+    }
+
+    /// Returns the mark with which this restarted replica must propose `next`, if it is a copy.
+    pub(super) fn mark_of_restore(&self, next: &Epoch) -> Option<Epoch> {
+        let first_missing = self.first_change_missing_in_copy()?;
+        (next.primary == self.me.0).then(|| RestoreMark::entry(next, first_missing))
+    }
+
+    /// Returns the mark with which this replica must propose `next`, if it is the original, and has been chosen.
+    pub(super) fn mark_of_return(&self, next: &Epoch) -> Option<Epoch> {
+        self.is_ahead_of_restore()
+            .then(|| RestoreMark::entry(next, u64::MAX))
+    }
+
+    /// Returns whether this brick has changes that the replica set has lost in a restore, and the
+    /// administrator has yet to choose a side.
+    pub fn is_ahead_of_restore(&self) -> bool {
+        (self.view.as_ref()).is_some_and(|it| self.is_ahead_of_restore_in(it))
+    }
+
+    pub(super) fn is_ahead_of_restore_in(&self, view: &RegistryView) -> bool {
+        let applied = match self.synced_at_start {
+            Some(_) => self.applied_at_start,
+            None => self.last_number,
+        };
+        let newest = self.storing.as_ref().map_or(&self.epoch, |it| &it.epoch);
+        let is_ahead = |mark: &RestoreMark| {
+            newest.number < mark.epoch
+                && applied >= mark.first_missing_change
+                && !mark.later_records.contains(&self.epoch_ref())
+        };
+        !self.copied_at_start && !self.emptied_at_start && view.restores.iter().any(is_ahead)
+    }
+
+    /// Returns whether the replica set has continued from other disks since this one was in sync. No heal
+    /// log then lists the differences.
+    pub fn has_missed_restore(&self) -> bool {
+        let mut marks = self.view.iter().flat_map(|it| &it.restores);
+        marks.any(|it| self.entered.number < it.epoch)
+    }
+}

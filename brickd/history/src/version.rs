@@ -278,6 +278,14 @@ impl History<'_> {
             }),
             None => {
                 let place = self.place(name)?.checked()?;
+                // The version may only have lost its name here. The other replicas would overwrite theirs.
+                if let Some(digests) = self.context.store.digests()
+                    && self.live(gfid)?.is_some()
+                    && !mortar_sys::is_planted("save-over-nameless-version")
+                {
+                    digests.recheck_directory(name.group())?;
+                    digests.recheck_directory(name.folder())?;
+                }
                 place.steps.into_iter().for_each(|it| writer.round.push(it));
                 Step::Create(CreateStep {
                     parent: Some(place.directory),

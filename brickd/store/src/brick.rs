@@ -325,7 +325,7 @@ impl Drop for Brick {
             Ok(Some(Err(error))) => {
                 tracing::warn!(brick = %self.inner.path.display(), %error, "cannot create {STOP_SEAL}: a copy of this brick would lose its snapshots")
             }
-            Err(error) => _ = self.inner.fail("closing .mortar/volume", error),
+            Err(error) => self.inner.fail("closing .mortar/volume", error),
         }
     }
 }
@@ -456,6 +456,10 @@ impl Store for Brick {
             _ => Occasion::Lookup,
         };
         self.inner.check_directory(gfid, occasion).map(|()| listed)
+    }
+
+    fn digests(&self) -> Option<BrickDigests<'_>> {
+        Some(BrickDigests(self))
     }
 
     fn is_empty_dir(&self, gfid: Gfid) -> Result<bool, BrickError> {

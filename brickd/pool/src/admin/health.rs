@@ -320,7 +320,7 @@ pub fn heal_problems(heal: &BrickHeal) -> Vec<String> {
     let conflicts = (heal.split_brain > 0).then_some(conflicts);
     let differing = (heal.differing > 0).then_some(differing);
     let unreadable = format!(
-        "{name} has {} files with unreadable blocks or checksum mismatches",
+        "{name} has {} files with unreadable blocks or checksum mismatches, or directories that have lost entries",
         heal.unreadable
     );
     let unreadable = (heal.unreadable > 0).then_some(unreadable);

@@ -116,6 +116,7 @@ impl AdminService {
             // The change may have been applied, so the new brick directory must stay.
             Err(ProposeError::Unknown(why)) => return Err(Refusal(why)),
         }
+        done.extend(self.damage_warning(&outgoing).await);
         match self.release_outgoing_dir(&outgoing, false).await {
             Ok(()) => Ok(done),
             Err(why) => Ok(format!("{done}; {}", outgoing.release_failed_message(&why))),
@@ -152,7 +153,8 @@ impl AdminService {
                     self.wait_for_brick_shutdown(&outgoing),
                 )
                 .await;
-                Ok("reset-brick start operation successful".to_owned())
+                let warning = self.damage_warning(&outgoing).await.unwrap_or_default();
+                Ok(format!("reset-brick start operation successful{warning}"))
             }
             ResetBrickStep::ResetBrickCommit => {
                 let incoming = self.incoming_brick(&request.with).await?;

@@ -32,6 +32,9 @@ impl Replica {
             match opinions.max().unwrap_or(Opinion::Unverified) {
                 Opinion::Unverified => digests.give_up_directory(gfid),
                 Opinion::Unknown => return,
+                Opinion::Intact if mortar_sys::is_planted("keep-damaged-directory") => {
+                    digests.give_up_directory(gfid)
+                }
                 Opinion::Intact if self.is_still_damaged(digests, gfid) => {
                     return self.disk_failed(&digests.request_full_heal());
                 }

@@ -271,6 +271,9 @@ impl Replica {
                 {
                     return Err(FsError::Io.into());
                 }
+                for (gfid, range) in history.lost {
+                    warn!(%gfid, ?range, "no replica can read this range, so it returns EIO in the snapshots that contain it");
+                }
                 plan(history, at).and_then(|round| {
                     history
                         .require(keys_of_all(round.steps.iter().map(|it| &it.0), None))

@@ -251,6 +251,11 @@ impl BrickDigests<'_> {
             .is_ok_and(|it| it.state().names.is_some()))
     }
 
+    /// Verifies the directory `gfid` even if that was done a moment ago.
+    pub fn recheck_directory(self, gfid: Gfid) -> Result<(), BrickError> {
+        self.0.inner.check_directory(gfid, Occasion::Decision)
+    }
+
     /// Returns the directories that are known not to match their digests.
     pub fn damaged_directories(self) -> BTreeMap<Gfid, Prospect> {
         self.0.inner.digests.directories.damaged.lock().clone()

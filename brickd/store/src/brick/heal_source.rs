@@ -7,9 +7,7 @@ use mortar_common::Gfid;
 use mortar_proto::data::{Extent, FileSums, HealObjectStep, StoreSums, Xattr};
 use rustix::io::Errno;
 
-use super::{
-    Brick, BrickDigests, BrickError, HealSource, SpaceClass, Store, lost_ranges, preallocation,
-};
+use super::{Brick, BrickError, HealSource, SpaceClass, Store, lost_ranges, preallocation};
 
 impl HealSource for Brick {
     fn heal_object(&self, gfid: Gfid) -> Result<HealObjectStep, BrickError> {
@@ -54,10 +52,6 @@ impl HealSource for Brick {
             let ranges = lost_ranges::FileLosses::of(&inode, &fd).ranges();
             ranges.is_ok_and(|it| it.overlaps(&range)) || inode.sums.lock().is_damaged()
         })
-    }
-
-    fn digests(&self) -> Option<BrickDigests<'_>> {
-        Some(BrickDigests(self))
     }
 
     fn checksum_buckets(&self) -> Vec<u32> {

@@ -277,6 +277,10 @@ pub trait Store: Send + Sync {
     /// Returns whether the directory `gfid` is empty, ignoring `.mortar` and entries without a
     /// gfid.
     fn is_empty_dir(&self, gfid: Gfid) -> Result<bool, BrickError>;
+    /// Returns the checksums with which the store verifies its reads. The default implementation has none.
+    fn digests(&self) -> Option<BrickDigests<'_>> {
+        None
+    }
     /// Returns the parent of the directory `gfid` on this brick. The root is its own parent. Fails
     /// with ENOENT if a heal has moved the directory out of the tree.
     fn parent_of_dir(&self, gfid: Gfid) -> Result<Gfid, BrickError>;
@@ -441,10 +445,6 @@ pub trait HealSource: Store {
     /// that reads of it fail with EIO. Returns false on an error, and by default.
     fn has_lost_range(&self, _gfid: Gfid, _range: std::ops::Range<u64>) -> bool {
         false
-    }
-    /// Returns the checksums with which the store verifies its reads. The default implementation has none.
-    fn digests(&self) -> Option<BrickDigests<'_>> {
-        None
     }
     /// Returns the xxh3 checksum of `len` bytes of the file `gfid` at `offset`.
     fn checksum(&self, gfid: Gfid, offset: u64, len: u64) -> Result<u64, BrickError>;

@@ -211,6 +211,22 @@ impl File {
         to.write(to_offset, &data)
     }
 
+    /// Calls copy_file_range(2) for the start of the file, into the empty file `to`. The bricks copy the data.
+    pub fn copy_on_bricks(&self, to: &File, len: u64) -> Result<(), Failed> {
+        let target = to.syscall("copy target", |inode| Ok(inode.node))?;
+        self.syscall("copy_file_range", |inode| {
+            let op = Operation::CopyRange {
+                handle: self.handle,
+                offset: 0,
+                to: target,
+                to_handle: to.handle,
+                to_offset: 0,
+                len,
+            };
+            self.app.request(inode.node, op).map(drop)
+        })
+    }
+
     /// Calls pwrite(2). With `O_APPEND`, it ignores `offset`.
     pub fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), Failed> {
         if bytes.len() > WRITE_BYTES_MAX {

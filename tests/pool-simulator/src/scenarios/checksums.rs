@@ -4,12 +4,14 @@ use std::fs;
 use std::time::Duration;
 
 use libc::{O_CREAT, O_RDWR};
+use mortar_common::FsError;
 
-use super::{Ending, scenarios};
-use crate::os::damage::{self, NameDamage};
+use super::{Ending, WITHOUT_CHECKSUMS, assert_fails, scenarios};
+use crate::kernel::Failed;
+use crate::os::damage::{self, Damage, NameDamage};
 use crate::os::disk::corrupt;
 use crate::os::scheduler::sleep;
-use crate::pool::eventually;
+use crate::pool::{Replica, eventually};
 use crate::random::Random;
 use crate::workload::content;
 use crate::world::World;
@@ -17,6 +19,16 @@ use crate::world::World;
 scenarios! {
     a_damaged_log_brings_back_no_stale_block { ending: Ending::Damaged }
     a_damaged_log_brings_back_no_stale_block as three_replicas { replicas: 3 }
+    a_stale_replica_supplies_only_what_matches_the_checksum { ending: Ending::Damaged }
+    a_crash_lets_no_stale_replica_undo_a_write {}
+    a_power_loss_of_the_backup_undoes_no_write {}
+    a_truncation_is_repaired_after_a_restart {}
+    a_kill_cuts_off_no_append {}
+    a_block_that_is_damaged_during_a_crash_is_not_adopted {}
+    a_read_during_a_write_is_no_damage { seeds: 3 }
+    a_false_hole_is_not_copied {}
+    a_change_evicts_no_damaged_backup {}
+    a_scrub_covers_no_replicas_that_differ { parts: &[WITHOUT_CHECKSUMS], ending: Ending::Damaged }
     a_truncation_that_removes_the_checksums_survives_a_kill {}
     a_new_file_does_not_replace_one_that_the_primary_has_lost { ending: Ending::Damaged }
 }
@@ -50,6 +62,180 @@ fn a_damaged_log_brings_back_no_stale_block(world: &World, _: &mut Random) {
         2 => drop(read()),
         _ => eventually("the block is read", read),
     }
+}
+
+const IMAGE: &str = "/top/image";
+const IMAGE_BYTES: usize = 1 << 20;
+
+/// Stores [`IMAGE`], and waits until its checksums are synced. Returns the primary and the backup.
+fn store_image(world: &World) -> [Replica; 2] {
+    world.apps()[0]
+        .store(IMAGE, &content(1, IMAGE_BYTES))
+        .unwrap();
+    sleep(Duration::from_secs(35));
+    [0, 1].map(|it| world.pool.replicas_of(0).swap_remove(it))
+}
+
+fn image_in(replica: &Replica) -> std::path::PathBuf {
+    replica.path.join(&IMAGE[1..])
+}
+
+/// Overwrites the start of [`IMAGE`].
+fn overwrite(world: &World, bytes: &[u8]) -> crate::kernel::File {
+    let file = world.apps()[0].open(IMAGE, O_RDWR).unwrap();
+    file.write(0, bytes).unwrap();
+    file
+}
+
+fn read_image(world: &World, offset: u64, len: usize) -> Result<Vec<u8>, Failed> {
+    world.mounts[1].drop_caches();
+    world.apps()[1]
+        .open(IMAGE, libc::O_RDONLY)?
+        .read_at(offset, len as u32)
+}
+
+/// The backup has missed the first block, and has the only intact copy of the second.
+fn a_stale_replica_supplies_only_what_matches_the_checksum(world: &World, _: &mut Random) {
+    let (pool, [primary, backup]) = (&world.pool, store_image(world));
+    let mut new = content(1, 8_192);
+    new[..4_096].fill(2);
+    pool.run("heal v disable");
+    pool.while_stopped(&[backup.host], || {
+        overwrite(world, &new).fsync().unwrap();
+        sleep(Duration::from_secs(35));
+        [0, 4_096]
+            .into_iter()
+            .for_each(|it| corrupt(&image_in(&primary), it));
+    });
+    sleep(Duration::from_secs(5));
+    assert!(read_image(world, 4_096, 4_096).unwrap() == new[4_096..]);
+    assert_fails(read_image(world, 0, 4_096), FsError::Io);
+    pool.run("heal v enable");
+    pool.wait_in_sync();
+    pool.while_stopped(&[primary.host], || {
+        assert_fails(read_image(world, 0, 4_096), FsError::Io);
+    });
+}
+
+/// The primary's checksum is as old as the backup's data.
+fn a_crash_lets_no_stale_replica_undo_a_write(world: &World, _: &mut Random) {
+    let (pool, [primary, backup]) = (&world.pool, store_image(world));
+    pool.while_stopped(&[backup.host], || {
+        overwrite(world, &[2; 4_096]).fsync().unwrap();
+        pool.kill_and_restart(primary.host);
+    });
+    pool.wait_healed();
+    assert!(read_image(world, 0, 4_096).unwrap() == [2; 4_096]);
+}
+
+/// The primary's page cache has the write, and the backup verifies the older data.
+fn a_power_loss_of_the_backup_undoes_no_write(world: &World, _: &mut Random) {
+    let pool = &world.pool;
+    store_image(world);
+    for byte in 2..6 {
+        let [primary, backup] = [0, 1].map(|it| pool.replicas_of(0)[it].host);
+        let _file = overwrite(world, &vec![byte; IMAGE_BYTES]);
+        pool.while_killed(&[primary], || pool.power_off(backup));
+        pool.start(backup);
+        pool.wait_healed();
+        assert!(read_image(world, 0, IMAGE_BYTES).unwrap() == vec![byte; IMAGE_BYTES]);
+        sleep(Duration::from_secs(35));
+    }
+}
+
+fn a_truncation_is_repaired_after_a_restart(world: &World, random: &mut Random) {
+    let (pool, [primary, _]) = (&world.pool, store_image(world));
+    pool.while_killed(pool.joined(), || {
+        Damage::Truncation.inflict((primary.host, &primary.path), &image_in(&primary), random);
+    });
+    pool.wait_healed();
+    pool.scrub();
+    assert!(fs::read(image_in(&primary)).unwrap() == content(1, IMAGE_BYTES));
+}
+
+/// The digest on the disk still has the old size.
+fn a_kill_cuts_off_no_append(world: &World, _: &mut Random) {
+    let (pool, end) = (&world.pool, IMAGE_BYTES as u64);
+    store_image(world);
+    let file = overwrite(world, &[2; 4_096]);
+    file.write(end, &[3; 4_096]).unwrap();
+    pool.while_killed(pool.joined(), || ());
+    pool.wait_healed();
+    assert!(read_image(world, end, 4_096).unwrap() == [3; 4_096]);
+}
+
+fn a_block_that_is_damaged_during_a_crash_is_not_adopted(world: &World, _: &mut Random) {
+    let (pool, [primary, _]) = (&world.pool, store_image(world));
+    overwrite(world, &content(1, 4_096)).fsync().unwrap();
+    pool.while_killed(pool.joined(), || corrupt(&image_in(&primary), 900_000));
+    pool.wait_healed();
+    sleep(Duration::from_secs(5));
+    assert!(read_image(world, 0, IMAGE_BYTES).unwrap() == content(1, IMAGE_BYTES));
+}
+
+/// A false alarm fails the history.
+fn a_read_during_a_write_is_no_damage(world: &World, _: &mut Random) {
+    store_image(world);
+    let open = || {
+        world.apps()[0]
+            .open(IMAGE, O_RDWR | libc::O_DIRECT)
+            .unwrap()
+    };
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| {
+            let file = open();
+            (1..=1_000).for_each(|it| file.write(0, &content(it, 8_192)).unwrap());
+        });
+        for _ in 0..2 {
+            let file = open();
+            scope.spawn(move || (0..1_500).for_each(|_| drop(file.read_at(0, 8_192).unwrap())));
+        }
+        writer.join().unwrap();
+    });
+    assert!(read_image(world, 0, 8_192).unwrap() == content(1_000, 8_192));
+}
+
+fn a_false_hole_is_not_copied(world: &World, _: &mut Random) {
+    let (pool, [primary, backup]) = (&world.pool, store_image(world));
+    let file = fs::File::options()
+        .write(true)
+        .open(image_in(&primary))
+        .unwrap();
+    let hole = rustix::fs::FallocateFlags::PUNCH_HOLE | rustix::fs::FallocateFlags::KEEP_SIZE;
+    damage::expect();
+    rustix::fs::fallocate(&file, hole, 0, IMAGE_BYTES as u64).unwrap();
+    pool.run(&format!(
+        "replace-brick v {backup} {backup}-new commit force"
+    ));
+    eventually("the old brick has left", || {
+        (pool.bricks().len() == 2).then_some(()).ok_or(())
+    });
+    pool.wait_healed();
+    for replica in pool.replicas_of(0) {
+        assert!(fs::read(image_in(&replica)).unwrap() == content(1, IMAGE_BYTES));
+    }
+}
+
+fn a_change_evicts_no_damaged_backup(world: &World, random: &mut Random) {
+    let (pool, [_, backup]) = (&world.pool, store_image(world));
+    let epoch = pool.epoch();
+    Damage::Truncation.inflict((backup.host, &backup.path), &image_in(&backup), random);
+    let copy = world.apps()[0].open("/top/copy", O_CREAT | O_RDWR).unwrap();
+    overwrite(world, &content(1, 100))
+        .copy_on_bricks(&copy, IMAGE_BYTES as u64)
+        .unwrap();
+    copy.fsync().unwrap();
+    sleep(Duration::from_secs(5));
+    assert_eq!(pool.epoch(), epoch);
+    assert!(fs::read(image_in(&backup)).unwrap() == content(1, IMAGE_BYTES));
+}
+
+fn a_scrub_covers_no_replicas_that_differ(world: &World, _: &mut Random) {
+    let (pool, [primary, _]) = (&world.pool, store_image(world));
+    corrupt(&image_in(&primary), 900_000);
+    pool.run("bitrot v enable");
+    pool.scrub();
+    assert_fails(read_image(world, 0, IMAGE_BYTES), FsError::Io);
 }
 
 fn a_truncation_that_removes_the_checksums_survives_a_kill(world: &World, _: &mut Random) {

@@ -10,7 +10,6 @@ use mortar_common::FsError;
 
 use super::snapshots::{create, run};
 use super::{SPREAD, WITHOUT_CHECKSUMS, assert_fails, scenarios};
-use crate::faults::ServerFault;
 use crate::os::damage;
 use crate::os::disk::corrupt;
 use crate::os::scheduler::sleep;
@@ -35,6 +34,8 @@ scenarios! {
     a_merge_waits_for_the_intact_replica {}
     a_save_waits_for_the_intact_replica {}
     a_version_that_is_removed_on_the_primary_is_not_saved_again {}
+    a_version_that_is_removed_on_the_primary_is_read_elsewhere {}
+    replacing_a_stopped_brick_names_the_damage {}
     a_kept_file_that_fails_its_checksum_is_listed {}
     a_rotten_hole_entry_frees_no_kept_block { parts: &[WITHOUT_CHECKSUMS] }
     a_rotten_hole_entry_is_not_merged { parts: &[WITHOUT_CHECKSUMS] }
@@ -241,15 +242,20 @@ fn a_drain_keeps_the_damage_that_it_finds(world: &World, _: &mut Random) {
 }
 
 fn a_drain_waits_for_the_intact_replica(world: &World, _: &mut Random) {
-    let (pool, path) = (&world.pool, file_in_a_snapshot(world));
+    let (pool, data) = (&world.pool, content(1, 6 << 20));
+    let path = world.store_in(0, "/top/f", &data);
+    create(world, "s", "");
     world.apps()[0].remove(&path).unwrap();
-    corrupt(&saved_copies(world)[0], 100_000);
-    let backup = pool.replicas_of(0)[1].host;
-    world.drain(0);
-    // A migration begins only while all replicas are in sync.
-    ServerFault::Freeze.run(pool, backup, Duration::from_secs(20));
+    let (kept, backup) = (&saved_copies(world)[0], &pool.replicas_of(0)[1]);
+    // A migration begins only while all replicas are in sync, and verifies the file first.
+    world.drain_and_interrupt(0, || {
+        corrupt(kept, data.len() as u64 - 1);
+        pool.mortar(&format!("brick stop {backup}")).unwrap();
+        sleep(Duration::from_secs(20));
+        pool.mortar(&format!("brick start {backup}")).unwrap();
+    });
     pool.run(&format!("remove-brick v {} commit", pool.bricks_of(0)));
-    assert_intact(world, &path);
+    assert!(world.apps()[1].load(&format!("/.snaps/s{path}")).unwrap() == data);
 }
 
 fn a_merge_waits_for_the_intact_replica(world: &World, _: &mut Random) {
@@ -296,9 +302,42 @@ fn a_version_that_is_removed_on_the_primary_is_not_saved_again(world: &World, _:
     let version = saved_copies(world).swap_remove(0);
     sleep(Duration::from_secs(5));
     damage::expect();
+    let folder = fs::File::open(version.parent().unwrap()).unwrap();
+    let mtime = folder.metadata().unwrap().modified().unwrap();
     fs::remove_file(version).unwrap();
+    folder.set_modified(mtime).unwrap();
     eventually("the file is written", || app.store(&path, b"newer"));
     assert_intact(world, &path);
+}
+
+fn a_version_that_is_removed_on_the_primary_is_read_elsewhere(world: &World, _: &mut Random) {
+    let ([app, ..], path) = (world.apps(), file_in_a_snapshot(world));
+    app.store(&path, &content(2, BYTES)).unwrap();
+    let version = saved_copies(world).swap_remove(0);
+    sleep(Duration::from_secs(5));
+    damage::expect();
+    fs::remove_file(version).unwrap();
+    assert_intact(world, &path);
+}
+
+fn replacing_a_stopped_brick_names_the_damage(world: &World, _: &mut Random) {
+    let (pool, path) = (&world.pool, file_in_a_snapshot(world));
+    let [primary, backup] = [0, 1].map(|it| pool.replicas_of(0).swap_remove(it));
+    let warning = "may hold their only intact version";
+    assert!(
+        !pool
+            .run(&format!("reset-brick v {backup} start"))
+            .contains(warning)
+    );
+    corrupt(&primary.path.join(&path[1..]), 100_000);
+    assert_fails(world.apps()[1].load(&path), FsError::Io);
+    let reply = pool.run(&format!(
+        "replace-brick v {backup} {backup}-new commit force"
+    ));
+    assert!(reply.contains(warning), "{reply}");
+    assert!(fs::read(backup.path.join(&path[1..])).unwrap() == content(1, BYTES));
+    world.apps()[0].remove(&path).unwrap();
+    run(world, "delete s");
 }
 
 fn a_kept_file_that_fails_its_checksum_is_listed(world: &World, _: &mut Random) {

@@ -114,6 +114,22 @@ impl AdminService {
         }
     }
 
+    /// Returns a sentence that warns against erasing `outgoing`, if its set is known to have damaged files.
+    pub(super) async fn damage_warning(&self, outgoing: &OutgoingBrick) -> Option<String> {
+        let (volume, old) = (&outgoing.volume, &outgoing.spec);
+        match self
+            .damage_of(volume, volume.set_with(outgoing.brick.id)?)
+            .await
+        {
+            Damage::Files(count) => Some(format!(
+                ". {count} files are damaged, and {old} may hold their only intact version: copy \
+                 those that 'mortar volume heal {} info' lists from that directory before you erase it",
+                volume.name
+            )),
+            Damage::Absent | Damage::Unknown => None,
+        }
+    }
+
     pub(super) async fn damage_of(&self, volume: &Volume, set: &ReplicaSet) -> Damage {
         let request = VolumeHealRequest {
             volume: volume.name.clone(),

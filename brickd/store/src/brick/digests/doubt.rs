@@ -175,6 +175,14 @@ impl Inner {
             .is_some_and(|it| it.may_lack_writes && (it.synced == 0 || data_counter > it.synced));
         let is_adopted = match stored.digest {
             None | Some(Digest::Directory { .. }) => false,
+            Some(Digest::Large { size })
+                if size != size_on_disk && is_planted("trust-size-on-disk") =>
+            {
+                true
+            }
+            Some(Digest::Large { size }) if size != size_on_disk && is_planted("adopt-no-size") => {
+                false
+            }
             Some(Digest::Small { size, .. } | Digest::Large { size }) => {
                 doubt.is_some() && size_on_disk > size || may_be_shorter && size_on_disk < size
             }

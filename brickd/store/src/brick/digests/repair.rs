@@ -12,6 +12,7 @@ use bytes::Bytes;
 use mortar_common::Gfid;
 use mortar_common::destruction::Site;
 use mortar_proto::data::{BlockState, Presence};
+use mortar_sys::is_planted;
 use rustix::io::Errno;
 
 use super::File;
@@ -86,7 +87,7 @@ impl Suspect {
             && block.data.len() == self.len()
             && !(is_in_doubt && sum == 0);
         let is_proven = evidence == Evidence::SumOrDonor && self.is_sum_proof && sum == self.sum;
-        (is_proven || is_current).then(|| bytes.into())
+        (is_current || is_proven && !is_planted("repair-only-from-current")).then(|| bytes.into())
     }
 
     /// Returns whether a replica that is not stale verifies other bytes than the sum expects.
@@ -100,6 +101,9 @@ impl Suspect {
         let own = self.own.as_deref().map(sum_of);
         match (own, donated) {
             _ if self.is_sum_proof && own == Some(self.sum) => Verdict::Intact,
+            (Some(own), Some(_)) if is_in_doubt && is_planted("adopt-despite-donor") => {
+                Verdict::Adopt(own)
+            }
             (_, Some(bytes)) => Verdict::Replace(bytes),
             (Some(own), None) if !self.is_lost && is_in_doubt => Verdict::Adopt(own),
             (Some(_), None) if !self.is_lost => Verdict::Lose,

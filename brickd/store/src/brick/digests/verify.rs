@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use mortar_sys::is_planted;
 use rustix::io::Errno;
 
 use super::File;
@@ -34,7 +35,7 @@ impl Inner {
             Err(Errno::IO) if file.inode.sums.lock().covered().is_some() => {}
             outcome => return outcome,
         }
-        let _changing = file.inode.changing.lock();
+        let _changing = (!is_planted("recheck-during-a-write")).then(|| file.inode.changing.lock());
         match self.repair(file, range.clone()) {
             Err(error) if crate::brick::inner::is_exhausted(error) => Err(error),
             Err(Errno::NOENT) => Err(Errno::NOENT),
@@ -84,9 +85,7 @@ impl Inner {
             for (index, _) in expected.blocks().zip(sums).filter(|(_, it)| it.0 != *it.1) {
                 // A block that is lost in part has no sum.
                 let block = bytes_of(&(index..index + 1), expected.len);
-                if !file.losses().ranges()?.overlaps(&block)
-                    && !mortar_sys::is_planted("return-unverified")
-                {
+                if !file.losses().ranges()?.overlaps(&block) && !is_planted("return-unverified") {
                     return Err(Errno::IO);
                 }
             }
@@ -175,7 +174,7 @@ impl Inner {
         file: File<'_>,
         hole: Range<u64>,
     ) -> Result<Option<u64>, Errno> {
-        if hole.is_empty() || mortar_sys::is_planted("trust-holes") {
+        if hole.is_empty() || is_planted("trust-holes") {
             return Ok(None);
         }
         self.try_load(file)?;

@@ -57,7 +57,9 @@ impl Inner {
         if state.dirty == Dirty::Clean || state.freed {
             return Ok(());
         }
-        if self.write_back_sums(inode.gfid, &mut inode.sums.lock())? {
+        if !mortar_sys::is_planted("sync-without-sums")
+            && self.write_back_sums(inode.gfid, &mut inode.sums.lock())?
+        {
             state.mark_dirty(Dirty::Attributes);
         }
         self.write_back_attributes(inode, state)

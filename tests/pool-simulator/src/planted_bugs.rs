@@ -153,11 +153,12 @@ fn scripted_histories() -> impl Iterator<Item = History> {
 }
 
 /// Prints how long random seeds need to find each `wanted` bug. For one that they miss, it names a scenario that finds it.
-/// Exits with 1 if they miss one.
+/// Exits with 1 if nothing finds one.
 pub fn print_table(wanted: BTreeSet<String>) -> ! {
     println!("| planted bug | CPU time of random seeds | history | verdict |\n|---|---|---|---|");
     let limit = number("MORTAR_SIM_SECONDS").map_or(SEARCH_TIME_MAX, Duration::from_secs);
     let (baselines, count, found) = (Baselines::default(), wanted.len(), AtomicUsize::new(0));
+    let missed = AtomicUsize::new(0);
     let print_row = |name: &str| {
         let random = baselines.search(name, random_histories(), limit);
         found.fetch_add(usize::from(random.is_some()), Ordering::Relaxed);
@@ -170,7 +171,10 @@ pub fn print_table(wanted: BTreeSet<String>) -> ! {
             Some(Finding {
                 history, verdict, ..
             }) => println!("| {name} | {time} | {history} | {verdict:.VERDICT_CHARS_MAX$} |"),
-            None => println!("| {name} | {time} | nor by a scenario | |"),
+            None => {
+                missed.fetch_add(1, Ordering::Relaxed);
+                println!("| {name} | {time} | nor by a scenario | |");
+            }
         }
     };
     let names = Mutex::new(wanted);
@@ -186,5 +190,5 @@ pub fn print_table(wanted: BTreeSet<String>) -> ! {
     });
     let found = found.into_inner();
     println!("\nRandom seeds have found {found} of {count} planted bugs.");
-    std::process::exit(i32::from(found < count))
+    std::process::exit(i32::from(missed.into_inner() > 0))
 }

@@ -17,10 +17,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use brickd_pool::admin_adapters::{AdminPeers, AdminRegistry};
-use brickd_pool::registry::{self, ClaimsService, LocalBricks, Registry, RegistryConfig, Timing};
-use brickd_pool::security::SecurityService;
-use brickd_pool::{admin, web};
+use brickd_admin::adapters::{AdminPeers, AdminRegistry};
+use brickd_admin::security::SecurityService;
+use brickd_admin::{commands, web};
+use brickd_registry::{ClaimsService, LocalBricks, Registry, RegistryConfig, Timing};
 use brickd_replica::core::Timing as ReplicaTiming;
 use brickd_replica::link;
 use clap::builder::TypedValueParser;
@@ -40,7 +40,7 @@ const CONTROL_THREADS: usize = 2;
 /// First Linux version in which syncfs(2) reports writeback errors.
 const SYNCFS_REPORTS_ERRORS_SINCE: (u32, u32) = (5, 8);
 /// Default TCP port of a peer.
-pub const DEFAULT_PORT: u16 = admin::PORT;
+pub const DEFAULT_PORT: u16 = commands::PORT;
 
 /// Command-line options of brickd.
 #[derive(Clone, Debug, clap::Parser)]
@@ -129,7 +129,7 @@ impl Config {
     pub fn socket_path(&self) -> PathBuf {
         self.socket
             .clone()
-            .unwrap_or_else(|| self.data_dir.join(admin::SOCKET_NAME))
+            .unwrap_or_else(|| self.data_dir.join(commands::SOCKET_NAME))
     }
 
     fn advertised(&self) -> Result<(String, u16), DaemonError> {
@@ -281,7 +281,7 @@ impl Server {
             let until = async move {
                 let _ = stopped.wait_for(|stop| *stop).await;
             };
-            if let Err(error) = admin::serve_socket(&socket, services, until).await {
+            if let Err(error) = commands::serve_socket(&socket, services, until).await {
                 tracing::error!(%error, "the admin socket failed: local 'mortar' commands cannot reach this brickd");
             }
         });
@@ -315,16 +315,16 @@ fn serve_control(
     mut stopped: tokio::sync::watch::Receiver<bool>,
 ) -> Routes {
     let local: Arc<dyn LocalBricks> = Arc::clone(host) as Arc<dyn LocalBricks>;
-    let (raft, pool) = registry::services(registry, Arc::clone(&local));
+    let (raft, pool) = brickd_registry::services(registry, Arc::clone(&local));
     let metrics = web::metrics_router(registry.clone(), Arc::clone(&local), config.metrics_clients);
-    let service = admin::AdminService::new(
+    let service = commands::AdminService::new(
         Arc::new(AdminRegistry(registry.clone(), security.clone())),
         Arc::new(AdminPeers(registry.clone())),
         local,
     );
     control.spawn(service.clone().run_quota_jobs(registry.subscribe()));
     control.spawn(service.clone().run_snapshot_jobs(registry.subscribe()));
-    control.spawn(brickd_pool::history::run(host.clone()));
+    control.spawn(brickd_registry::samples::run(host.clone()));
     let admin = service.server();
     control.spawn(service.clone().finish_replacements());
     let claims = ClaimsService::server(registry);
@@ -346,7 +346,7 @@ fn serve_control(
             access_control::require_web_token,
         ));
     let clients = heartbeats::HeartbeatService::server(Arc::clone(host), limits);
-    let geo = admin::geo::GeoService::server(service.clone());
+    let geo = commands::geo::GeoService::server(service.clone());
     let guarded = Arc::clone(host);
     control.spawn(async move {
         let services = Routes::new(raft).add_service(pool).add_service(admin).add_service(security);

@@ -35,7 +35,7 @@ use std::time::{Duration, Instant};
 
 use brickd_distribute::Distributor;
 use brickd_options::Options;
-use brickd_pool::registry::{GenerationStatus, Registry};
+use brickd_registry::{GenerationStatus, Registry};
 use brickd_replica::core::Timing;
 use brickd_replica::link::{ConnectTarget, Links};
 use brickd_replica::{Replica, ReplicaSettings};

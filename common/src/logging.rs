@@ -3,6 +3,8 @@
 //! SIGHUP reopens the log file, as logrotate expects. It never terminates the process, because
 //! closing a terminal also sends it.
 
+mod compat;
+
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
@@ -18,31 +20,6 @@ use tracing_subscriber::EnvFilter;
 const TARGETS: [&str; 7] = [
     "brickd", "mortar", "fuse", "openraft", "h2", "hyper", "tonic",
 ];
-
-/// The log targets of releases up to 0.3.0, without the prefix `brickd::`, and what they are now.
-const MOVED_TARGETS: [(&str, &str); 13] = [
-    ("admin", "brickd_pool::admin"),
-    ("auth", "brickd_pool::auth"),
-    ("brick", "brickd_store::brick"),
-    ("check", "brickd_repair::check"),
-    ("distribute", "brickd_distribute"),
-    ("heal", "brickd_repair::heal"),
-    ("link", "brickd_replica::link"),
-    ("registry", "brickd_pool::registry"),
-    ("replica::primary::plan", "brickd_namespace::plan"),
-    ("replica", "brickd_replica"),
-    ("security", "brickd_pool::security"),
-    ("split", "brickd_repair::split"),
-    ("web", "brickd_pool::web"),
-];
-
-fn with_current_target(directive: &str) -> String {
-    let moved = MOVED_TARGETS.iter().find_map(|(old, new)| {
-        let rest = directive.strip_prefix("brickd::")?.strip_prefix(old)?;
-        Some(format!("{new}{rest}"))
-    });
-    moved.unwrap_or_else(|| directive.to_owned())
-}
 
 /// Returns the level that `word` names, in Mortar's or GlusterFS's terms.
 pub fn level_named(word: &str) -> Option<&'static str> {
@@ -60,21 +37,24 @@ pub fn level_named(word: &str) -> Option<&'static str> {
 /// Converts `level` to the syntax of tracing-subscriber. That would take a misspelled level for a
 /// target, and log nothing.
 fn filter_of(level: &str) -> Result<String, String> {
-    let directives = level.split(',').map(str::trim).map(|directive| {
-        let directive = &*with_current_target(directive);
-        let is_target = TARGETS.iter().any(|it| directive.starts_with(it));
-        match (level_named(directive), directive.rsplit_once('=')) {
-            (Some(level), _) => Ok(level.to_owned()),
-            (None, Some((target, level))) => {
-                Ok(format!("{target}={}", level_named(level).unwrap_or(level)))
+    let written = level.split(',').map(str::trim);
+    let directives = written
+        .flat_map(compat::with_current_targets)
+        .map(|directive| {
+            let directive = directive.as_str();
+            let is_target = TARGETS.iter().any(|it| directive.starts_with(it));
+            match (level_named(directive), directive.rsplit_once('=')) {
+                (Some(level), _) => Ok(level.to_owned()),
+                (None, Some((target, level))) => {
+                    Ok(format!("{target}={}", level_named(level).unwrap_or(level)))
+                }
+                (None, None) if is_target || directive.is_empty() => Ok(directive.to_owned()),
+                (None, None) => Err(format!(
+                    "'{}' is not a log level: use error, warn, info, debug or trace",
+                    directive.escape_debug()
+                )),
             }
-            (None, None) if is_target || directive.is_empty() => Ok(directive.to_owned()),
-            (None, None) => Err(format!(
-                "'{}' is not a log level: use error, warn, info, debug or trace",
-                directive.escape_debug()
-            )),
-        }
-    });
+        });
     Ok(directives.collect::<Result<Vec<_>, _>>()?.join(","))
 }
 
@@ -187,6 +167,10 @@ mod tests {
         assert_eq!(filter_of("WARNING\r").unwrap(), "warn");
         let filter = filter_of("None,brickd::heal=WARNING,openraft");
         assert_eq!(filter.unwrap(), "off,brickd_repair::heal=warn,openraft");
+        let filter = filter_of("brickd::admin::quota=info,brickd_pool=debug");
+        let expected = "brickd_admin::commands::quota=info,brickd_admin=debug,\
+                        brickd_jobs=debug,brickd_registry=debug";
+        assert_eq!(filter.unwrap(), expected);
         assert!(
             filter_of("wraning")
                 .unwrap_err()

@@ -40,6 +40,24 @@ pub enum Requester {
     Mirror(u64),
 }
 
+/// A request of a host to the primary of a replica set.
+pub struct SetCall<'a> {
+    /// The id of the volume.
+    pub volume: mortar_common::VolumeId,
+    /// The name of the volume.
+    pub volume_name: &'a str,
+    /// The replica set that is asked.
+    pub set: mortar_common::placement::SetIndex,
+    /// The operation to execute.
+    pub op: data::Op,
+    /// The data of a write.
+    pub payload: &'a [u8],
+    /// The token of the restore, clone or round of geo-replication that sends it.
+    pub job_token: Option<u64>,
+    /// How long to wait for the reply.
+    pub timeout: std::time::Duration,
+}
+
 /// Handshake messages shared by both planes.
 #[allow(missing_docs)] // Documented in proto/ids.proto.
 mod handshake {

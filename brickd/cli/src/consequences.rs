@@ -4,8 +4,8 @@
 
 mod volume;
 
-use brickd_pool::admin::overview::clients;
-use brickd_pool::admin::resolve_brick_hosts;
+use brickd_admin::commands::overview::clients;
+use brickd_admin::commands::resolve_brick_hosts;
 use mortar_proto::control::{ClientState, CopyRole, Empty, VolumeStatusReply};
 use mortar_proto::registry::{Security, VolumeStatus};
 

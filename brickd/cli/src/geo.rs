@@ -4,7 +4,7 @@ mod listing;
 
 use std::time::Duration;
 
-use brickd_pool::admin::geo::status::{age_secs, stall_of};
+use brickd_admin::commands::geo::status::{age_secs, stall_of};
 use mortar_common::values;
 use mortar_proto::control::VolumeGeoRequest;
 use mortar_proto::control::volume_geo_request::What;

@@ -9,7 +9,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use brickd_pool::admin::{DATA_DIR, SOCKET_NAME};
+use brickd_admin::commands::{DATA_DIR, SOCKET_NAME};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use mortar_net::KeyDir;
 

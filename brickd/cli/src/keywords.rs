@@ -1,7 +1,7 @@
 //! Parsers for gluster's keyword arguments, which follow the volume name.
 
-use brickd_pool::admin::BrickSpec;
-use brickd_pool::admin::bricks::{check_request, parse};
+use brickd_admin::commands::BrickSpec;
+use brickd_admin::commands::bricks::{check_request, parse};
 use mortar_common::name::volume_name_error;
 use mortar_common::values;
 use mortar_proto::control::{

@@ -383,7 +383,7 @@ async fn brick(command: BrickCommand, session: &Session<'_>) -> Result<Report, F
         BrickCommand::Stop { brick } => ("stop", brick),
         BrickCommand::Start { brick } => ("start", brick),
     };
-    let spec: brickd_pool::admin::BrickSpec = name.parse()?;
+    let spec: brickd_admin::commands::BrickSpec = name.parse()?;
     let request = mortar_proto::control::BrickName {
         brick: spec.to_string(),
     };

@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use brickd_pool::registry::quotas_disabled;
+use brickd_registry::quotas_disabled;
 use mortar_common::values;
 use mortar_proto::control::{QuotaAction, VolumeQuotaRequest};
 use mortar_proto::quota::{QuotaReport, Resource};

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Write;
 
-use brickd_pool::registry::NOT_SECURED;
+use brickd_registry::NOT_SECURED;
 use mortar_net::{KeyDir, authority};
 use mortar_proto::control::{AddClientRequest, ClientName, Empty};
 use mortar_proto::registry::{Client, Right, Security, SetRights, View};

@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use brickd_pool::admin::health::role_name;
+use brickd_admin::commands::health::role_name;
 use mortar_common::{BrickId, Incarnation, SessionId};
 use mortar_proto::control::{BrickState, VolumeStatusReply};
 use mortar_proto::data::LogStatus;

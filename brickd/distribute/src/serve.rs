@@ -99,7 +99,7 @@ impl RequestHandler for Distributor {
 
 impl Distributor {
     /// Executes an operation of a process under `mortar lock`. A change fails with EIO if one of its locks has
-    /// ended, and otherwise holds up their next holders. See `pool/src/registry/claims/fences.rs`.
+    /// ended, and otherwise holds up their next holders. See `registry/src/claims/fences.rs`.
     fn execute_for_service(
         &self,
         operation: &Operation<'_>,

@@ -8,9 +8,9 @@ use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use brickd_pool::auth::methods::Requirement;
-use brickd_pool::auth::{Principal, security_of};
-use brickd_pool::web;
+use brickd_admin::web;
+use brickd_registry::auth::methods::Requirement;
+use brickd_registry::auth::{Principal, security_of};
 use mortar_proto::control::{
     VolumeName, claims_server, clients_server, geo_server, pool_server, security_server,
 };

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use brickd_pool::auth::Registration;
+use brickd_registry::auth::Registration;
 use brickd_replica::Summons;
 use brickd_replica::clients::heartbeats::{CoveredSession, HeartbeatContext};
 use brickd_replica::core::VotingMode;

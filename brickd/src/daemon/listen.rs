@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use brickd_pool::auth::{Principal, Transport};
+use brickd_registry::auth::{Principal, Transport};
 use brickd_replica::clients::privilege::Privilege;
 use mortar_net::Socket;
 use mortar_net::tls::Protocol;

@@ -4,7 +4,6 @@ use std::fs::{File, TryLockError};
 use std::io::{Read, Write};
 use std::path::Path;
 
-use brickd_pool::registry;
 use mortar_common::private;
 
 use super::DaemonError;
@@ -59,7 +58,10 @@ pub fn acquire(data_dir: &Path) -> Result<DataDirLock, DaemonError> {
 /// hold bricks.
 fn restrict_permissions(data_dir: &Path) -> std::io::Result<()> {
     private::restrict(data_dir)?;
-    for name in registry::FILES.into_iter().chain([LOCK, host::ROOT_NAMES]) {
+    for name in brickd_registry::FILES
+        .into_iter()
+        .chain([LOCK, host::ROOT_NAMES])
+    {
         private::restrict(&data_dir.join(name))?;
     }
     let root_names = std::fs::read_dir(data_dir.join(host::ROOT_NAMES));

@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use brickd_options::{HostList, MountAccess, squashes_root};
-use brickd_pool::auth::Principal;
+use brickd_registry::auth::Principal;
 use brickd_replica::Replica;
 use brickd_replica::clients::privilege::Privilege;
 use mortar_common::{BrickId, PeerId};

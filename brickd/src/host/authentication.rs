@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use brickd_pool::auth::{Authenticator, Principal, Registration};
+use brickd_registry::auth::{Authenticator, Principal, Registration};
 use brickd_replica::clients::privilege::Privilege;
 use mortar_net::Dialer;
 use mortar_net::authority::Day;

@@ -8,7 +8,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use brickd_pool::registry::{definition, revisions};
+use brickd_registry::{definition, revisions};
 use brickd_store::brick::Brick;
 use mortar_common::BrickId;
 use mortar_proto::registry::command::What;

@@ -1,18 +1,17 @@
 //! Serves the requests of peers and admin commands to this host's bricks.
 
 use std::net::IpAddr;
-use std::time::Duration;
 
-use brickd_pool::registry::{LocalBricks, RefusedConnections};
+use brickd_registry::{LocalBricks, RefusedConnections};
 use mortar_client::session::Requester;
-use mortar_common::placement::SetIndex;
 use mortar_common::{BrickId, VolumeId};
+use mortar_proto::SetCall;
 use mortar_proto::control::{
     BrickState, CheckAsk, CheckPage, CheckRequest, PrepareBrickReply, PrepareBrickRequest,
     RootNames, RootNamesRequest, SessionsReply, SessionsRequest, VolumeHealReply,
     VolumeHealRequest,
 };
-use mortar_proto::data::{self, Op, Role};
+use mortar_proto::data::{self, Role};
 
 use super::{Access, BrickHost, report};
 
@@ -80,17 +79,13 @@ impl LocalBricks for BrickHost {
         }
     }
 
-    fn call_set(
-        &self,
-        volume: (VolumeId, &str),
-        set: SetIndex,
-        (op, payload): (Op, &[u8]),
-        token: Option<u64>,
-        timeout: Duration,
-    ) -> Option<(data::Result, bytes::Bytes)> {
-        let requester = token.map_or(Requester::ReplicaSet, Requester::Mirror);
-        let mut reply =
-            self.call_replica_set(volume, set, (vec![op], payload, requester), timeout)?;
+    fn call_set(&self, call: SetCall<'_>) -> Option<(data::Result, bytes::Bytes)> {
+        let volume = (call.volume, call.volume_name);
+        let requester = call
+            .job_token
+            .map_or(Requester::ReplicaSet, Requester::Mirror);
+        let request = (vec![call.op], call.payload, requester);
+        let mut reply = self.call_replica_set(volume, call.set, request, call.timeout)?;
         Some((reply.results.pop()?, reply.payload))
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use brickd_pool::registry::RefusedConnections;
+use brickd_registry::RefusedConnections;
 use mortar_sys::Mutex;
 use tracing::warn;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use brickd_distribute::Distributor;
 use brickd_options::Options;
-use brickd_pool::registry::GenerationStatus;
+use brickd_registry::GenerationStatus;
 use brickd_replica::core::Role;
 use brickd_replica::{Replica, SelfFenceReason};
 use brickd_store::brick::SpaceClass;

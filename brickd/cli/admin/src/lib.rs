@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use brickd_pool::admin::{MESSAGE_BYTES_MAX, PORT};
+use brickd_admin::commands::{MESSAGE_BYTES_MAX, PORT};
 use hyper_util::rt::TokioIo;
 use mortar_net::{Dialer, KeyDir, root_cause};
 use mortar_proto::control::admin_client::AdminClient;
@@ -23,8 +23,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 #[error("{0}")]
 pub struct Failure(pub String);
 
-impl From<brickd_pool::admin::Refusal> for Failure {
-    fn from(refusal: brickd_pool::admin::Refusal) -> Self {
+impl From<brickd_admin::commands::Refusal> for Failure {
+    fn from(refusal: brickd_admin::commands::Refusal) -> Self {
         Failure(refusal.0)
     }
 }

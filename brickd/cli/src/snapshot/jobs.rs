@@ -117,7 +117,7 @@ fn json_of(volume: &Volume, job: &Mirror) -> Value {
     json!({
         "volume": volume.name, "job": job.number, "snapshot": job.source_name, "directory": job.path,
         "state": state_of(job), "progress": job.progress, "total": job.total, "message": note_of(volume, job),
-        "damage": job.damage.as_ref().map(brickd_pool::admin::geo::status::json_of_damage),
+        "damage": job.damage.as_ref().map(brickd_admin::commands::geo::status::json_of_damage),
     })
 }
 

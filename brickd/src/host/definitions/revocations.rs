@@ -1,7 +1,7 @@
 //! Uses the security settings in a brick's definition to keep out those whom the registry has
 //! forgotten to refuse.
 
-use brickd_pool::auth::{policy_of, security_of};
+use brickd_registry::auth::{policy_of, security_of};
 use mortar_proto::registry::{self as reg, View};
 use tracing::debug;
 

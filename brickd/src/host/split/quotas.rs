@@ -1,7 +1,7 @@
 //! Keeps quotas in force across a split-brain merge, and keeps claims from deleting merged files.
 
-use brickd_pool::CLAIM_XATTR;
-use brickd_pool::registry::apply;
+use brickd_jobs::volume_tree::claims::CLAIM_XATTR;
+use brickd_registry::apply;
 use brickd_repair::split::merge::Merger;
 use mortar_common::Gfid;
 use mortar_proto::registry::change_quotas::What;

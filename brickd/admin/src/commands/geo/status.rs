@@ -1,0 +1,122 @@
+//! Describes a session, for the CLI, `doctor`, the metrics and the status page.
+
+use mortar_proto::registry::GeoRole::{
+    GeoDemoted, GeoDemoting, GeoOpening, GeoPrimary, GeoPromoting, GeoSecondary,
+};
+use mortar_proto::registry::{Damage, GeoSession, GeoState, MirrorKind, Volume, VolumeStatus};
+use serde_json::{Value, json};
+
+use crate::commands::snapshots::schedule::now_secs;
+
+/// Returns the age of the secondary's data, unless that is not yet a copy of the primary's.
+pub fn age_secs(session: &GeoSession) -> Option<i64> {
+    let is_own = matches!(
+        (session.role(), session.other_role()),
+        (GeoDemoted, GeoPrimary) | (GeoPrimary, GeoDemoted)
+    );
+    session
+        .report
+        .as_ref()
+        .filter(|it| it.content != 0 && !is_own)
+        .map(|it| now_secs().saturating_sub(it.synced_secs).max(0))
+}
+
+pub(super) fn lost_role(name: &str) -> String {
+    format!(
+        "the registry is older than the bricks, which were being overwritten: if this volume was the secondary, run 'stop', 'mortar snapshot abort {name} force' and 'demote'"
+    )
+}
+
+/// Returns the failure of a round that has left out the objects of `damage`.
+pub(super) fn outdated_files(damage: &Damage) -> String {
+    format!(
+        "the last round was incomplete, because the primary cannot read {damage}: see 'mortar doctor' there. Everything else is copied, and later rounds try again"
+    )
+}
+
+/// Returns why the session does not advance, with the cure.
+pub fn stall_of(volume: &Volume, session: &GeoSession) -> Option<String> {
+    let (name, failure) = (&volume.name, session.report().failure);
+    let why = match (session.role(), session.other_role()) {
+        _ if volume.status() != VolumeStatus::VolumeStarted => {
+            format!("the volume is stopped: run 'mortar volume start {name}'")
+        }
+        (GeoDemoting, _) if !failure.is_empty() => format!(
+            "{failure}. Mounts cannot use the volume meanwhile; to take the demotion back, run 'promote force'"
+        ),
+        (GeoPromoting, _) if !failure.is_empty() && !failure.contains("promote as-is") => format!(
+            "{failure}. To admit writers without undoing the incomplete round, run 'promote as-is'"
+        ),
+        (GeoDemoting | GeoPromoting | GeoOpening, _) => failure,
+        (GeoPrimary, _)
+            if volume
+                .running_mirrors()
+                .any(|it| it.kind() == MirrorKind::MirrorUnknown) =>
+        {
+            lost_role(name)
+        }
+        _ if !session.link_failure.is_empty() => session.link_failure.clone(),
+        (GeoPrimary, GeoPrimary) => {
+            "both volumes are primaries: run 'demote' at the site whose changes are to be set aside"
+                .to_owned()
+        }
+        (GeoDemoted, GeoDemoted) | (GeoSecondary, GeoSecondary) => {
+            "no volume is the primary: run 'promote force' at the site with the wanted data"
+                .to_owned()
+        }
+        _ => failure,
+    };
+    let pins = session.role() == GeoPrimary
+        && (session.other_role() != GeoPrimary || !session.link_failure.is_empty())
+        && (session.report().damage.is_none() || !session.link_failure.is_empty())
+        && volume.rounds(session.id).next().is_some();
+    let release = format!(
+        ". Meanwhile the primary keeps what is overwritten or removed; to give up the session and release that space, run 'mortar volume geo-replication {name} {} delete force'",
+        session.other()
+    );
+    (!why.is_empty()).then(|| why + if pins { &release } else { "" })
+}
+
+/// Returns GlusterFS's word for the state.
+pub fn status_of(volume: &Volume, session: &GeoSession) -> &'static str {
+    match session.settings().state() {
+        GeoState::GeoCreated => "Created",
+        GeoState::GeoPaused => "Paused",
+        GeoState::GeoStopped => "Stopped",
+        GeoState::GeoStarted if stall_of(volume, session).is_some() => "Faulty",
+        GeoState::GeoStarted if age_secs(session).is_none() => "Initializing...",
+        GeoState::GeoStarted => "Active",
+    }
+}
+
+/// Returns the role of the volume in this pool.
+pub fn role_of(session: &GeoSession) -> &'static str {
+    match session.role() {
+        GeoPrimary => "primary",
+        GeoDemoting => "demoting",
+        GeoDemoted | GeoSecondary => "secondary",
+        GeoPromoting | GeoOpening => "promoting",
+    }
+}
+
+/// Returns the objects that a job has left out, as `--json` prints them.
+pub fn json_of_damage(damage: &Damage) -> Value {
+    let paths = Value::from_iter(damage.objects.iter().map(|it| it.path.clone()));
+    json!({ "count": damage.count, "paths": paths })
+}
+
+/// Returns the session as `--json` prints it.
+pub fn json_of(volume: &Volume, session: &GeoSession) -> Value {
+    let (settings, report, age) = (session.settings(), session.report(), age_secs(session));
+    let checkpoint = (settings.checkpoint != 0).then(|| json!({ "secs": settings.checkpoint_secs, "completed": report.checkpoint == settings.checkpoint }));
+    json!({
+        "volume": volume.name, "other": session.other(), "role": role_of(session),
+        "status": status_of(volume, session), "stall": stall_of(volume, session),
+        "age_secs": age, "last_synced_secs": age.map(|_| report.synced_secs),
+        "interval_secs": settings.interval().as_secs(), "bandwidth_limit": settings.bytes_per_sec,
+        "checkpoint": checkpoint, "running_round": report.running, "last_round": report.last,
+        "damage": report.damage.as_ref().map(json_of_damage),
+        "rounds": Value::from_iter(volume.rounds(session.id).map(|it| it.name.clone())),
+        "tls": session.site.as_ref().map(|it| it.security.is_some()),
+    })
+}

@@ -1,0 +1,185 @@
+//! Takes snapshots at the times of a cron expression, and keeps the newest of them.
+//!
+//! A snapshot's name holds its due time, so a failover adds no duplicate. Old ones expire by count, after a
+//! success. If they expired by age, a wrong clock or a long outage would delete them all.
+//! If a full disk refuses the new one, the oldest expires all the same, unless it is the last. That may be what makes room.
+
+use chrono::DateTime;
+use croner::Cron;
+use mortar_proto::registry::change_snapshots::What;
+use mortar_proto::registry::{Schedule, Snapshot, SwapSchedule};
+
+use super::create::{IS_FULL, check_name};
+use crate::commands::{AdminService, Refusal};
+
+/// A due time that was missed for longer is skipped.
+const CATCH_UP_MINUTES: i64 = 24 * 60;
+const CRON_BYTES_MAX: usize = 255;
+
+/// Returns the wall clock.
+pub fn now_secs() -> i64 {
+    mortar_sys::wall_clock()
+        .duration_since(std::time::UNIX_EPOCH)
+        .map_or(0, |it| it.as_secs() as i64)
+}
+
+/// Formats a time in UTC, as strftime(3) does.
+pub fn format_time(secs: i64, format: &str) -> String {
+    DateTime::from_timestamp(secs, 0)
+        .unwrap_or_default()
+        .format(format)
+        .to_string()
+}
+
+/// Appends a time to a snapshot's name, as GlusterFS does.
+pub fn with_timestamp(name: &str, secs: i64) -> String {
+    format!("{name}_GMT-{}", format_time(secs, "%Y.%m.%d-%H.%M.%S"))
+}
+
+fn name_at(schedule: &Schedule, volume: &str, secs: i64) -> String {
+    with_timestamp(&format!("Scheduled-{}-{volume}", schedule.name), secs)
+}
+
+/// Returns the latest due time that has passed.
+fn last_due(cron: &Cron) -> Option<i64> {
+    let minute = now_secs() / 60;
+    let is_due = |secs: &i64| {
+        DateTime::from_timestamp(*secs, 0)
+            .is_some_and(|it| cron.is_time_matching(&it).unwrap_or(false))
+    };
+    (0..CATCH_UP_MINUTES)
+        .map(|ago| (minute - ago) * 60)
+        .find(is_due)
+}
+
+/// Returns the time for which `schedule` owes a snapshot.
+pub(super) fn owed(schedule: &Schedule) -> Option<i64> {
+    last_due(&Cron::new(&schedule.cron).parse().ok()?).filter(|it| *it != schedule.done_secs)
+}
+
+impl AdminService {
+    /// Validates a `new` schedule, and returns it as it is stored.
+    pub(super) async fn check_schedule(
+        &self,
+        name: &str,
+        new: Schedule,
+    ) -> Result<Schedule, Refusal> {
+        check_name(&new.name).and(check_name(&name_at(&new, name, 0)))?;
+        let now = DateTime::from_timestamp(now_secs(), 0).unwrap_or_default();
+        let cron = Cron::new(&new.cron).parse().ok().filter(|it| new.cron.len() <= CRON_BYTES_MAX && it.find_next_occurrence(&now, false).is_ok()).ok_or_else(|| Refusal(format!("'{}' is not a schedule: give the five fields of crontab(5) in quotes, for a time that occurs, such as '0 * * * *'", new.cron.escape_debug())))?;
+        let volume = self.current_volume(name).await?;
+        self.snapshot_quota(&volume, &new.path).await?;
+        let others = volume
+            .schedules()
+            .iter()
+            .filter(|it| it.path == new.path && it.name != new.name)
+            .map(|it| it.keep as usize)
+            .sum::<usize>();
+        let room = self
+            .registry
+            .view()
+            .snapshot_settings
+            .unwrap_or_default()
+            .hard_limit_of(&volume)
+            .saturating_sub(others + 1);
+        if !(1..=room).contains(&(new.keep as usize)) {
+            return Err(Refusal(format!(
+                "snap-max-hard-limit and the other schedules leave room for {room} snapshots: keep at least 1, and no more than that"
+            )));
+        }
+        self.check_first_snapshot(name, false).await?;
+        Ok(Schedule {
+            done_secs: last_due(&cron).unwrap_or(0),
+            failure: String::new(),
+            ..new
+        })
+    }
+
+    /// Takes the snapshot that `schedule` owes for the time `due`, and records the outcome.
+    pub(super) async fn run_schedule(
+        &self,
+        name: &str,
+        schedule: Schedule,
+        due: i64,
+    ) -> Result<(), Refusal> {
+        let outcome = self.take_and_expire(name, &schedule, due).await;
+        let new = match &outcome {
+            Ok(()) => Schedule {
+                done_secs: due,
+                failure: String::new(),
+                ..schedule.clone()
+            },
+            Err(why) => Schedule {
+                failure: why.to_string(),
+                ..schedule.clone()
+            },
+        };
+        if new != schedule {
+            self.change_snapshots(
+                name,
+                What::Schedule(SwapSchedule {
+                    old: Some(schedule),
+                    new: Some(new),
+                }),
+            )
+            .await?;
+        }
+        outcome
+    }
+
+    async fn take_and_expire(
+        &self,
+        name: &str,
+        schedule: &Schedule,
+        due: i64,
+    ) -> Result<(), Refusal> {
+        let wanted = Snapshot {
+            name: name_at(schedule, name, due),
+            path: schedule.path.clone(),
+            schedule: schedule.name.clone(),
+            ..Snapshot::default()
+        };
+        let volume = self.current_volume(name).await?;
+        let (keep, mut outcome) = (schedule.keep as usize, Ok(()));
+        if volume.ready_snapshots().all(|it| it.name != wanted.name) {
+            outcome = self.create_snapshot(name, &wanted).await.map(drop);
+        }
+        match &outcome {
+            Ok(()) => self.expire(name, schedule, due, keep).await?,
+            Err(Refusal(why)) if why.contains(IS_FULL) => {
+                self.expire(name, schedule, schedule.done_secs, keep.max(2) - 1)
+                    .await?
+            }
+            Err(_) => {}
+        }
+        outcome
+    }
+
+    /// Deletes the snapshots of `schedule` that have the scope of the one for the time `due`, except for the `keep` newest.
+    async fn expire(
+        &self,
+        name: &str,
+        schedule: &Schedule,
+        due: i64,
+        keep: usize,
+    ) -> Result<(), Refusal> {
+        let volume = self.current_volume(name).await?;
+        let Some(model) = volume
+            .ready_snapshots()
+            .find(|it| it.name == name_at(schedule, name, due))
+            .filter(|_| volume.schedules().contains(schedule))
+        else {
+            return Ok(());
+        };
+        let expired = Vec::from_iter(
+            volume
+                .ready_snapshots()
+                .rev()
+                .filter(|it| it.schedule == schedule.name && it.has_scope_of(model))
+                .skip(keep)
+                .filter(|it| self.registry.view().user_of(it).is_none())
+                .map(|it| it.id),
+        );
+        self.delete_snapshots(name, expired).await.map(drop)
+    }
+}

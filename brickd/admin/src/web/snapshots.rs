@@ -1,0 +1,170 @@
+//! The snapshots in the metrics and on the status page. Each primary reports the space in its own replica set.
+
+use std::fmt;
+
+use mortar_proto::control::BrickState;
+use mortar_proto::registry::{GeoSession, Snapshot, Volume};
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::DescriptorEncoder;
+use prometheus_client::metrics::MetricType;
+use serde_json::{Value, json};
+
+use crate::commands::geo::status;
+
+/// Maximum number of snapshots whose space is reported. The largest come first.
+const SERIES_MAX: usize = 10_000;
+
+type Count = fn(&Volume) -> usize;
+const COUNTS: [(&str, &str, Count); 4] = [
+    (
+        "snapshots",
+        "Snapshots of the volume and its directories",
+        |it| it.ready_snapshots().count(),
+    ),
+    (
+        "snapshots_damaged",
+        "Snapshots of which parts return EIO",
+        |it| {
+            it.ready_snapshots()
+                .filter(|it| !it.damaged_sets.is_empty())
+                .count()
+        },
+    ),
+    (
+        "snapshot_schedules_failing",
+        "Schedules whose last attempt has failed",
+        |it| {
+            it.schedules()
+                .iter()
+                .filter(|it| !it.failure.is_empty())
+                .count()
+        },
+    ),
+    (
+        "snapshot_jobs_stalled",
+        "Restores and clones whose last attempt has failed",
+        |it| {
+            it.running_mirrors()
+                .filter(|it| !it.failure.is_empty())
+                .count()
+        },
+    ),
+];
+
+type Gauge = fn(&Volume, &GeoSession) -> Option<i64>;
+const SESSION_GAUGES: [(&str, &str, Gauge); 3] = [
+    (
+        "geo_age_seconds",
+        "Age of the secondary's data; absent during the first copy",
+        |_, it| status::age_secs(it),
+    ),
+    (
+        "geo_interval_seconds",
+        "Time between two rounds of geo-replication",
+        |_, it| Some(it.settings().interval().as_secs() as i64),
+    ),
+    (
+        "geo_stalled",
+        "Whether a geo-replication session cannot advance",
+        |volume, it| Some(status::stall_of(volume, it).is_some().into()),
+    ),
+];
+
+type Labels = [(&'static str, String); 2];
+
+/// Returns the space of `snapshot` in those of `bricks` that have measured it.
+fn bytes_of(snapshot: &Snapshot, bricks: &[BrickState]) -> Option<u64> {
+    bricks
+        .iter()
+        .filter_map(|it| it.snapshot_bytes.get(&snapshot.folder().id).copied())
+        .reduce(u64::saturating_add)
+}
+
+pub fn for_page(volume: &Volume, bricks: &[BrickState]) -> Value {
+    let describe = |it: &Snapshot| {
+        json!({
+            "name": it.name, "directory": it.path, "created_secs": it.created_secs,
+            "bytes": bytes_of(it, bricks), "damaged": !it.damaged_sets.is_empty(),
+        })
+    };
+    volume.ready_snapshots().rev().map(describe).collect()
+}
+
+pub fn sessions_for_page(volume: &Volume) -> Value {
+    volume
+        .geo_sessions()
+        .iter()
+        .map(|it| status::json_of(volume, it))
+        .collect()
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct SnapshotMetrics {
+    counts: Vec<(String, [usize; 4])>,
+    spaces: Vec<(Labels, u64)>,
+    sessions: Vec<(Labels, [Option<i64>; 3])>,
+}
+
+impl SnapshotMetrics {
+    pub fn add(&mut self, volume: &Volume, bricks: &[BrickState]) {
+        self.counts
+            .push((volume.name.clone(), COUNTS.map(|it| it.2(volume))));
+        self.spaces
+            .extend(volume.ready_snapshots().filter_map(|it| {
+                Some((
+                    [
+                        ("volume", volume.name.clone()),
+                        ("snapshot", it.name.clone()),
+                    ],
+                    bytes_of(it, bricks)?,
+                ))
+            }));
+        for session in volume.geo_sessions() {
+            let label = |name, value| [("volume", volume.name.clone()), (name, value)];
+            self.sessions.push((
+                label("other", session.other()),
+                SESSION_GAUGES.map(|it| it.2(volume, session)),
+            ));
+            self.spaces.extend(
+                volume
+                    .rounds(session.id)
+                    .filter_map(|it| bytes_of(it, bricks))
+                    .reduce(u64::saturating_add)
+                    .map(|it| (label("snapshot", session.other()), it)),
+            );
+        }
+        self.spaces.sort_by_key(|it| std::cmp::Reverse(it.1));
+        self.spaces.truncate(SERIES_MAX);
+    }
+}
+
+impl Collector for SnapshotMetrics {
+    fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
+        for (at, (name, help, _)) in COUNTS.into_iter().enumerate() {
+            let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+            for (volume, counts) in &self.counts {
+                metric
+                    .encode_family(&[("volume", volume.as_str())])?
+                    .encode_gauge(&(counts[at] as i64))?;
+            }
+        }
+        for (at, (name, help, _)) in SESSION_GAUGES.into_iter().enumerate() {
+            let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+            for (labels, value) in self
+                .sessions
+                .iter()
+                .filter_map(|it| Some((&it.0, it.1[at]?)))
+            {
+                metric.encode_family(labels)?.encode_gauge(&value)?;
+            }
+        }
+        let help = "Space of a snapshot, in the replica sets whose primary is on this host";
+        let mut metric =
+            encoder.encode_descriptor("snapshot_bytes", help, None, MetricType::Gauge)?;
+        self.spaces.iter().try_for_each(|(labels, bytes)| {
+            metric
+                .encode_family(labels)?
+                .encode_gauge(&bytes.cast_signed())
+        })
+    }
+}

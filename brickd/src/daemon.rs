@@ -20,7 +20,7 @@ use std::time::Duration;
 use brickd_admin::adapters::{AdminPeers, AdminRegistry};
 use brickd_admin::security::SecurityService;
 use brickd_admin::{commands, web};
-use brickd_registry::{ClaimsService, LocalBricks, Registry, RegistryConfig, Timing};
+use brickd_registry::{LocalBricks, Registry, RegistryConfig, ServiceLockApi, Timing};
 use brickd_replica::core::Timing as ReplicaTiming;
 use brickd_replica::link;
 use clap::builder::TypedValueParser;
@@ -327,11 +327,11 @@ fn serve_control(
     control.spawn(brickd_registry::samples::run(host.clone()));
     let admin = service.server();
     control.spawn(service.clone().finish_replacements());
-    let claims = ClaimsService::server(registry);
+    let service_locks = ServiceLockApi::server(registry);
     let security = SecurityServer::new(security);
     let local_services = Routes::new(admin.clone())
         .add_service(security.clone())
-        .add_service(claims.clone());
+        .add_service(service_locks.clone());
     let incoming =
         tokio_stream::wrappers::ReceiverStream::new(connections).map(Ok::<_, std::io::Error>);
     let guard_page = axum::middleware::from_fn_with_state(
@@ -350,7 +350,7 @@ fn serve_control(
     let guarded = Arc::clone(host);
     control.spawn(async move {
         let services = Routes::new(raft).add_service(pool).add_service(admin).add_service(security);
-        let services = services.add_service(claims).add_service(clients).add_service(geo).into_axum_router();
+        let services = services.add_service(service_locks).add_service(clients).add_service(geo).into_axum_router();
         let guard = axum::middleware::from_fn_with_state(guarded, access_control::authorize_grpc);
         let services = services.layer(guard);
         let services = services.layer(axum::middleware::from_fn(web::only_http2));

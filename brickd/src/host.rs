@@ -23,7 +23,7 @@ mod set_view;
 mod settings;
 mod shared_disks;
 mod siblings;
-mod split;
+mod split_brain;
 mod volume_paths;
 
 use std::collections::{HashMap, HashSet};
@@ -90,7 +90,7 @@ pub struct BrickHost {
     /// Recently logged access denials.
     denial_log: DenialLog,
     overload: Overload,
-    fences: layout_fence::Fences,
+    fences: layout_fence::LayoutFences,
     preferred_primaries: primaries::PreferredPrimaries,
     scrubs: Mutex<scrub::Schedule>,
     storing_definition: Mutex<()>,
@@ -155,7 +155,7 @@ impl BrickHost {
             processes: Mutex::default(),
             denial_log: DenialLog::default(),
             overload: Overload::default(),
-            fences: layout_fence::Fences::default(),
+            fences: layout_fence::LayoutFences::default(),
             preferred_primaries: Default::default(),
             scrubs: Mutex::default(),
             storing_definition: Mutex::default(),

@@ -51,7 +51,7 @@ pub struct Gfid {
 impl Gfid {
     /// The root directory of every volume.
     pub const ROOT: Gfid = Gfid { hi: 0, lo: 1 };
-    /// The directory [`crate::name::SPLIT_DIR`], in volumes that have one.
+    /// The directory [`crate::name::SPLIT_BRAIN_DIR`], in volumes that have one.
     pub const SPLIT: Gfid = Gfid { hi: 0, lo: 2 };
 
     /// A replica set's directory [`crate::name::REMOTE_DIR`], which holds the objects whose directory

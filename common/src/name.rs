@@ -12,9 +12,9 @@ pub const PRIVATE_DIR: &str = ".mortar";
 pub const STOP_SEAL: &str = ".mortar-stopped";
 /// The directory in a volume's root that holds the fenced replica's version of each file that both
 /// replicas modified during a split-brain.
-pub const SPLIT_DIR: &str = ".split-brain";
-/// Suffix of a temporary file in [`SPLIT_DIR`], which is incomplete or not a conflict.
-pub const SPLIT_TEMP_SUFFIX: &[u8] = b".part";
+pub const SPLIT_BRAIN_DIR: &str = ".split-brain";
+/// Suffix of a temporary file in [`SPLIT_BRAIN_DIR`], which is incomplete or not a conflict.
+pub const SPLIT_BRAIN_TEMP_SUFFIX: &[u8] = b".part";
 
 /// Name prefix of the hidden directory in a brick's root that holds objects whose directory entry
 /// is in another replica set. The set's index follows, so that the contents of all bricks can be

@@ -35,7 +35,7 @@ use crate::options::{ListingAttributes, PageCache, RootSquash, WriteBehind};
 use coherence::invalidations::{Invalidation, InvalidationQueue};
 use coherence::listing_cache::ListingCache;
 use file_io::handles::{File, Handles};
-use locking::lock_fence::{Fence, NeededLocks};
+use locking::lock_fence::{LockFence, NeededLocks};
 use locking::takeovers::{Takeovers, UntilTakeover};
 
 pub use coherence::invalidations;
@@ -347,7 +347,7 @@ impl Fs {
         effect: Idempotency,
     ) -> FsResult<CallReply> {
         let needs = NeededLocks::of(files, effect);
-        self.send_ops_fenced(needs, caller, ops, payload, effect)
+        self.send_ops_under_locks(needs, caller, ops, payload, effect)
     }
 
     /// Sends `ops` to the replica set that stores the first operation's object, unless the caller
@@ -356,7 +356,7 @@ impl Fs {
     /// If the first operation relies on a dentry cached by the kernel, revalidates the dentry
     /// first. Resends the request if the file has migrated to another set. Updates the client's
     /// caches from the reply.
-    fn send_ops_fenced(
+    fn send_ops_under_locks(
         &self,
         needs: NeededLocks<'_>,
         caller: Caller,
@@ -370,7 +370,7 @@ impl Fs {
             return reply;
         }
         needs.check_handles(self)?;
-        let fence = Fence {
+        let fence = LockFence {
             fs: self,
             caller,
             needs,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::data::Fence;
+use crate::data::JobFence;
 use crate::registry::{GeoReport, GeoRole, GeoSession, GeoSettings, Snapshot, Volume};
 
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(60);
@@ -61,8 +61,8 @@ impl GeoSession {
     }
 
     /// Returns the fence of its current attempt.
-    pub fn fence(&self) -> Fence {
-        Fence {
+    pub fn fence(&self) -> JobFence {
+        JobFence {
             id: self.fence_id,
             number: self.fence_number,
             run: self.run,

@@ -3,7 +3,6 @@
 //!
 //! The messages also serve as the domain types; no other crate duplicates them.
 
-pub mod claims;
 mod client;
 pub mod delegation;
 pub mod frame;
@@ -12,14 +11,15 @@ mod latency;
 pub mod layout;
 pub mod lease;
 mod listing;
-mod mirrors;
 mod op_class;
 mod op_target;
 pub mod quota;
 mod rebalance;
+mod restore_jobs;
 pub mod restore_marks;
 mod results;
 pub mod security;
+pub mod service_locks;
 pub mod snapshots;
 pub mod wire;
 
@@ -37,7 +37,7 @@ pub enum Requester {
     /// Another replica set of the volume, which may access objects that are hidden from clients.
     ReplicaSet,
     /// A restore or clone with this token. It has the rights of a replica set.
-    Mirror(u64),
+    Job(u64),
 }
 
 /// A request of a host to the primary of a replica set.

@@ -1,4 +1,4 @@
-//! Marks in the epoch history of a replica set, at which the set has continued from other disks.
+//! Marks in the epoch ancestry of a replica set, at which the set has continued from other disks.
 //!
 //! A mark is stored as an epoch with a primary but no members, so releases that know no marks keep it too.
 
@@ -18,7 +18,7 @@ pub struct RestoreMark {
 }
 
 impl RestoreMark {
-    /// Returns the entry for the history, to be proposed with `next`.
+    /// Returns the entry for the ancestry, to be proposed with `next`.
     pub fn entry(next: &Epoch, first_missing_change: u64) -> Epoch {
         Epoch {
             number: next.number,
@@ -30,7 +30,7 @@ impl RestoreMark {
 }
 
 impl ReplicaSet {
-    /// Returns the marks in the set's history, oldest first.
+    /// Returns the marks in the set's ancestry, oldest first.
     pub fn restore_marks(&self) -> Vec<RestoreMark> {
         let entries = self.history.iter().enumerate();
         let marks = entries.filter(|(_, it)| it.in_sync.is_empty() && it.primary != 0);

@@ -42,7 +42,7 @@ pub const LEVEL_OPEN_FILES: u32 = 6;
 /// Access control for mounting a volume (`auth.allow`) and for administering the pool (the registry
 /// command `SetAdminAllow`).
 pub const LEVEL_ACCESS: u32 = 7;
-/// Service locks and groups: the registry commands `TakeClaim` and `EndClaim`. Clients honor
+/// Service locks and groups: the registry commands `TakeServiceLock` and `EndServiceLock`. Clients honor
 /// `server.root-squash`.
 pub const LEVEL_SERVICES: u32 = 8;
 /// The registry commands `FenceLayout`, `GiveUpSet` and `AdoptDefinition`.
@@ -95,7 +95,7 @@ pub const LEVEL_REFUSALS: u32 = 29;
 pub const LEVEL_SPILL: u32 = 30;
 /// The takeover of a service lock fences the writes of its former holder. That of a file lock spares the
 /// rest of a silent session: `LockStep.is_broken`.
-pub const LEVEL_CLAIM_FENCES: u32 = 31;
+pub const LEVEL_SERVICE_LOCK_FENCES: u32 = 31;
 /// Bricks keep checksums of their files, and repair each other: brick format 6, `FetchBlocks` and `Cover`.
 pub const LEVEL_DIGESTS: u32 = 32;
 /// The release that sends no [`Program`].

@@ -34,7 +34,7 @@ mod random;
 mod registers;
 mod registry;
 mod sessions;
-mod split;
+mod split_brain;
 mod stream;
 mod world;
 

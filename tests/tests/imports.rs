@@ -7,7 +7,7 @@ use tests::trees::repository;
 
 /// The modules and crates that get the time and all other events as arguments.
 const PURE: [&str; 6] = [
-    "brickd/history/src",
+    "brickd/snapshots/src",
     "brickd/namespace/src",
     "brickd/replica/src/core",
     "brickd/replica/src/primary/times",

@@ -1,7 +1,7 @@
 //! The HTTP endpoints of brickd, served on the same port as everything else: Prometheus metrics and
 //! a live status page of the pool.
 
-mod history;
+mod charts;
 mod latencies;
 mod metrics;
 mod pool;
@@ -70,7 +70,7 @@ pub fn page_router(admin: AdminService) -> Router {
             "/elements.js",
             file(script, include_str!("web/elements.js")),
         )
-        .route("/history.js", file(script, include_str!("web/history.js")))
+        .route("/history.js", file(script, include_str!("web/charts.js")))
         .route("/page.css", file(style, include_str!("web/page.css")))
         .route("/pool.json", get(serve_pool_json))
         .layer(axum::middleware::map_response(add_security_headers))
@@ -115,13 +115,13 @@ async fn serve_pool_json(State(cache): State<OverviewCache>) -> Response {
         Some((_, text)) => text.clone(),
         None => {
             let admin = &cache.admin;
-            let (overview, histories, (view, registry)) = tokio::join!(
+            let (overview, activities, (view, registry)) = tokio::join!(
                 admin.pool_overview(),
-                admin.histories(),
+                admin.activities(),
                 admin.registry_state()
             );
             let mut json = pool::to_json(&overview);
-            json["history"] = history::to_json(&histories);
+            json["history"] = charts::to_json(&activities);
             json["registry"] = pool::registry(&registry);
             json["tls"] = pool::tls(&view);
             let text = json.to_string();

@@ -112,7 +112,7 @@ async fn of(command: &Command, session: &Session<'_>) -> Option<Consequence> {
             "lock",
             format!(
                 "The command that {} runs under this lock is killed.",
-                crate::claims::holder_of(&lock.name, session.global()).await?
+                crate::service_locks::holder_of(&lock.name, session.global()).await?
             ),
         ),
         Command::Peer(PeerCommand::Probe { .. } | PeerCommand::Status)

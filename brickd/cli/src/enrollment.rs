@@ -129,7 +129,7 @@ pub async fn enroll(args: &Enroll, global: &Global) -> Result<Report, Failure> {
             "enroll: success: the next mount registers this host. Programs that start with {path} from now on refuse plaintext"
         )));
     };
-    let peer = mortar_admin::endpoint_of(host).map_err(|it| failed(&it))?;
+    let peer = mortar_admin_client::endpoint_of(host).map_err(|it| failed(&it))?;
     let enrolled = tokio::time::timeout(
         Duration::from_secs(global.timeout),
         Dialer::enroll(&dir, token, args.name.as_deref(), &peer),

@@ -14,7 +14,6 @@
 mod bench;
 mod bitrot;
 mod check;
-mod claims;
 mod consequences;
 mod doctor;
 mod enrollment;
@@ -37,6 +36,7 @@ mod registry;
 mod remove_brick;
 mod salvage;
 mod security;
+mod service_locks;
 mod session;
 mod set_headings;
 mod snapshot;
@@ -54,7 +54,7 @@ use std::time::Duration;
 
 use clap::Parser;
 use clap::error::ErrorKind;
-pub use mortar_admin::Failure;
+pub use mortar_admin_client::Failure;
 use mortar_common::nss;
 use mortar_proto::control::Done;
 use serde_json::{Value, json};
@@ -204,7 +204,7 @@ pub fn main() -> ExitCode {
         return local_commands::mount(mount, &cli.global.key_dir); // Forks, so it must run before any thread starts.
     }
     let format = Format::from_flags(cli.global.json, cli.global.xml);
-    match claims::run_holding_claim(&cli) {
+    match service_locks::run_holding_lock(&cli) {
         Some(Ok(status)) => return status,
         Some(Err(failure)) => return fail(&failure, format),
         None => {}
@@ -361,9 +361,9 @@ async fn run_admin_command(command: Command, global: &Global) -> Result<Report, 
             each,
         } => bench::run(&directory, others, each, &session).await,
         Command::Top { name, once } => top::run(name.as_deref(), once, &session).await,
-        Command::Lock(lock) if lock.free => claims::break_lock(&lock.name, global).await,
-        Command::Lock(lock) => claims::show_lock_holder(&lock.name, global).await,
-        Command::Member(MemberCommand::List { group }) => claims::list(&group, global).await,
+        Command::Lock(lock) if lock.free => service_locks::break_lock(&lock.name, global).await,
+        Command::Lock(lock) => service_locks::show_lock_holder(&lock.name, global).await,
+        Command::Member(MemberCommand::List { group }) => service_locks::list(&group, global).await,
         // These need no admin connection and were handled earlier.
         Command::Mount(_)
         | Command::Token

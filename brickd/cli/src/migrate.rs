@@ -15,7 +15,7 @@ use rustix::io::Errno;
 use serde_json::json;
 
 use super::bench::volume_of;
-use super::claims::kill_on_parent_exit;
+use super::service_locks::kill_on_parent_exit;
 use super::{Failure, Report, print_status};
 use source::{GLUSTER_INTERNAL_DIRS, Source, check_same_directory, xattr};
 

@@ -18,7 +18,7 @@ pub fn run(
 ) -> Result<Report, Failure> {
     let mut report = |problem: &str| print_status(&format!("salvage: {problem}"));
     let done = match snapshot {
-        Some(name) => brickd_store::salvage::salvage_snapshot::<brickd_history::Offline>(
+        Some(name) => brickd_store::salvage::salvage_snapshot::<brickd_snapshots::Offline>(
             bricks,
             name,
             destination,

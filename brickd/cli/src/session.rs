@@ -3,7 +3,7 @@
 use std::ops::Deref;
 use std::time::Duration;
 
-use mortar_admin::{Admin, BrickdAddress, Failure};
+use mortar_admin_client::{Admin, BrickdAddress, Failure};
 use mortar_proto::registry::View;
 
 use crate::gluster::xml::Element;

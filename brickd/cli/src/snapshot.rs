@@ -8,7 +8,7 @@ use brickd_admin::commands::snapshots::schedule::{now_secs, with_timestamp};
 use mortar_proto::control::volume_snapshot_request::What;
 use mortar_proto::control::{SnapshotCloneRequest, VolumeSnapshotRequest};
 use mortar_proto::data::FolderList;
-use mortar_proto::registry::{AbortMirror, Schedule, Snapshot, SnapshotIds, View, Volume};
+use mortar_proto::registry::{AbortRestoreJob, Schedule, Snapshot, SnapshotIds, View, Volume};
 use serde_json::json;
 
 use crate::format::format_task_id;
@@ -110,7 +110,7 @@ pub(crate) async fn run(
             jobs::abort(
                 view,
                 (&volume, job),
-                AbortMirror {
+                AbortRestoreJob {
                     id: 0,
                     leaves_changes: force.is_some(),
                 },

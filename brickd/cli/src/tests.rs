@@ -6,7 +6,7 @@ use mortar_proto::control::{HealAction, RemoveBrickStep, ResetBrickStep};
 use super::grammar::{Cli, Command, Mode, VolumeCommand};
 use super::keywords::{self, Force, RemoveBrick, StatusView};
 use super::{Failure, gluster, local_commands};
-use mortar_admin::host_and_port;
+use mortar_admin_client::host_and_port;
 
 fn words(text: &str) -> Vec<String> {
     text.split_whitespace().map(str::to_owned).collect()

@@ -2,7 +2,7 @@
 //! and all fences. Those stop the grants of delegations instead.
 
 use brickd_namespace::plan;
-use brickd_replica::{Executed, HistoryFailure, Lease, NotServed, Operation, Pipeline};
+use brickd_replica::{Executed, HistoryFailure, NotServed, Operation, Pipeline, PrimaryProof};
 use mortar_proto::data::op::Op;
 use mortar_proto::data::{self, RmDir};
 
@@ -71,7 +71,7 @@ impl Distributor {
         }
         Ok(Executed {
             result: data::Result::default(),
-            lease: Lease::Confirmed,
+            lease: PrimaryProof::Confirmed,
         })
     }
 }

@@ -10,7 +10,7 @@
 mod alias_schedule;
 mod batches;
 mod core;
-mod fence;
+mod job_fence;
 mod layout;
 mod link_count;
 mod local_set;
@@ -71,7 +71,7 @@ pub struct Distributor {
     quarantine: Quarantine,
     rebalancer: Rebalancer,
     reclaimer: snapshots::Reclaimer,
-    gate: fence::Gate,
+    gate: job_fence::Gate,
     verifiers: snapshots::Verifiers,
     usage_polls: quota_usage::UsagePolls,
     is_read_only: AtomicBool,

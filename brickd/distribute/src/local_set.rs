@@ -193,7 +193,7 @@ impl Distributor {
     }
 
     /// Returns the folders of the snapshots. The caller must hold no conflict key.
-    pub(crate) fn catalog(&self) -> Result<Arc<brickd_history::Catalog>, HistoryFailure> {
+    pub(crate) fn catalog(&self) -> Result<Arc<brickd_snapshots::Catalog>, HistoryFailure> {
         self.replica.catalog()
     }
 
@@ -210,7 +210,7 @@ impl Distributor {
     pub(crate) fn place_in_history(
         &self,
         name: HistoryName,
-    ) -> Result<brickd_history::Place, HistoryFailure> {
+    ) -> Result<brickd_snapshots::Place, HistoryFailure> {
         self.replica
             .read_history(None, ProjectId::NONE, |it| it.place(name))
     }

@@ -6,7 +6,7 @@ use brickd_namespace::session_state::CacheLookup;
 use brickd_options::Access;
 use brickd_replica::Operation;
 use mortar_proto::OpClass;
-use mortar_proto::data::SplitWork;
+use mortar_proto::data::SplitBrainWork;
 use mortar_proto::data::op::Op;
 
 use super::Distributor;
@@ -35,7 +35,7 @@ impl Distributor {
         let request = operation.request;
         self.is_read_only.load(Ordering::SeqCst)
             && !request.for_set
-            && request.split_work() == SplitWork::SplitNone
+            && request.split_brain_work() == SplitBrainWork::None
             // Buffered changes were acknowledged under a write lease, which the option revokes.
             && operation.op.op.as_ref().map(OpClass::of) == Some(OpClass::Change)
             && !self.was_executed(operation)

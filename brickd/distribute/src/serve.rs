@@ -9,9 +9,9 @@ use mortar_common::name::PATHINFO_XATTR;
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{FsError, Gfid};
 use mortar_proto::OpClass;
-use mortar_proto::claims::ClaimStanding;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, Hello, Request, Role};
+use mortar_proto::service_locks::ServiceLockStanding;
 use mortar_proto::wire::{LEVEL_MIGRATIONS, LEVEL_SETS};
 
 use super::Distributor;
@@ -79,7 +79,7 @@ impl RequestHandler for Distributor {
         let mut pipeline = Pipeline::new(&self.replica);
         let execute = move |operation: &Operation<'_>| match operation.logged() {
             Some(_) => self.execute_logged(operation, &mut pipeline),
-            None if request.claims.is_empty() => self.execute(operation, output),
+            None if request.service_locks.is_empty() => self.execute(operation, output),
             None => self.execute_for_service(operation, output),
         };
         self.replica
@@ -99,7 +99,7 @@ impl RequestHandler for Distributor {
 
 impl Distributor {
     /// Executes an operation of a process under `mortar lock`. A change fails with EIO if one of its locks has
-    /// ended, and otherwise holds up their next holders. See `registry/src/claims/fences.rs`.
+    /// ended, and otherwise holds up their next holders. See `registry/src/service_locks/fences.rs`.
     fn execute_for_service(
         &self,
         operation: &Operation<'_>,
@@ -110,15 +110,15 @@ impl Distributor {
             return self.execute(operation, output);
         }
         let mut passes = Vec::new();
-        for claim in &operation.request.claims {
-            match self.replica.standing_of(*claim) {
-                ClaimStanding::Held(pass) => passes.push(pass),
-                ClaimStanding::Foreign => {}
-                ClaimStanding::Ended => {
+        for service_lock in &operation.request.service_locks {
+            match self.replica.standing_of(*service_lock) {
+                ServiceLockStanding::Held(pass) => passes.push(pass),
+                ServiceLockStanding::Foreign => {}
+                ServiceLockStanding::Ended => {
                     tracing::debug!("refusing a change: its service lock has ended");
                     return Ok(Executed::unconfirmed(plan::error_reply(FsError::Io)));
                 }
-                ClaimStanding::Unknown(why) => {
+                ServiceLockStanding::Unknown(why) => {
                     let why = format!("cannot confirm the service lock of the caller: {why}");
                     return Err(NotServed::not_ready(why).without_effect());
                 }

@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{OnceLock, Weak};
 use std::time::Duration;
 
-use brickd_history::{Catalog, History, Part, files_in, read_folder};
 use brickd_namespace::plan::{OtherSets, ReserveUse, error_reply};
 use brickd_replica::{Executed, HistoryFailure, NotServed, Operation};
+use brickd_snapshots::{Catalog, History, Part, files_in, read_folder};
 use mortar_common::{FsError, Gfid, ProjectId};
 use mortar_proto::data::FolderState::{FolderCut, FolderDamaged, FolderPending, FolderReady};
 use mortar_proto::data::op::Op as OpKind;
@@ -64,7 +64,7 @@ impl Distributor {
     /// Adopts the snapshots that the registry has for `volume`.
     pub fn set_snapshots(&self, volume: &Volume) {
         self.gate.is_closed.store(
-            volume.running_mirrors().any(|it| it.stops_volume),
+            volume.running_restores().any(|it| it.stops_volume),
             Ordering::SeqCst,
         );
         self.gate

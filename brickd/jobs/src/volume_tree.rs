@@ -5,8 +5,8 @@ pub mod changes;
 pub mod claims;
 pub mod damage;
 mod editing;
-pub mod mirror;
 mod patches;
+pub mod restore;
 pub mod round;
 mod search;
 pub mod snapshot;
@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mortar_common::ids::{GfidGenerator, random_id};
-use mortar_common::name::{QUARANTINE_DIR, SPLIT_DIR};
+use mortar_common::name::{QUARANTINE_DIR, SPLIT_BRAIN_DIR};
 use mortar_common::placement::{Layout, SetIndex, Slot, name_slot};
 use mortar_common::{FsError, Gfid, VolumeId};
 use mortar_proto::data::op::Op;
@@ -102,7 +102,7 @@ impl Tree {
     }
 
     /// Makes its changes pass `fence`.
-    pub fn behind(self, fence: &data::Fence) -> Self {
+    pub fn behind(self, fence: &data::JobFence) -> Self {
         Tree {
             token: Some(fence.token()),
             ..self
@@ -406,7 +406,7 @@ pub fn is_set_aside(path: &str) -> bool {
     let mut names = components(path);
     names
         .next()
-        .is_some_and(|it| it == SPLIT_DIR || it.starts_with(QUARANTINE_DIR))
+        .is_some_and(|it| it == SPLIT_BRAIN_DIR || it.starts_with(QUARANTINE_DIR))
         && names.next().is_some()
 }
 

@@ -47,7 +47,7 @@ use mortar_common::{FsError, Gfid, Pointer, ProjectId, SessionId};
 use mortar_proto::OpClass;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{Caller, Object, Op, RenameMode, SplitWork, Time, Usage, result};
+use mortar_proto::data::{Caller, Object, Op, RenameMode, SplitBrainWork, Time, Usage, result};
 use mortar_proto::registry::{Limits, Quotas};
 
 use crate::Origin;
@@ -148,7 +148,7 @@ pub struct Context<'a> {
     /// The conflict keys that the operation holds.
     pub held_keys: &'a Keys,
     /// The operation's role in a split-brain merge, if any.
-    pub split: SplitWork,
+    pub split: SplitBrainWork,
     /// The volume's other replica sets; `None` if it has only one.
     pub others: Option<OtherSets<'a>>,
     /// The volume's quotas, if it has any.

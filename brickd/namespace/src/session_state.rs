@@ -36,7 +36,7 @@ pub(crate) use locks::normalize_lock;
 pub use locks::{Deadlock, LOCKS_PER_OBJECT_MAX, LockOwner, LockScope};
 pub use opens::OPENS_PER_SESSION_MAX;
 pub use reply_cache::{CacheLookup, OPS_PER_REQUEST_MAX, RequestDisposition, cache_entry_of};
-pub use sessions::{FENCES_MAX, SESSIONS_MAX, SessionStatus};
+pub use sessions::{JOB_FENCES_MAX, SESSIONS_MAX, SessionStatus};
 pub use silence::Need;
 
 /// State of the grace period in which sessions reclaim their opens on a new primary.
@@ -239,7 +239,7 @@ impl SessionTable {
 
     // ------------------------------------------------------------ sessions
 
-    /// Returns whether `session` is open (`Known`), has expired or was closed (`Fenced`), or is not
+    /// Returns whether `session` is open (`Known`), has expired or was closed (`Ended`), or is not
     /// on record (`Unknown`).
     pub fn session_status(&self, session: SessionId) -> SessionStatus {
         self.sessions.status(session)

@@ -18,7 +18,7 @@ use mortar_proto::wire;
 pub use hosts::{HostList, MountAccess};
 pub use names::{Assignment, assign, find, stored_key};
 pub use spec::{Kind, Spec};
-pub use split_brain::{FavoriteChildPolicy, SplitUnit};
+pub use split_brain::{FavoriteChildPolicy, SplitBrainUnit};
 pub use throttle::{ClientActivity, RebalanceThrottle};
 
 /// The error for an unknown option or an invalid value: a message for the administrator.
@@ -404,7 +404,7 @@ pub struct Options {
     /// `cluster.favorite-child-policy`.
     pub favorite_child: FavoriteChildPolicy,
     /// `cluster.split-unit`.
-    pub split_unit: SplitUnit,
+    pub split_unit: SplitBrainUnit,
     /// `cluster.placement`: the policy of directories that have none of their own.
     pub placement: PlacementPolicy,
     /// `cluster.rebal-throttle`.
@@ -450,8 +450,8 @@ impl Options {
                 _ => FavoriteChildPolicy::None,
             },
             split_unit: match value(&SPLIT_UNIT) {
-                1 => SplitUnit::Volume,
-                _ => SplitUnit::File,
+                1 => SplitBrainUnit::Volume,
+                _ => SplitBrainUnit::File,
             },
             placement: match value(&PLACEMENT) {
                 1 => PlacementPolicy::Spread,
@@ -510,10 +510,10 @@ pub fn failback_delay(volume: &Volume) -> Option<Duration> {
 /// Returns whether the diverged replicas of `volume` are merged automatically, file by file, after
 /// a split-brain. This requires that the whole volume has exactly two bricks, never had
 /// several replica sets, and that `cluster.split-unit` is `file`.
-pub fn merges_splits(volume: &Volume) -> bool {
+pub fn merges_split_brain(volume: &Volume) -> bool {
     volume.bricks.len() == 2
         && volume.retired_sets.is_empty()
-        && Options::of(volume).split_unit == SplitUnit::File
+        && Options::of(volume).split_unit == SplitBrainUnit::File
 }
 
 /// Returns the numeric value of option `spec` for `volume`: a number in the option's unit, 1 or 0

@@ -19,7 +19,7 @@ pub enum FavoriteChildPolicy {
 
 /// Value of `cluster.split-unit`: the granularity at which a split-brain is resolved.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum SplitUnit {
+pub enum SplitBrainUnit {
     /// Each file is resolved separately.
     #[default]
     File,

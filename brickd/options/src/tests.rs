@@ -14,7 +14,7 @@ fn every_default_is_in_its_range() {
     assert_eq!(options.reserve_percent, 1);
     assert_eq!(options.self_heal, SelfHeal::On);
     assert_eq!(options.favorite_child, FavoriteChildPolicy::None);
-    assert_eq!(options.split_unit, SplitUnit::File);
+    assert_eq!(options.split_unit, SplitBrainUnit::File);
     assert_eq!(options.io_timeout_ms, None);
     assert_eq!(options.inode_limit, 500_000);
     assert_eq!(options.readdir_memory_bytes, 64 << 20);
@@ -40,7 +40,7 @@ fn set_values_are_parsed() {
     assert_eq!(options.reserve_percent, 5);
     assert_eq!(options.self_heal, SelfHeal::Off);
     assert_eq!(options.favorite_child, FavoriteChildPolicy::Mtime);
-    assert_eq!(options.split_unit, SplitUnit::Volume);
+    assert_eq!(options.split_unit, SplitBrainUnit::Volume);
     assert_eq!(options.io_timeout_ms, Some(120_000));
     assert_eq!(options.readdir_memory_bytes, 128 << 20);
     assert_eq!(options.inode_limit, 500_000);

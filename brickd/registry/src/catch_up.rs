@@ -13,7 +13,7 @@ use mortar_proto::registry::{Peer, View};
 use mortar_sys::Mutex;
 
 use super::transport::MESSAGE_BYTES_MAX;
-use super::{Inner, Registry};
+use super::{LocalPeer, Registry};
 
 /// Minimum interval between fetches, and the timeout of each.
 const FETCH_INTERVAL: Duration = Duration::from_secs(2);
@@ -45,7 +45,7 @@ impl Registry {
     }
 }
 
-impl Inner {
+impl LocalPeer {
     async fn fetch_view(&self, peer: &Peer) -> Option<()> {
         let channel = self.connections.channel(peer).ok()?;
         let mut client = PoolClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);

@@ -8,7 +8,7 @@ use mortar_proto::control::pool_client::PoolClient;
 use mortar_proto::control::{Empty, Examined, WayToPeer};
 use mortar_proto::registry::Peer;
 
-use super::{Inner, Registry};
+use super::{LocalPeer, Registry};
 
 /// Problem reported when a peer's address reaches a different member of the pool.
 pub const ANOTHER_PEER: &str = "another peer answers there";
@@ -26,7 +26,7 @@ impl Registry {
     }
 }
 
-impl Inner {
+impl LocalPeer {
     pub(super) async fn examine(&self) -> Examined {
         let (view, me) = (self.instance().applied.view(), self.local());
         let others = view.peers.values().filter(|peer| peer.id != me.id);

@@ -16,7 +16,7 @@ use mortar_proto::control::pool_client::PoolClient;
 use mortar_sys::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::Inner;
+use super::LocalPeer;
 use super::disk::{Key, Put, to_json};
 use super::network::address;
 use super::node::Node;
@@ -122,7 +122,7 @@ fn next_status(
 
 /// Periodically polls other peers to detect that `registry recover` has restarted the pool without
 /// this peer. Runs until the registry stops.
-pub async fn run(inner: Weak<Inner>) {
+pub async fn run(inner: Weak<LocalPeer>) {
     let (mut queried, mut asked) = (0, BTreeSet::new());
     loop {
         let Some(inner) = inner.upgrade() else { return };
@@ -140,7 +140,7 @@ pub async fn run(inner: Weak<Inner>) {
     }
 }
 
-impl Inner {
+impl LocalPeer {
     /// Polls other peers to learn whether `registry recover` has re-created the pool without this
     /// peer, which would make its registry obsolete. Stores and returns the verdict. An up-to-date
     /// registry that still has quorum is never declared obsolete.

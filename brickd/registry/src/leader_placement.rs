@@ -11,7 +11,7 @@ use std::time::Duration;
 use mortar_proto::control::pool_client::PoolClient;
 use mortar_proto::control::{Empty, Examined};
 
-use super::Inner;
+use super::LocalPeer;
 use super::membership::peers_silent_for;
 use super::node::Node;
 
@@ -23,7 +23,7 @@ const PROBE_TICKS_MAX: usize = 32;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs until the registry stops.
-pub(super) async fn run(inner: Weak<Inner>) {
+pub(super) async fn run(inner: Weak<LocalPeer>) {
     let (mut last_silent, mut ticks, mut probes) = (BTreeSet::new(), 0_usize, 0);
     loop {
         tokio::time::sleep(TICK).await;
@@ -57,7 +57,7 @@ pub(super) async fn run(inner: Weak<Inner>) {
 
 /// Returns `None` unless `candidate` was asked to take over.
 async fn hand_over_if_better(
-    inner: &Inner,
+    inner: &LocalPeer,
     node: &Node,
     candidate: u64,
     silent: &BTreeSet<u64>,

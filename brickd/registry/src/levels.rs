@@ -31,7 +31,7 @@ use super::disk::{Completion, Disk, Key, Put, Stored, to_json};
 use super::error::RegistryError;
 use super::network::address;
 use super::node::Node;
-use super::{Inner, Registry};
+use super::{LocalPeer, Registry};
 
 /// Timeout of a level query, in milliseconds.
 const QUERY_TIMEOUT_MS: u64 = 500;
@@ -211,7 +211,7 @@ impl Registry {
     }
 }
 
-impl Inner {
+impl LocalPeer {
     pub(super) async fn require_level(&self, level: u32) -> Result<(), RegistryError> {
         let Some(node) = self.node() else {
             return Ok(());
@@ -293,7 +293,7 @@ impl Inner {
 
 /// Periodically queries the feature level (op-version) of members whose level is unknown or lower
 /// than this release's, to detect upgrades. Runs until the registry stops.
-pub async fn run(inner: Weak<Inner>) {
+pub async fn run(inner: Weak<LocalPeer>) {
     loop {
         let mut pause_ms = POLL_MS;
         {

@@ -15,7 +15,6 @@
 
 pub mod auth;
 mod catch_up;
-mod claims;
 mod connect;
 mod connectivity;
 mod disk;
@@ -39,6 +38,7 @@ mod rollback_detection;
 mod rollback_gate;
 pub mod samples;
 mod serve;
+mod service_locks;
 mod state;
 mod state_machine;
 mod status;
@@ -70,7 +70,6 @@ use state_machine::AppliedState;
 use transport::GrpcTransport;
 use types::PoolMeta;
 
-pub use claims::ClaimsService;
 pub use connect::{CONNECT_TIMEOUT_MS, Connections};
 pub use connectivity::{ANOTHER_PEER, NEW_PEER};
 pub use error::RegistryError;
@@ -81,10 +80,11 @@ pub use network::address;
 pub use node::Timing;
 pub use pool::ProbeOutcome;
 pub use serve::{RaftService, RegistryService, services};
+pub use service_locks::ServiceLockApi;
 pub use state::geo::check_primary;
 pub use state::quotas_disabled;
 pub use state::{
-    BRICKS_MAX, HISTORY_MAX, NOT_SECURED, PEERS_MAX, VOLUMES_MAX, apply, check_client_name,
+    ANCESTRY_MAX, BRICKS_MAX, NOT_SECURED, PEERS_MAX, VOLUMES_MAX, apply, check_client_name,
     definition, revisions,
 };
 
@@ -112,7 +112,7 @@ pub struct RegistryConfig {
 /// Handle to this peer's registry. Clones refer to the same registry.
 #[derive(Clone)]
 pub struct Registry {
-    inner: Arc<Inner>,
+    inner: Arc<LocalPeer>,
     threads: Arc<OwnedRuntime>,
 }
 
@@ -128,7 +128,7 @@ impl Drop for OwnedRuntime {
 }
 
 /// State shared by all parts of the registry.
-pub(crate) struct Inner {
+pub(crate) struct LocalPeer {
     config: RegistryConfig,
     identity: Mutex<Identity>,
     /// Random process id. Distinguishes hosts cloned from one image, which share the identity.
@@ -143,7 +143,7 @@ pub(crate) struct Inner {
     /// Serializes the leader's changes to the Raft membership.
     membership_lock: tokio::sync::Mutex<()>,
     catch_up: catch_up::CatchUp,
-    confirmations: Mutex<claims::Confirmations>,
+    confirmations: Mutex<service_locks::Confirmations>,
     stopping: watch::Sender<bool>,
     /// Signals the view streams, which subscribe to it, that this peer's view may be stale.
     isolated: watch::Sender<()>,
@@ -181,12 +181,12 @@ impl Registry {
         let runtime = mortar_sys::runtime("registry", THREADS).map_err(RegistryError::stopped)?;
         let handle = runtime.handle().clone();
         let threads = Arc::new(OwnedRuntime(Some(runtime)));
-        let inner = run_on(&handle, Inner::open(config, identity, handle.clone())).await??;
+        let inner = run_on(&handle, LocalPeer::open(config, identity, handle.clone())).await??;
         handle.spawn(membership::run(Arc::downgrade(&inner)));
         handle.spawn(leader_placement::run(Arc::downgrade(&inner)));
         handle.spawn(levels::run(Arc::downgrade(&inner)));
         handle.spawn(generations::run(Arc::downgrade(&inner)));
-        handle.spawn(claims::run(Arc::downgrade(&inner)));
+        handle.spawn(service_locks::run(Arc::downgrade(&inner)));
         handle.spawn(view_stream::detect_isolation(Arc::downgrade(&inner)));
         Ok(Registry { inner, threads })
     }
@@ -315,7 +315,7 @@ impl Registry {
     where
         T: Send + 'static,
         F: Future<Output = Result<T, RegistryError>> + Send + 'static,
-        W: FnOnce(Arc<Inner>) -> F,
+        W: FnOnce(Arc<LocalPeer>) -> F,
     {
         // Boxed, so that the callers' futures do not embed it.
         let work = Box::pin(work(Arc::clone(&self.inner)));
@@ -326,7 +326,7 @@ impl Registry {
     where
         T: Send + 'static,
         F: Future<Output = Result<T, RegistryError>> + Send + 'static,
-        W: FnOnce(Arc<Inner>) -> F,
+        W: FnOnce(Arc<LocalPeer>) -> F,
     {
         let (done, result) = std::sync::mpsc::sync_channel(1);
         let work = work(Arc::clone(&self.inner));
@@ -350,7 +350,7 @@ async fn run_on<T: Send + 'static>(
     handle.spawn(work).await.map_err(RegistryError::stopped)
 }
 
-impl Inner {
+impl LocalPeer {
     async fn open(
         config: RegistryConfig,
         identity: Identity,
@@ -366,7 +366,7 @@ impl Inner {
         let authenticator = Authenticator::open(&config.data_dir)?;
         let found = stored.pool.clone();
         let peer = identity.peer;
-        let inner = Arc::new(Inner {
+        let inner = Arc::new(LocalPeer {
             config,
             identity: Mutex::new(identity),
             process: mortar_common::ids::random_id(),

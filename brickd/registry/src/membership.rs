@@ -10,7 +10,7 @@ use mortar_proto::registry::Outcome;
 use openraft::errors::{ClientWriteError, Fatal, RaftError};
 use openraft::{BasicNode, ChangeMembers, Instant};
 
-use super::Inner;
+use super::LocalPeer;
 use super::error::RegistryError;
 use super::network::address;
 use super::node::Node;
@@ -135,7 +135,7 @@ fn replace_dead(
 
 /// Reconciles the Raft membership with the pool while this peer is the leader, and logs leader
 /// changes and fatal Raft errors. Runs until the registry stops.
-pub async fn run(inner: Weak<Inner>) {
+pub async fn run(inner: Weak<LocalPeer>) {
     let mut leader = None;
     let mut leads_since = tokio::time::Instant::now();
     let mut failed = false;
@@ -187,7 +187,7 @@ pub async fn run(inner: Weak<Inner>) {
 
 /// Logs the Raft leader and returns true if the current (term, leader) differs from `last`, which
 /// is updated. Returns false and leaves `last` unchanged while there is no leader.
-fn log_leader_change(inner: &Inner, metrics: &Metrics, last: &mut Option<(u64, u64)>) -> bool {
+fn log_leader_change(inner: &LocalPeer, metrics: &Metrics, last: &mut Option<(u64, u64)>) -> bool {
     let Some(leader) = metrics.current_leader else {
         return false;
     };
@@ -204,7 +204,7 @@ fn log_leader_change(inner: &Inner, metrics: &Metrics, last: &mut Option<(u64, u
 }
 
 /// Returns the host name of peer `id` for messages, or the id in hex if the peer is unknown.
-fn host_of(inner: &Inner, id: u64) -> String {
+fn host_of(inner: &LocalPeer, id: u64) -> String {
     inner
         .peer(id)
         .map_or_else(|| format!("{id:016x}"), |peer| peer.host)
@@ -288,7 +288,7 @@ pub(super) fn peers_silent_for(metrics: &Metrics, silence: Duration) -> BTreeSet
     peers.map(|it| *it.0).filter(is_silent).collect()
 }
 
-async fn apply_step(inner: &Arc<Inner>, node: &Node, step: MembershipStep) {
+async fn apply_step(inner: &Arc<LocalPeer>, node: &Node, step: MembershipStep) {
     let change = match &step {
         MembershipStep::FinishJoint => ChangeMembers::AddVoterIds(BTreeSet::new()),
         MembershipStep::AddLearners(ids) => {
@@ -332,7 +332,7 @@ async fn apply_step(inner: &Arc<Inner>, node: &Node, step: MembershipStep) {
     }
 }
 
-impl Inner {
+impl LocalPeer {
     /// Removes peer `id` from the Raft membership, as the first step of `peer detach`. Returns
     /// `None` on success; the caller then commits `change`, the registry command that detaches the
     /// peer.

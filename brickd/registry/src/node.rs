@@ -12,7 +12,6 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
 use openraft::{BasicNode, Config, EntryPayload, SnapshotPolicy};
 
-use super::claims::RenewalTracker;
 use super::disk::{Disk, Stored, from_json, to_json};
 use super::generations::{GenerationStatus, GenerationTracker};
 use super::levels::Levels;
@@ -20,6 +19,7 @@ use super::log::Log;
 use super::network::{PeerClientFactory, Rpc, SnapshotMessage, Target, Transport, address};
 use super::rollback_detection::PeerPositions;
 use super::rollback_gate::RollbackGate;
+use super::service_locks::RenewalTracker;
 use super::state::State;
 use super::state_machine::{AppliedState, StateMachine};
 use super::types::{Metrics, PoolMeta, Raft, Snapshot, Types};
@@ -81,7 +81,7 @@ pub struct Node {
     transport: Arc<dyn Transport>,
     /// Whether the generation's bootstrap commands are in the log.
     bootstrapped: AtomicBool,
-    /// Claim renewal times, tracked while this peer is the leader.
+    /// Service lock renewal times, tracked while this peer is the leader.
     renewals: Mutex<RenewalTracker>,
 }
 
@@ -239,7 +239,10 @@ impl Node {
         let last = self.metrics().last_applied.map_or(0, |log_id| log_id.index);
         for entry in self.log.entries_after(last) {
             if let EntryPayload::Normal(change) = &entry.payload
-                && !super::claims::is_stale_expiry(&change.command, entry.log_id.leader_id.term)
+                && !super::service_locks::is_stale_expiry(
+                    &change.command,
+                    entry.log_id.leader_id.term,
+                )
             {
                 state.apply(entry.log_id.index, change);
             }

@@ -7,7 +7,7 @@ use mortar_proto::control::Empty;
 use mortar_proto::control::pool_client::PoolClient;
 use mortar_proto::registry::Peer;
 
-use super::{Inner, Registry};
+use super::{LocalPeer, Registry};
 
 /// Number of peers that are asked at a time.
 const PEERS_ASKED_MAX: usize = 3;
@@ -33,7 +33,7 @@ impl Registry {
     }
 }
 
-impl Inner {
+impl LocalPeer {
     async fn wall_clock_of(&self, peer: &Peer) -> Option<SystemTime> {
         let mut client = PoolClient::new(self.connections.channel(peer).ok()?);
         let reply = tokio::time::timeout(REPLY_TIMEOUT, client.identify(Empty {})).await;

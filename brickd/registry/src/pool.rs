@@ -30,7 +30,7 @@ use super::network::address;
 use super::propose::Attempt;
 use super::state::{State, revisions};
 use super::types::{Change, PoolMeta};
-use super::{Inner, Registry};
+use super::{LocalPeer, Registry};
 use crate::auth::policy_of;
 
 /// Polling interval while waiting for a condition, in milliseconds.
@@ -98,7 +98,7 @@ fn put_peer_replacing(peer: Peer, replaces: u64, key: String) -> Command {
     }
 }
 
-impl Inner {
+impl LocalPeer {
     fn check_running(&self) -> Result<(), RegistryError> {
         match *self.stopping.borrow() {
             true => Err(RegistryError::stopped("it was shut down")),

@@ -15,7 +15,7 @@ use openraft::errors::{ClientWriteError, RaftError};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::{Request, Status};
 
-use super::Inner;
+use super::LocalPeer;
 use super::error::RegistryError;
 use super::levels::level_of;
 use super::node::Node;
@@ -57,7 +57,7 @@ pub enum Attempt {
     Unknown,
 }
 
-impl Inner {
+impl LocalPeer {
     pub(super) async fn propose(
         self: &Arc<Self>,
         command: Command,

@@ -17,7 +17,7 @@ use tonic::transport::Channel;
 
 use super::error::RegistryError;
 use super::state::revocations::merge;
-use super::{Inner, Registry};
+use super::{LocalPeer, Registry};
 
 /// Timeout for another peer's policy.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -42,7 +42,7 @@ impl Registry {
     }
 }
 
-impl Inner {
+impl LocalPeer {
     /// Returns the evidence to propose, and what it would revoke. A member keeps its key: the
     /// administrator has probed it since, and the quorum may need it.
     fn missed_revocations(&self, policy: &Policy) -> (Policy, Vec<String>) {

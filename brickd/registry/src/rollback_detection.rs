@@ -20,7 +20,7 @@ use mortar_sys::{Mutex, MutexGuard};
 use openraft::entry::RaftEntry;
 use serde::{Deserialize, Serialize};
 
-use super::Inner;
+use super::LocalPeer;
 use super::disk::{Completion, Disk, Key, Put, Stored, from_json, to_json};
 use super::error::RegistryError;
 use super::network::address;
@@ -139,7 +139,7 @@ impl PeerPositions {
     }
 }
 
-impl Inner {
+impl LocalPeer {
     /// Spawns a task that checks with other peers whether this peer's data directory was rolled
     /// back to an older state. If it was, the task resets this peer to a new identity. Does nothing
     /// if the check has passed or is already running.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mortar_common::events;
-use mortar_proto::control::{BrickState, Event, History, Sample};
+use mortar_proto::control::{Activity, BrickState, Event, Sample};
 use mortar_sys::{Mutex, ProcessLocal};
 
 use crate::LocalBricks;
@@ -72,13 +72,13 @@ fn sample_of(bricks: &[BrickState], last: &mut Counters) -> Sample {
 }
 
 /// Returns the samples and the recent events of this host, the latest first.
-pub fn of_this_host() -> History {
+pub fn of_this_host() -> Activity {
     let events = events::recent().into_iter().map(|it| Event {
         age_ms: it.at.elapsed().as_millis() as u64,
         kind: it.kind.name().to_owned(),
         text: it.text,
     });
-    History {
+    Activity {
         samples: SAMPLES.lock().iter().copied().collect(),
         events: events.collect(),
     }

@@ -9,7 +9,7 @@ use mortar_common::ProjectId;
 use mortar_proto::control::pool_server::{Pool, PoolServer};
 use mortar_proto::control::raft_server::{Raft, RaftServer};
 use mortar_proto::control::{
-    BarrierReply, CheckPage, CheckRequest, Done, Empty, Examined, HealAction, History, Identity,
+    Activity, BarrierReply, CheckPage, CheckRequest, Done, Empty, Examined, HealAction, Identity,
     JoinReply, JoinRequest, LeaveRequest, LocalBricksReply, PrepareBrickReply, PrepareBrickRequest,
     RaftMessage, RecallReply, RecallRequest, RegistryStatusReply, RootNames, RootNamesRequest,
     SessionsReply, SessionsRequest, VolumeHealReply, VolumeHealRequest, VolumeName,
@@ -309,7 +309,7 @@ impl Pool for RegistryService {
             .await
     }
 
-    async fn local_history(&self, _: Request<Empty>) -> Result<Response<History>, Status> {
+    async fn local_history(&self, _: Request<Empty>) -> Result<Response<Activity>, Status> {
         Ok(Response::new(crate::samples::of_this_host()))
     }
 

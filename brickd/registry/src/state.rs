@@ -2,17 +2,17 @@
 //! the same state: no clock, randomness or I/O. A rejected command returns a message and changes
 //! nothing.
 
-mod claims;
 pub mod definition;
 mod drain;
 pub mod geo;
-mod mirrors;
 mod quotas;
 mod replace;
 mod replicas;
+mod restore_jobs;
 pub mod revisions;
 pub(crate) mod revocations;
 mod security;
+mod service_locks;
 mod sets;
 mod snapshots;
 
@@ -33,15 +33,15 @@ use replace::SetData;
 pub use security::{NOT_SECURED, check_client_name};
 
 /// Maximum number of past epochs kept per replica set; the oldest is dropped first.
-pub const HISTORY_MAX: usize = 64;
+pub const ANCESTRY_MAX: usize = 64;
 /// Maximum number of peers in a pool.
 pub const PEERS_MAX: usize = 256;
 /// Maximum number of volumes in a pool.
 pub const VOLUMES_MAX: usize = 1024;
 /// Maximum number of bricks in a volume.
 pub const BRICKS_MAX: usize = 1024;
-/// Maximum number of claims (locks and group memberships) in a pool.
-pub const CLAIMS_MAX: usize = 1024;
+/// Maximum number of claims in a pool.
+pub const SERVICE_LOCKS_MAX: usize = 1024;
 /// Size of the reply cache that deduplicates retried proposals.
 const REPLY_CACHE_MAX: usize = 1024;
 /// Number of detached peers remembered in order to reject their delayed messages.
@@ -238,7 +238,7 @@ fn apply_command(view: &mut View, command: &Command) -> Result<(), String> {
             view.admin_allow.clone_from(&command.hosts);
             Ok(())
         }
-        What::TakeClaim(command) => claims::take(view, command),
+        What::TakeClaim(command) => service_locks::take(view, command),
         What::EndClaim(command) => {
             view.claims.retain(|claim| claim.id != command.id);
             Ok(())
@@ -518,7 +518,7 @@ fn set_brick_status(view: &mut View, command: &SetBrickStatus) -> Result<(), Str
 
 /// Changes a replica set's epoch (its primary and in-sync replicas) by compare-and-swap. Fails if
 /// the current epoch is not the expected one or the new epoch is invalid; repeating an applied
-/// change succeeds. The old epoch moves to the set's bounded history, followed by any epochs that
+/// change succeeds. The old epoch moves to the set's bounded ancestry, followed by any epochs that
 /// the proposer created without quorum.
 fn change_epoch(view: &mut View, command: &ChangeEpoch) -> Result<(), String> {
     let volume = volume_mut(view, &command.volume)?;
@@ -553,7 +553,7 @@ fn change_epoch(view: &mut View, command: &ChangeEpoch) -> Result<(), String> {
         set.history.push(now);
     }
     set.history.extend(command.lone.iter().cloned());
-    let surplus = set.history.len().saturating_sub(HISTORY_MAX);
+    let surplus = set.history.len().saturating_sub(ANCESTRY_MAX);
     set.history.drain(..surplus);
     set.epoch = Some(next.clone());
     Ok(())

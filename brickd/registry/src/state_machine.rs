@@ -11,8 +11,8 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use tokio::sync::{oneshot, watch};
 
-use super::claims::is_stale_expiry;
 use super::disk::{Completion, Disk, Key, Put, Stored, from_json, to_json};
+use super::service_locks::is_stale_expiry;
 use super::state::State;
 use super::types::{LogId, Snapshot, SnapshotMeta, StoredMembership, Types};
 

@@ -4,7 +4,7 @@ use mortar_proto::control::{RegistryMember, RegistryStatusReply};
 use openraft::ServerState;
 
 use super::error::RegistryError;
-use super::{Inner, Registry};
+use super::{LocalPeer, Registry};
 
 /// Status text of a peer whose startup rollback check has not passed yet.
 const AWAITING_ROLLBACK_CHECK: &str =
@@ -43,7 +43,7 @@ impl Registry {
     }
 }
 
-impl Inner {
+impl LocalPeer {
     async fn failed_peers(&self) -> Vec<(String, String)> {
         let local = &self.local_status();
         let failures = local.members.iter().map(|member| async move {

@@ -10,7 +10,7 @@ use mortar_proto::control::raft_client::RaftClient;
 use tonic::Code;
 use tonic::metadata::MetadataMap;
 
-use super::Inner;
+use super::LocalPeer;
 use super::connect::Connections;
 use super::network::{Rpc, Target, Transport, TransportError, address};
 use super::rollback_gate::RollbackGate;
@@ -26,7 +26,7 @@ pub const DETACHED: &str = "mortar-detached";
 
 /// Sends the Raft RPCs of this peer for one pool generation.
 pub struct GrpcTransport {
-    registry: Weak<Inner>,
+    registry: Weak<LocalPeer>,
     connections: Connections,
     pool: PoolMeta,
     rollback_gate: RollbackGate,
@@ -34,7 +34,7 @@ pub struct GrpcTransport {
 
 impl GrpcTransport {
     pub(super) fn new(
-        registry: &Arc<Inner>,
+        registry: &Arc<LocalPeer>,
         pool: &PoolMeta,
         rollback_gate: &RollbackGate,
     ) -> Self {

@@ -17,7 +17,7 @@ use mortar_proto::registry::{ReplicaSet, Snapshot, Snapshots, View, Volume};
 use mortar_sys::ProcessLocal;
 use tokio::sync::watch::Receiver;
 
-use super::Inner;
+use super::LocalPeer;
 
 /// This many streams get every view at once.
 const PROMPT_STREAMS_MAX: u64 = 32;
@@ -52,9 +52,9 @@ pub(super) fn stream(
     stream::unfold(state, |mut it| async move { Some((it.next().await?, it)) })
 }
 
-/// Signals `Inner::isolated` whenever a quorum fails to confirm this peer's view. Runs until the
+/// Signals `LocalPeer::isolated` whenever a quorum fails to confirm this peer's view. Runs until the
 /// registry stops.
-pub(super) async fn detect_isolation(inner: Weak<Inner>) {
+pub(super) async fn detect_isolation(inner: Weak<LocalPeer>) {
     loop {
         tokio::time::sleep(CONFIRM_INTERVAL).await;
         let Some(inner) = inner.upgrade().filter(|it| !*it.stopping.borrow()) else {
@@ -106,7 +106,7 @@ impl Drop for ViewStream {
 
 /// Returns the part of `view` that a mount of the volume `name` needs.
 fn for_mount(view: &View, name: &str) -> View {
-    let without_history = |volume: &Volume| {
+    let without_ancestry = |volume: &Volume| {
         let mut volume = volume.clone();
         volume
             .sets
@@ -144,7 +144,7 @@ fn for_mount(view: &View, name: &str) -> View {
         volumes: view
             .volumes
             .get(name)
-            .map(without_history)
+            .map(without_ancestry)
             .into_iter()
             .collect(),
         ..View::default()

@@ -9,4 +9,4 @@ extern crate self as brickd_repair;
 
 pub mod check;
 pub mod heal;
-pub mod split;
+pub mod split_brain;

@@ -38,7 +38,7 @@ impl Replica {
             | Role::Out
             | Role::Syncing
             | Role::Recovering
-            | Role::Split
+            | Role::SplitBrain
             | Role::Stopped(_) => false,
         };
         match can_be_healed {

@@ -72,9 +72,9 @@ impl Replica {
             }
             Command::Store {
                 epoch,
-                history,
+                ancestry,
                 standalone,
-            } => self.store_epoch(epoch, history, standalone),
+            } => self.store_epoch(epoch, ancestry, standalone),
             Command::MarkDirty {
                 brick,
                 incarnation,
@@ -122,7 +122,7 @@ impl Replica {
         let in_sync = in_sync.join(", ");
         match role {
             Role::Stopped(_) if self.stop.is_stopped() => info!(volume, brick, "halted"),
-            Role::Split | Role::Stopped(_) => {
+            Role::SplitBrain | Role::Stopped(_) => {
                 warn!(
                     volume,
                     brick,
@@ -134,7 +134,7 @@ impl Replica {
             }
             _ => info!(volume, brick, epoch = number, in_sync, ?role, "role"),
         }
-        if matches!(role, Role::Out | Role::Syncing | Role::Split)
+        if matches!(role, Role::Out | Role::Syncing | Role::SplitBrain)
             && !epoch.lists(self.setting.me.0)
         {
             self.lock_grace.on_eviction();

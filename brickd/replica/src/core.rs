@@ -16,13 +16,13 @@
 //! - A replica that has proposed itself as primary no longer replies to heartbeats of the old
 //!   epoch.
 
+mod ancestry;
 mod awaited;
 #[cfg(test)]
 mod divergence_tests;
 mod epoch;
 mod failures;
 mod handover;
-mod history;
 mod join;
 mod lease;
 mod lost_epochs;
@@ -68,7 +68,7 @@ pub struct Core {
     /// See `StoredState::entered`.
     entered: EpochRef,
     /// Ancestors of the current epoch, newest last.
-    history: Vec<EpochRef>,
+    ancestry: Vec<EpochRef>,
     /// The ancestors whose changes this replica has taken over without having them.
     lost_epochs: Vec<EpochRef>,
     /// The ancestors whose changes a merge has taken over without their locks.
@@ -166,7 +166,7 @@ pub struct Core {
 #[derive(Clone, Debug)]
 struct StoringEpoch {
     epoch: Epoch,
-    history: Vec<EpochRef>,
+    ancestry: Vec<EpochRef>,
     standalone: bool,
     unregistered: bool,
     unregistered_ancestors: Vec<Epoch>,
@@ -299,13 +299,13 @@ struct PendingChange {
     applied_here: bool,
     /// The in-sync replicas that have declined the change.
     declined_by: Backups,
-    split: SplitOutcome,
+    split: PartialRefusal,
 }
 
 /// What becomes of a change that some in-sync replicas decline, and others apply. The later variant
 /// prevails if their reasons differ.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum SplitOutcome {
+pub enum PartialRefusal {
     /// The primary undoes it, and all replicas stay in sync.
     Undo,
     /// It stands, and the replicas that lack it leave the epoch.
@@ -326,18 +326,18 @@ impl Core {
 
     /// Returns the number and id of the current epoch.
     pub fn epoch_ref(&self) -> EpochRef {
-        history::epoch_ref(&self.epoch)
+        ancestry::epoch_ref(&self.epoch)
     }
 
     /// Returns the ancestors of the current epoch, newest last.
-    pub fn history(&self) -> &[EpochRef] {
-        &self.history
+    pub fn ancestry(&self) -> &[EpochRef] {
+        &self.ancestry
     }
 
     /// Returns whether this replica was serving alone when it was fenced by a split-brain: it is
     /// fenced, and its epoch lists only one in-sync replica.
     pub fn is_fenced_sole_member(&self) -> bool {
-        self.role == Role::Split && self.epoch.in_sync.len() == 1
+        self.role == Role::SplitBrain && self.epoch.in_sync.len() == 1
     }
 
     /// Returns whether this replica is the primary and `epoch` is neither its current epoch nor an
@@ -345,7 +345,7 @@ impl Core {
     /// side of a split-brain that has not been merged yet.
     pub fn is_primary_without_epoch(&self, epoch: EpochRef) -> bool {
         let here = self.epoch_ref();
-        epoch != here && self.is_primary() && !history::descends_from(here, &self.history, epoch)
+        epoch != here && self.is_primary() && !ancestry::descends_from(here, &self.ancestry, epoch)
     }
 
     /// Returns whether the current epoch was created standalone (without quorum) and the registry
@@ -367,7 +367,11 @@ impl Core {
 
     /// Returns the in-sync replicas of the current epoch, including this replica if it is in sync.
     pub fn in_sync(&self) -> Vec<(BrickId, Incarnation)> {
-        self.epoch.in_sync.iter().map(history::member_ids).collect()
+        self.epoch
+            .in_sync
+            .iter()
+            .map(ancestry::member_ids)
+            .collect()
     }
 
     /// Returns the change number up to which all changes are applied on every in-sync replica.
@@ -442,7 +446,7 @@ impl Core {
                 Role::Primary | Role::Recovering | Role::Syncing => self.synced_at_start = None,
                 Role::Backup => (self.synced_at_start, self.rolled_back) = (None, false),
                 Role::Starting | Role::Waiting(_) | Role::Out => {}
-                Role::Split | Role::Stopped(_) => {}
+                Role::SplitBrain | Role::Stopped(_) => {}
             }
             if role == Role::Syncing {
                 self.healed_in = self.epoch.number;

@@ -13,13 +13,13 @@ use super::Replica;
 use super::core::{ProposalOutcome, Role};
 
 impl Replica {
-    /// Durably stores `epoch`, its ancestors (`history`) and whether it was created without quorum
+    /// Durably stores `epoch`, its ancestors (`ancestry`) and whether it was created without quorum
     /// (`standalone`), then notifies the state machine. Does nothing if a newer epoch is already
     /// stored. Blocks while the disk is full; any other disk error stops the replica.
     pub(super) fn store_epoch(
         self: &Arc<Self>,
         epoch: Epoch,
-        history: Vec<EpochRef>,
+        ancestry: Vec<EpochRef>,
         standalone: bool,
     ) {
         let reference = EpochRef {
@@ -52,7 +52,7 @@ impl Replica {
                 self.distrust_history()?;
             }
             self.lock_grace.on_epoch(&previous, &epoch, me);
-            state.history = history.clone();
+            state.ancestry = ancestry.clone();
             // An epoch may still be stored during a stop.
             state.stopped_without_locks = self.is_stopped_without_locks();
             state.clean_stop = None;

@@ -57,13 +57,13 @@ pub struct HealTracker {
     dirty_spans: DirtySpans,
     /// Returns a brick's display name for log messages.
     name_of: NameOf,
-    inner: Mutex<Inner>,
+    inner: Mutex<TrackerState>,
 }
 
 type NameOf = Box<dyn Fn(BrickId) -> String + Send + Sync>;
 
 #[derive(Default)]
-struct Inner {
+struct TrackerState {
     unsynced: UnsyncedChanges,
     partners: HashMap<BrickId, Partner>,
     synced_here: u64,
@@ -155,10 +155,10 @@ impl HealTracker {
             clean_stop,
             stopped_in: was_in_sync.then(|| stored.last_entered()),
             dirty_spans: DirtySpans::new(Arc::clone(&store) as Arc<dyn Store>),
-            inner: Mutex::new(Inner {
+            inner: Mutex::new(TrackerState {
                 partners: partners_from_stored_state(&stored),
                 untouched_since: clean_stop,
-                ..Inner::default()
+                ..TrackerState::default()
             }),
             store,
             page_cache_id: writer,
@@ -564,7 +564,7 @@ impl HealTracker {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner> {
+    fn lock(&self) -> MutexGuard<'_, TrackerState> {
         self.inner.lock()
     }
 }

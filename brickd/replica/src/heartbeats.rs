@@ -153,7 +153,7 @@ impl Replica {
         };
         let core = self.lock_core();
         state.epoch = Some(core.epoch_ref());
-        state.history = core.history().to_vec();
+        state.ancestry = core.ancestry().to_vec();
         state.lost_epochs = core.lost_epochs().to_vec();
         state.merged_epochs = core.merged_epochs().to_vec();
         state.alone = core.standalone();
@@ -164,7 +164,7 @@ impl Replica {
         state.healed_in = core.healed_in();
         state.copied = core.was_copied();
         state.page_cache = self.heal_tracker.page_cache_id().id();
-        state.applying = !matches!(core.role(), Role::Primary | Role::Split);
+        state.applying = !matches!(core.role(), Role::Primary | Role::SplitBrain);
         state.changed_nothing = core.standalone_changes() == StandaloneChanges::None;
         state
     }

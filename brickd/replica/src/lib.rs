@@ -24,7 +24,7 @@ mod integrity;
 pub mod link;
 mod ports;
 pub mod primary;
-pub mod split;
+pub mod split_brain;
 mod timers;
 
 use std::collections::HashMap;
@@ -61,7 +61,7 @@ use self::primary::space::SpaceTracker;
 use self::primary::streams::Streams;
 use self::primary::tenure::RoleState;
 use self::primary::times::ChangeClock;
-use self::split::{Conflicts, MergeWait};
+use self::split_brain::{Conflicts, MergeWait};
 use crate::link::StopFlag;
 
 pub use self::ports::Ports;
@@ -70,9 +70,10 @@ pub use self::primary::history::HistoryFailure;
 pub use self::primary::leases::SilentHolder;
 pub use self::primary::quota::{Freshness, OtherUsage};
 pub use self::primary::serve::{
-    Attempt, Executed, Lease, NotServed, Operation, Pipeline, RequestHandler, Summons, error_result,
+    Attempt, Executed, NotServed, Operation, Pipeline, PrimaryProof, RequestHandler, Summons,
+    error_result,
 };
-pub use self::primary::space::SelfFenceReason;
+pub use self::primary::space::SelfStopReason;
 pub use self::primary::tenure::Tenure;
 
 /// How long a halting replica waits for in-flight client requests to get their replies.
@@ -454,10 +455,10 @@ impl Replica {
     }
 
     fn disk_failed(self: &Arc<Self>, failure: &BrickError) {
-        self.take_offline(failure.to_string(), SelfFenceReason::of(failure));
+        self.take_offline(failure.to_string(), SelfStopReason::of(failure));
     }
 
-    fn take_offline(self: &Arc<Self>, reason: String, restart: Option<SelfFenceReason>) {
+    fn take_offline(self: &Arc<Self>, reason: String, restart: Option<SelfStopReason>) {
         tracing::error!(
             brick = self.ports.name_of(self.setting.me),
             reason,
@@ -465,7 +466,7 @@ impl Replica {
         );
         // The first failure determines whether the brick restarts automatically.
         if !matches!(self.role().0, Role::Stopped(_)) {
-            self.space.record_fence_reason(restart);
+            self.space.record_self_stop_reason(restart);
         }
         self.event(|core, now| core.disk_failed(reason, now));
         // Send a goodbye so that the partners need not wait for the heartbeat timeout.

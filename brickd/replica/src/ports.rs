@@ -4,10 +4,10 @@ use std::time::SystemTime;
 
 use mortar_common::{BrickId, StillWanted};
 use mortar_net::Socket;
-use mortar_proto::claims::ClaimStanding;
-use mortar_proto::data::{ClaimRef, EpochRef, Hello, link_message};
+use mortar_proto::data::{EpochRef, Hello, ServiceLockRef, link_message};
 use mortar_proto::frame::FrameError;
 use mortar_proto::registry::Epoch;
+use mortar_proto::service_locks::ServiceLockStanding;
 
 use super::core::{ProposalOutcome, RegistryView, Siblings};
 
@@ -46,8 +46,8 @@ pub trait Ports: Send + Sync {
     /// Returns the lowest pool level (like GlusterFS's op-version) among the other peers, counting
     /// an unknown level as 0. See `LEVEL` in `proto/src/wire.rs`.
     fn min_peer_level(&self) -> u32;
-    /// Returns whether the service lock `claim` is still held.
-    fn standing_of(&self, claim: ClaimRef) -> ClaimStanding;
+    /// Returns whether `service_lock` is still held.
+    fn standing_of(&self, service_lock: ServiceLockRef) -> ServiceLockStanding;
     /// Returns what the wall clocks of some other peers show as this call returns, or `None` if the
     /// pool has no other peer. Peers that do not reply are left out.
     fn wall_clocks_of_peers(&self) -> Option<Vec<SystemTime>>;

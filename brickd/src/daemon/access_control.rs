@@ -38,7 +38,7 @@ fn required_access(path: &str) -> Option<Access<'static>> {
             security_server::SERVICE_NAME,
             "Enroll" | "Introduce" | "GetAuthority" | "RedeemToken",
         )) => None,
-        Some((claims_server::SERVICE_NAME, _)) => Some(Access::Claims),
+        Some((claims_server::SERVICE_NAME, _)) => Some(Access::ServiceLocks),
         Some(_) | None => Some(Access::Administration),
     }
 }
@@ -84,7 +84,7 @@ async fn authorize(
         required_access(head.uri.path()).filter(|_| principal != Principal::Peer && !is_other_site)
     {
         admit(host, access, endpoints).await?;
-        if let (Access::Claims, Some((address, _))) = (access, endpoints) {
+        if let (Access::ServiceLocks, Some((address, _))) = (access, endpoints) {
             caller.registration.set_client(address, &Hello::default());
         }
     }

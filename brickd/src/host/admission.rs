@@ -57,8 +57,8 @@ pub enum Access<'a> {
     Data(Role, &'a [u8]),
     /// Remote administration of the pool.
     Administration,
-    /// Claims in the registry: named locks and group membership.
-    Claims,
+    /// Service locks and group memberships.
+    ServiceLocks,
 }
 
 /// Network origin of a request.
@@ -98,7 +98,7 @@ pub fn may(
     let (role, volume) = match access {
         Access::Data(role, volume) => (role, volume),
         Access::Administration => return check_admin_access(from, view),
-        Access::Claims => return check_claim_access(from, view),
+        Access::ServiceLocks => return check_service_lock_access(from, view),
     };
     let is_member = view.peers.contains_key(&who.peer.0);
     match role {
@@ -176,7 +176,7 @@ fn check_admin_access(from: &Origin<'_>, view: &View) -> Result<(), AccessDenied
 /// Checks whether the host `from` may use the registry's lock and group membership service. Any
 /// host that may administer the pool or mount a volume is allowed, because the services that use
 /// these locks run where volumes are mounted.
-fn check_claim_access(from: &Origin<'_>, view: &View) -> Result<(), AccessDenied> {
+fn check_service_lock_access(from: &Origin<'_>, view: &View) -> Result<(), AccessDenied> {
     let mut volumes = view.volumes.values();
     if volumes.any(|it| check_mount_access(&it.id, from, view).is_ok()) {
         return Ok(());
@@ -447,7 +447,11 @@ mod tests {
                 "{address}: another volume"
             );
             assert_eq!(may(Access::Administration), administers, "{address}");
-            assert_eq!(may(Access::Claims), mounts || administers, "{address}");
+            assert_eq!(
+                may(Access::ServiceLocks),
+                mounts || administers,
+                "{address}"
+            );
         }
     }
 

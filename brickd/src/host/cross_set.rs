@@ -13,7 +13,7 @@ use mortar_common::VolumeId;
 use mortar_common::placement::SetIndex;
 use mortar_proto::Client;
 use mortar_proto::Requester;
-use mortar_proto::data::{self, Caller, Op, SplitWork};
+use mortar_proto::data::{self, Caller, Op, SplitBrainWork};
 use mortar_proto::registry::{View, Volume};
 use mortar_sys::Mutex;
 use tracing::warn;
@@ -101,7 +101,7 @@ impl BrickHost {
             // Each operation is idempotent.
             idempotency: Idempotency::Repeatable,
             logged: Vec::new(),
-            split_work: SplitWork::SplitNone,
+            split_brain_work: SplitBrainWork::None,
             requester,
             precondition: None,
             journal: None,

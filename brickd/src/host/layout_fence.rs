@@ -25,7 +25,7 @@ const VIEW_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time at which each fence was first seen, by volume name and layout version.
 #[derive(Default)]
-pub(super) struct Fences(Mutex<HashMap<(String, u64), Instant>>);
+pub(super) struct LayoutFences(Mutex<HashMap<(String, u64), Instant>>);
 
 impl BrickHost {
     /// Returns the newest object on a brick, including objects still

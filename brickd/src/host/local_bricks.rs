@@ -81,9 +81,7 @@ impl LocalBricks for BrickHost {
 
     fn call_set(&self, call: SetCall<'_>) -> Option<(data::Result, bytes::Bytes)> {
         let volume = (call.volume, call.volume_name);
-        let requester = call
-            .job_token
-            .map_or(Requester::ReplicaSet, Requester::Mirror);
+        let requester = call.job_token.map_or(Requester::ReplicaSet, Requester::Job);
         let request = (vec![call.op], call.payload, requester);
         let mut reply = self.call_replica_set(volume, call.set, request, call.timeout)?;
         Some((reply.results.pop()?, reply.payload))

@@ -6,14 +6,13 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
 use brickd_distribute::VolumePorts;
-use brickd_options::merges_splits;
+use brickd_options::merges_split_brain;
 use brickd_replica::core::{ProposalOutcome, RegistryView, Siblings};
 use brickd_replica::link::{self, ConnectTarget};
 use brickd_replica::{Ports, ReplicaSettings};
 use mortar_common::placement::SetIndex;
 use mortar_common::{BrickId, Gfid, PeerId, StillWanted, VolumeId};
 use mortar_net::Socket;
-use mortar_proto::claims::ClaimStanding;
 use mortar_proto::data::{self, EpochRef, Hello, Op, link_message};
 use mortar_proto::frame::FrameError;
 use mortar_proto::registry::command::What;
@@ -21,6 +20,7 @@ use mortar_proto::registry::{
     AddMisplaced, AllowFileMoves, ChangeEpoch, Command, Epoch, Misplaced, MoveRoot, Peer,
     RaiseGeneration, ReplicaSet, SetOldClients, View, Volume,
 };
+use mortar_proto::service_locks::ServiceLockStanding;
 use tracing::{debug, info};
 
 use super::BrickHost;
@@ -166,10 +166,10 @@ impl Ports for SetPorts {
         host.map_or(0, |host| host.registry.min_peer_level())
     }
 
-    fn standing_of(&self, claim: data::ClaimRef) -> ClaimStanding {
+    fn standing_of(&self, service_lock: data::ServiceLockRef) -> ServiceLockStanding {
         match self.host.upgrade() {
-            Some(host) => host.registry.standing_of(claim),
-            None => ClaimStanding::Unknown("brickd is shutting down".to_owned()),
+            Some(host) => host.registry.standing_of(service_lock),
+            None => ServiceLockStanding::Unknown("brickd is shutting down".to_owned()),
         }
     }
 
@@ -186,7 +186,7 @@ impl Ports for SetPorts {
         };
         let view = host.registry.view();
         let volume = self.set.volume(&view, &self.volume);
-        volume.is_some_and(merges_splits)
+        volume.is_some_and(merges_split_brain)
     }
 
     fn siblings(&self) -> Siblings {

@@ -8,7 +8,7 @@ use brickd_distribute::Distributor;
 use brickd_options::Options;
 use brickd_registry::GenerationStatus;
 use brickd_replica::core::Role;
-use brickd_replica::{Replica, SelfFenceReason};
+use brickd_replica::{Replica, SelfStopReason};
 use brickd_store::brick::SpaceClass;
 use mortar_common::BrickId;
 use mortar_common::destruction::Site;
@@ -139,8 +139,8 @@ fn describe_replica(state: &mut BrickState, distributor: &Distributor) {
         Role::Backup => (CopyRole::CopyBackup, String::new()),
         Role::Recovering => (CopyRole::CopyPrimary, "taking over as primary".to_owned()),
         Role::Primary => (CopyRole::CopyPrimary, primary_status_note(replica)),
-        Role::Split => {
-            state.set_reason(CopyReason::ReasonSplit);
+        Role::SplitBrain => {
+            state.set_reason(CopyReason::ReasonSplitBrain);
             let words = "split-brain: both replicas kept serving while partitioned; this replica is \
                  fenced and its data is preserved";
             (CopyRole::CopyOut, words.to_owned())
@@ -152,14 +152,14 @@ fn describe_replica(state: &mut BrickState, distributor: &Distributor) {
                 true => " (the disk is mounted read-only)",
                 false => "",
             };
-            let again = match replica.self_fence_reason() {
-                Some(SelfFenceReason::DiskFull) => {
+            let again = match replica.self_stop_reason() {
+                Some(SelfStopReason::DiskFull) => {
                     format!(
                         "{words}; the brick will restart and be healed automatically once its \
                          disk has free space"
                     )
                 }
-                Some(SelfFenceReason::MissingFiles | SelfFenceReason::Refusal) => {
+                Some(SelfStopReason::MissingFiles | SelfStopReason::Refusal) => {
                     format!("{words}; the brick will restart and be healed automatically")
                 }
                 None => format!(
@@ -440,7 +440,7 @@ fn report(host: &BrickHost, volume: &Volume, replica: &Arc<Replica>) -> BrickHea
         .find(|brick| brick.id == replica.setting().me.0)
         .map(|brick| brick.path.clone())
         .unwrap_or_default();
-    let split = replica.split_entries();
+    let split = replica.split_brain_entries();
     report.total += split.len() as u64;
     report.split_brain = split.len() as u64;
     report.entries.splice(0..0, split);
@@ -452,7 +452,7 @@ fn report(host: &BrickHost, volume: &Volume, replica: &Arc<Replica>) -> BrickHea
         | Role::Waiting(_)
         | Role::Out
         | Role::Syncing
-        | Role::Split
+        | Role::SplitBrain
         | Role::Stopped(_) => true,
     };
     report

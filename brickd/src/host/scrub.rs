@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use brickd_repair::heal::scrub::ScrubScope;
-use brickd_repair::split::survivor::{RemoteSurvivor, SurvivorOps};
+use brickd_repair::split_brain::survivor::{RemoteSurvivor, SurvivorOps};
 use brickd_replica::Replica;
 use brickd_replica::core::Role;
 use brickd_replica::primary::scrub::{
@@ -15,7 +15,7 @@ use brickd_replica::primary::scrub::{
 use mortar_common::placement::SetIndex;
 use mortar_common::{BrickId, Gfid};
 use mortar_proto::control::Coverage;
-use mortar_proto::data::SplitWork;
+use mortar_proto::data::SplitBrainWork;
 use mortar_proto::registry::Volume;
 use tracing::warn;
 
@@ -117,7 +117,7 @@ impl KeepVersions for BrickHost {
         let ops = RemoteSurvivor(Arc::clone(&session));
         let kept = save_backup_version(
             scrubber,
-            SurvivorOps::new(&ops, SplitWork::SplitResolve),
+            SurvivorOps::new(&ops, SplitBrainWork::Resolve),
             differing,
             &layout,
         );

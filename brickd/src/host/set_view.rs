@@ -16,7 +16,7 @@ use mortar_proto::registry::{Command, Epoch, ReplicaSet, SetSoleSync, SoleSync, 
 use super::BrickHost;
 
 impl BrickHost {
-    /// Returns the epoch, epoch history and members of replica set `set`, for use by the replica on
+    /// Returns the epoch, epoch ancestry and members of replica set `set`, for use by the replica on
     /// `brick`, or `None` if the set does not exist. The result comes from the local copy of the
     /// registry and may be stale.
     pub(super) fn view_of_set(
@@ -36,7 +36,7 @@ impl BrickHost {
         Some(RegistryView {
             last_in_sync: bricks.iter().filter_map(last_in_sync).collect(),
             epoch: set.epoch.clone().unwrap_or_default(),
-            history: history_for(set, brick.0),
+            ancestry: ancestry_for(set, brick.0),
             restores: set.restore_marks(),
             bricks,
             votes: self.votes(view),
@@ -101,7 +101,7 @@ impl BrickHost {
 /// Omits the epochs of `brick` that were abandoned when `volume start force` promoted a stale
 /// replica. `brick` then detects a split-brain, and no heal overwrites its changes from those
 /// epochs. The epochs are included again once the changes are merged or discarded.
-fn history_for(set: &ReplicaSet, brick: u64) -> Vec<EpochRef> {
+fn ancestry_for(set: &ReplicaSet, brick: u64) -> Vec<EpochRef> {
     let mut abandoned: Vec<&Epoch> = Vec::new();
     let mut lineage: Vec<&Epoch> = Vec::new();
     let epochs = set.history.iter().chain(&set.epoch);
@@ -117,8 +117,8 @@ fn history_for(set: &ReplicaSet, brick: u64) -> Vec<EpochRef> {
         named.any(|epoch| epoch_ref(epoch) == epoch_ref(branch))
     };
     abandoned.retain(|branch| branch.lists(brick) && !is_settled(branch));
-    let history = set.history.iter().map(epoch_ref);
-    history
+    let ancestry = set.history.iter().map(epoch_ref);
+    ancestry
         .filter(|epoch| !abandoned.iter().any(|branch| epoch_ref(branch) == *epoch))
         .collect()
 }
@@ -158,46 +158,46 @@ mod tests {
         }
     }
 
-    fn history_numbers(brick: u64, epochs: &[Epoch]) -> Vec<u64> {
-        let (epoch, history) = epochs.split_last().unwrap();
+    fn ancestry_numbers(brick: u64, epochs: &[Epoch]) -> Vec<u64> {
+        let (epoch, ancestry) = epochs.split_last().unwrap();
         let set = ReplicaSet {
             epoch: Some(epoch.clone()),
-            history: history.to_vec(),
+            history: ancestry.to_vec(),
             ..ReplicaSet::default()
         };
-        let history = history_for(&set, brick);
-        history.into_iter().map(|epoch| epoch.number).collect()
+        let ancestry = ancestry_for(&set, brick);
+        ancestry.into_iter().map(|epoch| epoch.number).collect()
     }
 
     #[test]
-    fn replicas_leaving_and_rejoining_keep_a_linear_history() {
+    fn replicas_leaving_and_rejoining_keep_a_linear_ancestry() {
         let lineage = [
             epoch(1, &[A, B]),
             epoch(2, &[A]),
             epoch(3, &[A, B]),
             epoch(4, &[B]),
         ];
-        assert_eq!(history_numbers(A, &lineage), [1, 2, 3]);
-        assert_eq!(history_numbers(B, &lineage), [1, 2, 3]);
+        assert_eq!(ancestry_numbers(A, &lineage), [1, 2, 3]);
+        assert_eq!(ancestry_numbers(B, &lineage), [1, 2, 3]);
     }
 
     #[test]
-    fn replica_bypassed_by_a_forced_start_sees_a_divergent_history() {
+    fn replica_bypassed_by_a_forced_start_sees_a_divergent_ancestry() {
         let forced = [
             epoch(1, &[A, B]),
             epoch(2, &[A]),
             epoch(3, &[A]),
             epoch(4, &[B]),
         ];
-        assert_eq!(history_numbers(A, &forced), [1]);
+        assert_eq!(ancestry_numbers(A, &forced), [1]);
         assert_eq!(
-            history_numbers(B, &forced),
+            ancestry_numbers(B, &forced),
             [1, 2, 3],
             "B has no changes from the skipped epochs"
         );
         // The same holds after the forced replica has moved on and the other brick was replaced.
         let later = [&forced[..], &[epoch(5, &[B, 3]), epoch(6, &[3])]].concat();
-        assert_eq!(history_numbers(A, &later), [1, 4, 5]);
+        assert_eq!(ancestry_numbers(A, &later), [1, 4, 5]);
     }
 
     #[test]
@@ -211,6 +211,6 @@ mod tests {
             merged,
             epoch(4, &[B]),
         ];
-        assert_eq!(history_numbers(A, &lineage), [1, 2, 3, 2]);
+        assert_eq!(ancestry_numbers(A, &lineage), [1, 2, 3, 2]);
     }
 }

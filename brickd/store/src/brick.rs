@@ -26,7 +26,6 @@ mod growth;
 mod handle;
 mod heal_source;
 mod inheritance;
-mod inner;
 mod inode_cache;
 mod inode_index;
 mod link_locks;
@@ -35,6 +34,7 @@ mod negative_cache;
 mod newest_gfid;
 mod objects;
 pub mod offline;
+mod open_brick;
 mod page_cache_id;
 mod parents;
 mod preallocation;
@@ -77,10 +77,10 @@ use rustix::io::Errno;
 use ballast::{Ballast, BallastUse};
 use digests::Occasion;
 use dirty_spans::DirtySpanFile;
-use inner::{Inner, ObjectLocks, disk_clock_ms};
 use inode_cache::InodeCache;
 use link_locks::LinkLocks;
 use negative_cache::MissingHandles;
+use open_brick::{ObjectLocks, OpenBrick, disk_clock_ms};
 use reclaim::ReclaimQueue;
 use records::Records;
 use volume_file::StateFile;
@@ -89,8 +89,8 @@ use write_behind::WriteBehindQueue;
 pub use digests::{
     BrickDigests, COVERED, Checksumming, Donation, Donors, LastStop, Prospect, Standing, total_of,
 };
-pub use inner::SharedDisk;
 pub use objects::Objects;
+pub use open_brick::SharedDisk;
 pub use page_cache_id::PageCacheId;
 pub use reserve::{Reserve, SpaceClass, free_space_of};
 pub use span::Span;
@@ -115,7 +115,7 @@ pub struct BrickIdentity {
 /// An open brick. Dropping it flushes cached metadata, syncs the file system and records a clean
 /// shutdown.
 pub struct Brick {
-    inner: Arc<Inner>,
+    inner: Arc<OpenBrick>,
     /// Dropped last, once the brick directory has been released.
     open_token: Arc<()>,
 }
@@ -330,7 +330,7 @@ impl Drop for Brick {
     }
 }
 
-fn build_inner(opened: prepare::OpenedBrick, reserve: Reserve) -> Result<Inner, Errno> {
+fn build_inner(opened: prepare::OpenedBrick, reserve: Reserve) -> Result<OpenBrick, Errno> {
     let ordered_journal = prepare::has_ordered_journal(&opened.root)?;
     let has_journal = prepare::is_xfs(&opened.root)? || durable::has_ext4_journal(&opened.root);
     let disk = SharedDisk {
@@ -352,7 +352,7 @@ fn build_inner(opened: prepare::OpenedBrick, reserve: Reserve) -> Result<Inner, 
     let doubt = digests::raise_doubt(&mut file, &opened.path, spans, is_torn_copy);
     file.recover(disk_clock_ms());
     let [handle, heal, txn, orphan, stray] = opened.subdirs;
-    Ok(Inner {
+    Ok(OpenBrick {
         accounting: accounting::Accounting::new(file.usage.clone()),
         applied: applied::AppliedFile::open(opened.private.as_fd()),
         sums: checksums::ChecksumStore::default(),

@@ -23,9 +23,14 @@ const MOVED_AFTER_0_3: Moves = &[
 ];
 
 const MOVED_AFTER_0_4: Moves = &[
+    ("brickd_history", &["brickd_snapshots"]),
     ("brickd_pool::admin_adapters", &["brickd_admin::adapters"]),
     ("brickd_pool::admin", &["brickd_admin::commands"]),
     ("brickd_pool::auth", &["brickd_registry::auth"]),
+    (
+        "brickd_pool::registry::claims",
+        &["brickd_registry::service_locks"],
+    ),
     ("brickd_pool::registry", &["brickd_registry"]),
     (
         "brickd_pool",

@@ -196,7 +196,7 @@ impl Fs {
         self.flush_buffers_of(call.caller, session)?;
         if let [data::Op { op: Some(op) }] = &call.ops[..]
             // A primary may refuse the change of a service, which would lose the log of all programs.
-            && call.precondition.is_none_or(|it| it.claims().is_empty())
+            && call.precondition.is_none_or(|it| it.service_locks().is_empty())
         {
             for _ in 0..ATTEMPTS_MAX {
                 call.precondition.map_or(Ok(()), |it| it.check())?;

@@ -23,7 +23,7 @@ use fuse_client::fs::{AddOutcome, DirSink, Entry, Interrupt, ListedEntry, Recall
 use fuse_client::kernel::{Operation, Reply, Request, Responder};
 use fuse_client::options::{CommandLine, MountOptions};
 use mortar_common::FsError;
-use mortar_proto::data::{Caller, ClaimRef};
+use mortar_proto::data::{Caller, ServiceLockRef};
 use mortar_sys::Mutex;
 
 use crate::os::Host;
@@ -155,10 +155,10 @@ impl App {
         App::new(&self.mount)
     }
 
-    /// Starts another application on the same mount, as `mortar lock` does under `claim`.
-    pub fn fork_service(&self, claim: ClaimRef) -> App {
+    /// Starts another application on the same mount, as `mortar lock` does under `service_lock`.
+    pub fn fork_service(&self, service_lock: ServiceLockRef) -> App {
         let supervisor = Application {
-            title: Some(claim.to_title()),
+            title: Some(service_lock.to_title()),
             ..Application::default()
         };
         App::start(&self.mount, supervisor).fork_child()

@@ -122,7 +122,8 @@ impl World {
     /// Has the operator choose a random surviving replica once a two-voter split-brain has stayed
     /// unresolved for too long.
     fn resolve_stuck_split_brain(&mut self) {
-        let fenced = (0..self.replicas.len()).any(|host| self.role(host) == Some(&Role::Split));
+        let fenced =
+            (0..self.replicas.len()).any(|host| self.role(host) == Some(&Role::SplitBrain));
         if !fenced || self.registry.voters != 2 {
             self.stuck_since = None;
             return;

@@ -228,7 +228,7 @@ impl World {
                 self.random.between(5, 60)
             }
             ReplyBody::RetryLater => self.random.between(10, 80),
-            ReplyBody::Fenced => {
+            ReplyBody::SessionEnded => {
                 self.end_session(client, op);
                 self.random.between(5, 60)
             }

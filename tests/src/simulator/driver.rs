@@ -24,7 +24,7 @@ use super::Bug;
 use super::heal::Heal;
 use super::message::{Cell, Change, Event, HostNo, Key, PeerMessage, Request, Stored};
 use super::registers::FILES;
-use super::split::Merge;
+use super::split_brain::Merge;
 use super::world::{KEYS, World};
 
 const TICK_MS: u64 = 50;
@@ -398,7 +398,7 @@ impl World {
             } => self.propose(host, expect, next, lone),
             Command::Store {
                 epoch,
-                history,
+                ancestry,
                 standalone: alone,
             } => {
                 let replica_incarnation = self.replicas[host].incarnation;
@@ -406,7 +406,7 @@ impl World {
                 let at = self.now + self.random.between(1, if slow { 1_500 } else { 12 });
                 let stored = Stored {
                     epoch,
-                    history,
+                    ancestry,
                     standalone: alone,
                 };
                 self.schedule(
@@ -454,7 +454,7 @@ impl World {
     pub fn on_stored(&mut self, host: HostNo, stored: Stored) {
         let Stored {
             epoch,
-            history,
+            ancestry,
             standalone: alone,
         } = stored;
         let named = EpochRef {
@@ -467,11 +467,11 @@ impl World {
         replica
             .stored
             .set_epoch(epoch, World::brick(host), incarnation);
-        replica.stored.history = history.clone();
+        replica.stored.ancestry = ancestry.clone();
         replica.stored.last_number = replica.core.as_ref().map_or(0, Core::last_number);
         if alone {
             self.trace(|| format!("host {host} continues standalone in epoch {}", named.number));
-            self.standalone_epochs.push((host, named, history));
+            self.standalone_epochs.push((host, named, ancestry));
         }
         self.with_core(host, |core, now| core.on_epoch_stored(named, now));
         self.clear_lost_if_in_sync(host);
@@ -500,7 +500,7 @@ impl World {
                 let now = self.clock(host);
                 self.replicas[host].memory.sessions.start_expiry_timers(now);
             }
-            Role::Split => self.begin_merging(host),
+            Role::SplitBrain => self.begin_merging(host),
             _ => {}
         }
         if !matches!(role, Role::Primary | Role::Recovering) {

@@ -118,7 +118,7 @@ pub enum ReplyBody {
     Redirect(Option<HostNo>),
     RetryLater,
     /// The session is unknown or has ended.
-    Fenced,
+    SessionEnded,
 }
 
 /// The effect of an ordered change.
@@ -245,7 +245,7 @@ pub enum PeerMessage {
 #[derive(Clone, Debug)]
 pub struct Stored {
     pub epoch: Epoch,
-    pub history: Vec<EpochRef>,
+    pub ancestry: Vec<EpochRef>,
     pub standalone: bool,
 }
 

@@ -33,7 +33,7 @@ impl World {
                 return self.send_reply(host, &request, body, by_primary);
             }
             if !self.accepts_session(host, &request, now) {
-                return self.send_reply(host, &request, ReplyBody::Fenced, primary);
+                return self.send_reply(host, &request, ReplyBody::SessionEnded, primary);
             }
         }
         match request.op {

@@ -16,7 +16,7 @@ use super::world::World;
 #[derive(Debug, Default)]
 pub struct Registry {
     pub epoch: Epoch,
-    pub history: Vec<EpochRef>,
+    pub ancestry: Vec<EpochRef>,
     /// The epochs in which each replica was in sync, oldest first.
     listed: BTreeMap<u64, Vec<EpochRef>>,
     /// The hosts whose bricks belong to the replica set.
@@ -57,12 +57,12 @@ impl Registry {
                 id: epoch.id,
             }))
         {
-            if epoch.number > 0 && !self.history.contains(&epoch) {
-                self.history.push(epoch);
+            if epoch.number > 0 && !self.ancestry.contains(&epoch) {
+                self.ancestry.push(epoch);
             }
         }
-        let surplus = self.history.len().saturating_sub(64);
-        self.history.drain(..surplus);
+        let surplus = self.ancestry.len().saturating_sub(64);
+        self.ancestry.drain(..surplus);
         self.epoch = next.clone();
         for epoch in standalone_epochs.iter().chain([next]) {
             let named = EpochRef {
@@ -76,15 +76,15 @@ impl Registry {
         ProposalOutcome::Committed
     }
 
-    /// Returns the latest epoch among `newest` and `history` in which `brick` was in sync, if any.
+    /// Returns the latest epoch among `newest` and `ancestry` in which `brick` was in sync, if any.
     fn last_in_sync(
         &self,
         brick: BrickId,
         newest: &Epoch,
-        history: &[EpochRef],
+        ancestry: &[EpochRef],
     ) -> Option<EpochRef> {
         let known = |epoch: &&EpochRef| {
-            history.contains(epoch) || (epoch.number, epoch.id) == (newest.number, newest.id)
+            ancestry.contains(epoch) || (epoch.number, epoch.id) == (newest.number, newest.id)
         };
         let listed = self.listed.get(&brick.0)?;
         listed.iter().rev().find(known).copied()
@@ -105,9 +105,9 @@ impl World {
         self.is_running(host) && reached * 2 > voters
     }
 
-    fn view_of(&self, epoch: &Epoch, history: &[EpochRef], linearizable: bool) -> RegistryView {
+    fn view_of(&self, epoch: &Epoch, ancestry: &[EpochRef], linearizable: bool) -> RegistryView {
         let last_in_sync = |brick| {
-            let last = self.registry.last_in_sync(brick, epoch, history)?;
+            let last = self.registry.last_in_sync(brick, epoch, ancestry)?;
             Some((brick, last.number))
         };
         RegistryView {
@@ -115,7 +115,7 @@ impl World {
             restores: Vec::new(),
             last_in_sync: self.bricks().into_iter().filter_map(last_in_sync).collect(),
             epoch: epoch.clone(),
-            history: history.to_vec(),
+            ancestry: ancestry.to_vec(),
             bricks: self.bricks(),
             votes: if self.registry.voters == 2 {
                 VotingMode::Two
@@ -135,8 +135,8 @@ impl World {
     /// Returns the latest epoch in the registry view of `host` in which `brick` was in sync, if
     /// any.
     pub fn last_in_sync(&self, host: HostNo, brick: BrickId) -> Option<EpochRef> {
-        let (epoch, history) = &self.registry.seen[host];
-        self.registry.last_in_sync(brick, epoch, history)
+        let (epoch, ancestry) = &self.registry.seen[host];
+        self.registry.last_in_sync(brick, epoch, ancestry)
     }
 
     /// Schedules a linearizable registry read for the replica on `host`.
@@ -148,12 +148,12 @@ impl World {
 
     pub fn on_read(&mut self, host: HostNo, incarnation: u64) {
         if self.has_quorum(host) {
-            let newest = (self.registry.epoch.clone(), self.registry.history.clone());
+            let newest = (self.registry.epoch.clone(), self.registry.ancestry.clone());
             self.registry.seen[host] = newest;
         }
         let linearizable = self.has_quorum(host);
-        let (epoch, history) = self.registry.seen[host].clone();
-        let view = Box::new(self.view_of(&epoch, &history, linearizable));
+        let (epoch, ancestry) = self.registry.seen[host].clone();
+        let view = Box::new(self.view_of(&epoch, &ancestry, linearizable));
         let at = self.now + self.random.between(1, 6);
         self.schedule(
             at,
@@ -268,7 +268,7 @@ impl World {
             if !self.has_quorum(host) || self.random.chance(5) {
                 continue;
             }
-            let newest = (self.registry.epoch.clone(), self.registry.history.clone());
+            let newest = (self.registry.epoch.clone(), self.registry.ancestry.clone());
             self.registry.seen[host] = newest.clone();
             let view = Box::new(self.view_of(&newest.0, &newest.1, false));
             let incarnation = self.replicas[host].incarnation;

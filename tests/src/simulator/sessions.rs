@@ -29,7 +29,7 @@ impl ReplicaDriver {
                     sessions.cached_result(session, SLOT, change.seq, 0) == CacheLookup::New
                 }
                 SessionStatus::Unknown => change.step == Step::Begin,
-                SessionStatus::Fenced => false,
+                SessionStatus::Ended => false,
             };
         lacks_bytes || lacks_result
     }
@@ -47,7 +47,7 @@ impl World {
                 true
             }
             SessionStatus::Unknown => request.op == ClientOp::Open,
-            SessionStatus::Fenced => false,
+            SessionStatus::Ended => false,
         }
     }
 

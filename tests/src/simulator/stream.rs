@@ -116,7 +116,7 @@ impl World {
             brick: World::brick(host).0,
             incarnation: self.replicas[host].incarnation,
             epoch: Some(core.epoch_ref()),
-            history: core.history().to_vec(),
+            ancestry: core.ancestry().to_vec(),
             alone: core.standalone(),
             serving: matches!(core.role(), Role::Primary | Role::Backup | Role::Recovering),
             last_number: core.last_number(),

@@ -14,7 +14,7 @@ use super::migration::MigrationStage;
 use super::network::Network;
 use super::random::Random;
 use super::registry::Registry;
-use super::split::Lineage;
+use super::split_brain::Lineage;
 use super::{Bug, Failure, MIGRATION_SEEDS, Summary, TWO_VOTER_SEEDS, Tracing};
 
 /// One seed in this many checks the heal log after every event, which makes the run ten times
@@ -281,11 +281,13 @@ impl World {
         self.standalone_epochs
             .iter()
             .enumerate()
-            .any(|(at, (host, epoch, history))| {
+            .any(|(at, (host, epoch, ancestry))| {
                 self.standalone_epochs[..at]
                     .iter()
                     .any(|(other, theirs, their_history)| {
-                        host != other && !history.contains(theirs) && !their_history.contains(epoch)
+                        host != other
+                            && !ancestry.contains(theirs)
+                            && !their_history.contains(epoch)
                     })
             })
     }
@@ -301,7 +303,7 @@ impl World {
         let newest = &self.registry.epoch;
         self.standalone_epochs.iter().any(|(_, epoch, _)| {
             let known = (epoch.number, epoch.id) == (newest.number, newest.id);
-            epoch.number <= newest.number && !known && !self.registry.history.contains(epoch)
+            epoch.number <= newest.number && !known && !self.registry.ancestry.contains(epoch)
         })
     }
 

@@ -197,7 +197,7 @@ fn a_restore_names_and_fences_open_files() {
     // A host that was stalled during the job may still send its changes.
     let volume = cluster.volume("v01");
     let change = op::Op::Setattr(SetAttr {
-        gfid: volume.mirrors()[0].to.parse().ok(),
+        gfid: volume.restore_jobs()[0].to.parse().ok(),
         mode: Some(0),
         ..SetAttr::default()
     });
@@ -205,7 +205,7 @@ fn a_restore_names_and_fences_open_files() {
         slot: 1,
         seq: 1,
         for_set: true,
-        mirror: volume.mirrors()[0].fence().token(),
+        job_token: volume.restore_jobs()[0].fence().token(),
         ops: vec![change.into()],
         caller: Some(Default::default()),
         ..Request::default()

@@ -168,7 +168,7 @@ fn volume_findings(
     };
     let name = &known.name;
     if let Some(problem) = &volume.status.problem {
-        if let Some(job) = known.running_mirrors().next() {
+        if let Some(job) = known.running_restores().next() {
             return vec![fault(
                 &format!(
                     "{name}: {} is stalled, because the volume is stopped",

@@ -164,7 +164,7 @@ fn check_expandable<'a>(
     states: impl Iterator<Item = &'a BrickState> + Clone,
 ) -> Result<(), Refusal> {
     let name = &volume.name;
-    let is_split = |it: &BrickState| reason_of(it) == CopyReason::ReasonSplit;
+    let is_split = |it: &BrickState| reason_of(it) == CopyReason::ReasonSplitBrain;
     if states.clone().any(is_split) {
         // Objects created in the new sets would lose their directory entries if the other replica
         // were chosen later. Also, only a volume with a single set is merged file by file.
@@ -239,7 +239,7 @@ mod tests {
         let old = check(1, state(0, "/mnt")).unwrap_err();
         assert!(old.contains("gfs05:/mnt") && old.contains("0.1.0"), "{old}");
         let mut split = state(LEVEL_SETS, "/mnt");
-        split.set_reason(CopyReason::ReasonSplit);
+        split.set_reason(CopyReason::ReasonSplitBrain);
         assert!(
             check(1, split.clone())
                 .unwrap_err()

@@ -106,7 +106,7 @@ pub(super) fn add_advice(volume: &Volume, bricks: &mut [BrickState], quorum: Quo
 }
 
 /// Returns whether `brick` has never been in sync although other bricks of its set have, according
-/// to the epoch history in the registry.
+/// to the epoch ancestry in the registry.
 fn was_never_in_sync(volume: &Volume, brick: u64) -> bool {
     let set = volume.set_with(brick);
     let mut epochs = set
@@ -118,7 +118,7 @@ fn was_never_in_sync(volume: &Volume, brick: u64) -> bool {
 
 /// Returns whether the brick is fenced because of a split-brain.
 fn is_split(brick: &BrickState) -> bool {
-    reason_of(brick) == CopyReason::ReasonSplit
+    reason_of(brick) == CopyReason::ReasonSplitBrain
 }
 
 /// Returns the advice on resolving a split-brain in favor of the brick `host:path`: the command,
@@ -231,7 +231,7 @@ impl AdminService {
             .and_then(|place| view.peers.get(&place.peer))
             .ok_or_else(not_running)?;
         if let Some(place) = place.filter(|_| states.get(&brick).is_some_and(is_split)) {
-            // A forced epoch would not descend from this replica's history, so the replica would
+            // A forced epoch would not descend from this replica's ancestry, so the replica would
             // stay fenced.
             return Err(Refusal(format!(
                 "{}:{} is fenced because of a split-brain and cannot be forced to become \

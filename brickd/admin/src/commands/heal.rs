@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use brickd_options::{Options, SELF_HEAL_KEY, SelfHeal, merges_splits};
+use brickd_options::{Options, SELF_HEAL_KEY, SelfHeal, merges_split_brain};
 use futures::future::join_all;
 use mortar_proto::control::{
     BrickHeal, BrickState, CopyReason, CopyRole, Done, HealAction, HealEntry, VolumeHealReply,
@@ -102,11 +102,11 @@ impl AdminService {
     ) -> Result<VolumeHealReply, Refusal> {
         let view = self.registry.view();
         let mut at = self.registry.local();
-        if !request.argument.is_empty() && !merges_splits(volume) {
+        if !request.argument.is_empty() && !merges_split_brain(volume) {
             let states = self.brick_states(&view, &volume.name).await;
             if states
                 .values()
-                .any(|state| reason_of(state) == CopyReason::ReasonSplit)
+                .any(|state| reason_of(state) == CopyReason::ReasonSplitBrain)
             {
                 return Err(Refusal(format!(
                     "Volume {0} is in split-brain as a whole, so a single file cannot be chosen: \
@@ -131,7 +131,7 @@ impl AdminService {
             let needs_source_choice = |state: &BrickState| {
                 let of_this = state.id == request.brick_id;
                 match reason_of(state) {
-                    CopyReason::ReasonSplit => true,
+                    CopyReason::ReasonSplitBrain => true,
                     CopyReason::ReasonUnknownBrick => of_this,
                     CopyReason::ReasonInDetail
                     | CopyReason::ReasonOther
@@ -156,7 +156,7 @@ impl AdminService {
             }
         }
         let trusts = request.action() == HealAction::HealSplitTrust;
-        let may_meet_merge = !request.argument.is_empty() && merges_splits(volume);
+        let may_meet_merge = !request.argument.is_empty() && merges_split_brain(volume);
         // A merge that starts again would find the same conflict, and undo the choice.
         let deadline = Instant::now() + MERGE_WAIT_MAX;
         while may_meet_merge && self.is_being_merged(volume).await && Instant::now() < deadline {
@@ -240,9 +240,9 @@ impl AdminService {
 /// primary.
 fn is_merging<'a>(volume: &Volume, states: impl Iterator<Item = &'a BrickState> + Clone) -> bool {
     let fenced =
-        |it: &BrickState| reason_of(it) == CopyReason::ReasonSplit && !it.is_ahead_of_restore;
+        |it: &BrickState| reason_of(it) == CopyReason::ReasonSplitBrain && !it.is_ahead_of_restore;
     let serves = |state: &BrickState| state.role() == CopyRole::CopyPrimary;
-    merges_splits(volume) && states.clone().any(fenced) && states.clone().any(serves)
+    merges_split_brain(volume) && states.clone().any(fenced) && states.clone().any(serves)
 }
 
 type PeerHealReplies<'a> = Vec<(&'a Peer, Result<VolumeHealReply, Refusal>)>;
@@ -312,7 +312,7 @@ fn combine_reports(view: &View, volume: &Volume, replies: PeerHealReplies<'_>) -
     let mut reports: Vec<BrickHeal> = volume.bricks.iter().map(of_brick).collect();
     for of_set in reports.chunk_by_mut(|one, other| one.set == other.set) {
         add_out_of_sync_entries(of_set);
-        if !merges_splits(volume) {
+        if !merges_split_brain(volume) {
             flag_serving_side_as_split_brain(of_set);
         }
     }
@@ -415,7 +415,7 @@ mod tests {
             state.set_reason(reason);
             state
         };
-        let fenced = state(CopyRole::CopyOut, CopyReason::ReasonSplit);
+        let fenced = state(CopyRole::CopyOut, CopyReason::ReasonSplitBrain);
         let serving = state(CopyRole::CopyPrimary, CopyReason::ReasonOther);
         let down = state(CopyRole::CopyDown, CopyReason::ReasonOther);
         let mut volume = Volume {

@@ -152,14 +152,14 @@ pub fn snapshot_problems(status: &VolumeStatusReply) -> Vec<String> {
     );
     found.extend(
         volume
-            .running_mirrors()
+            .running_restores()
             .filter(|it| !it.failure.is_empty())
             .map(|it| {
                 format!(
                     "{} is stalled: {}; to give up, run 'mortar snapshot abort {name}{}'",
                     it.title(),
                     it.failure,
-                    if it.kind() == mortar_proto::registry::MirrorKind::MirrorUnknown {
+                    if it.kind() == mortar_proto::registry::RestoreKind::RestoreUnknown {
                         " force"
                     } else {
                         ""

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use mortar_proto::control::pool_client::PoolClient;
 use mortar_proto::control::{
-    BrickState, CheckPage, CheckRequest, Empty, Examined, History, Identity, PrepareBrickReply,
+    Activity, BrickState, CheckPage, CheckRequest, Empty, Examined, Identity, PrepareBrickReply,
     PrepareBrickRequest, SessionsReply, SessionsRequest, VolumeHealReply, VolumeHealRequest,
     VolumeName,
 };
@@ -205,17 +205,17 @@ impl AdminService {
         .await
     }
 
-    /// Returns the history of each peer that replies, with its host name.
-    pub(crate) async fn histories(&self) -> Vec<(String, History)> {
+    /// Returns the recent activity of each peer that replies, with its host name.
+    pub(crate) async fn activities(&self) -> Vec<(String, Activity)> {
         let view = self.registry.view();
         let replies = view.peers.values().map(|peer| async move {
-            let history = match self.is_local(peer) {
+            let activity = match self.is_local(peer) {
                 true => brickd_registry::samples::of_this_host(),
                 false => await_reply(peer, self.pool_client(peer).ok()?.local_history(Empty {}))
                     .await
                     .ok()?,
             };
-            Some((peer.host.clone(), history))
+            Some((peer.host.clone(), activity))
         });
         join_all(replies).await.into_iter().flatten().collect()
     }

@@ -2,9 +2,9 @@
 
 mod create;
 mod jobs;
-mod mirror;
 mod reconcile;
 mod restore;
+mod restore_job;
 pub mod schedule;
 
 use futures::future::join_all;
@@ -22,8 +22,8 @@ use mortar_proto::registry::{
 use prost::Message;
 
 pub use self::create::check_name;
-pub(super) use self::mirror::explain;
 pub use self::restore::{HAS_OTHER_CONTENT, IS_DAMAGED};
+pub(super) use self::restore_job::explain;
 use super::{AdminService, ProposeError, Refusal};
 
 /// The reply of each replica set, with its index.

@@ -6,7 +6,7 @@ use mortar_proto::control::{BrickState, CopyReason};
 /// the reason is then derived from the prefix of its `detail` text.
 pub(super) fn reason_of(state: &BrickState) -> CopyReason {
     const DETAIL_PREFIXES_0_1_0: [(&str, CopyReason); 3] = [
-        ("split-brain", CopyReason::ReasonSplit),
+        ("split-brain", CopyReason::ReasonSplitBrain),
         (
             "waiting for a brick that the registry does not know (any more)",
             CopyReason::ReasonUnknownBrick,
@@ -38,7 +38,7 @@ mod tests {
             ..BrickState::default()
         };
         let split = old("split-brain: both sides went on alone; this copy is kept as it is");
-        assert_eq!(reason_of(&split), CopyReason::ReasonSplit);
+        assert_eq!(reason_of(&split), CopyReason::ReasonSplitBrain);
         assert_eq!(reason_of(&old("")), CopyReason::ReasonOther);
         let mut new = split;
         new.set_reason(CopyReason::ReasonStopping);

@@ -131,7 +131,7 @@ impl AdminService {
         let started = volume.status() == VolumeStatus::VolumeStarted;
         if started && !request.force {
             let job = volume
-                .running_mirrors()
+                .running_restores()
                 .find(|it| it.stops_volume)
                 .map(|it| {
                     format!(
@@ -172,7 +172,7 @@ impl AdminService {
         notes.extend(Some(failed_bricks).filter(|it| !it.is_empty()));
         notes.extend(
             volume
-                .mirrors()
+                .restore_jobs()
                 .last()
                 .filter(|it| it.is_aborted && it.source_volume != name)
                 .map(|it| format!("{} was aborted, so files may be missing", it.title())),
@@ -200,7 +200,7 @@ impl AdminService {
             .await?;
         self.wait_stopped(name, |_| true).await;
         Ok(volume
-            .running_mirrors()
+            .running_restores()
             .next()
             .map(|it| {
                 format!(

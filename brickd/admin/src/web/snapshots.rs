@@ -44,7 +44,7 @@ const COUNTS: [(&str, &str, Count); 4] = [
         "snapshot_jobs_stalled",
         "Restores and clones whose last attempt has failed",
         |it| {
-            it.running_mirrors()
+            it.running_restores()
                 .filter(|it| !it.failure.is_empty())
                 .count()
         },

@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use clap::{Args, ValueEnum};
-use mortar_admin::Failure;
+use mortar_admin_client::Failure;
 use mortar_proto::csi::controller_server::ControllerServer;
 use mortar_proto::csi::identity_server::{Identity, IdentityServer};
 use mortar_proto::csi::mounter_server::MounterServer;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::keepers::Keepers;
-use mortar_admin::connect_unix;
+use mortar_admin_client::connect_unix;
 use mortar_proto::csi::mounter_client::MounterClient;
 use mortar_proto::csi::node_server::Node;
 use mortar_proto::csi::{

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use mortar_common::ids::random_id;
 use mortar_proto::control::volume_snapshot_request::What;
-use mortar_proto::control::{MirrorRequest, SnapshotCloneRequest, VolumeName};
+use mortar_proto::control::{RestoreRequest, SnapshotCloneRequest, VolumeName};
 use mortar_proto::registry::{
-    AbortMirror, Mirror, MirrorKind, MirrorState, View, Volume, VolumeStatus,
+    AbortRestoreJob, RestoreJob, RestoreKind, RestoreState, View, Volume, VolumeStatus,
 };
 use serde_json::{Value, json};
 
@@ -39,20 +39,20 @@ impl Wait {
     }
 }
 
-fn state_of(job: &Mirror) -> &'static str {
+fn state_of(job: &RestoreJob) -> &'static str {
     match job.state() {
-        MirrorState::MirrorChecking => "checking",
-        MirrorState::MirrorCopying => "copying",
-        MirrorState::MirrorUndoing => "undoing",
-        MirrorState::MirrorEnding => "ending",
-        MirrorState::MirrorDone if !job.refusal.is_empty() => "failed",
-        MirrorState::MirrorDone if job.is_aborted => "aborted",
-        MirrorState::MirrorDone if job.damage.is_some() => "incomplete",
-        MirrorState::MirrorDone => "completed",
+        RestoreState::RestoreChecking => "checking",
+        RestoreState::RestoreCopying => "copying",
+        RestoreState::RestoreUndoing => "undoing",
+        RestoreState::RestoreEnding => "ending",
+        RestoreState::RestoreDone if !job.refusal.is_empty() => "failed",
+        RestoreState::RestoreDone if job.is_aborted => "aborted",
+        RestoreState::RestoreDone if job.damage.is_some() => "incomplete",
+        RestoreState::RestoreDone => "completed",
     }
 }
 
-fn progress_of(job: &Mirror) -> String {
+fn progress_of(job: &RestoreJob) -> String {
     let done = job.progress.unwrap_or_default();
     match job.total.filter(|_| !job.is_aborted) {
         Some(total) => format!(
@@ -67,7 +67,7 @@ fn progress_of(job: &Mirror) -> String {
 }
 
 /// Returns why a running job does not advance.
-fn stall_of(volume: &Volume, job: &Mirror) -> String {
+fn stall_of(volume: &Volume, job: &RestoreJob) -> String {
     match job.is_running() && volume.status() != VolumeStatus::VolumeStarted {
         true => format!(
             "the volume is stopped: run 'mortar volume start {}'",
@@ -77,7 +77,7 @@ fn stall_of(volume: &Volume, job: &Mirror) -> String {
     }
 }
 
-fn note_of(volume: &Volume, job: &Mirror) -> String {
+fn note_of(volume: &Volume, job: &RestoreJob) -> String {
     let (mut notes, kept) = (
         vec![job.refusal.clone(), stall_of(volume, job)],
         job.safety_name(),
@@ -91,16 +91,16 @@ fn note_of(volume: &Volume, job: &Mirror) -> String {
         notes.push(format!("the snapshot {kept} has the previous state"));
     }
     match (job.kind(), state_of(job)) {
-        (MirrorKind::MirrorBeside, "completed" | "incomplete") => notes.push(format!(
+        (RestoreKind::RestoreBeside, "completed" | "incomplete") => notes.push(format!(
             "what was there, if anything, is now in {}.{kept}",
             job.path
         )),
-        (MirrorKind::MirrorBeside, "aborted") => notes.push(format!(
+        (RestoreKind::RestoreBeside, "aborted") => notes.push(format!(
             "{0} is unchanged, unless 'abort force' has stopped the replacement of its files. Then it \
              mixes old and restored files: the replaced ones are in {0}.{kept}, and the rest of the copy is in .restoring-{1:016x} beside it",
             job.path, job.id
         )),
-        (MirrorKind::MirrorClone, "failed" | "aborted") if job.is_aborted => notes.push(format!(
+        (RestoreKind::RestoreClone, "failed" | "aborted") if job.is_aborted => notes.push(format!(
             "remove the clone with 'mortar volume delete {}'",
             volume.name
         )),
@@ -113,7 +113,7 @@ fn note_of(volume: &Volume, job: &Mirror) -> String {
     escape_controls(&notes.join("; ")).to_string()
 }
 
-fn json_of(volume: &Volume, job: &Mirror) -> Value {
+fn json_of(volume: &Volume, job: &RestoreJob) -> Value {
     json!({
         "volume": volume.name, "job": job.number, "snapshot": job.source_name, "directory": job.path,
         "state": state_of(job), "progress": job.progress, "total": job.total, "message": note_of(volume, job),
@@ -124,7 +124,7 @@ fn json_of(volume: &Volume, job: &Mirror) -> Value {
 pub fn list(volumes: &[&Volume]) -> Report {
     let all = volumes
         .iter()
-        .flat_map(|volume| volume.mirrors().iter().map(move |it| (volume, it)));
+        .flat_map(|volume| volume.restore_jobs().iter().map(move |it| (volume, it)));
     let rows = Vec::from_iter(all.clone().map(|(volume, it)| {
         [
             volume.name.clone(),
@@ -164,7 +164,7 @@ async fn follow(
     id: u64,
     wait: Wait,
     session: &Session<'_>,
-) -> Result<(Volume, Mirror), Failure> {
+) -> Result<(Volume, RestoreJob), Failure> {
     let (mut shown, mut advanced_at) = (String::new(), mortar_sys::now());
     loop {
         let view = session
@@ -175,7 +175,7 @@ async fn follow(
         let mut jobs = view
             .volumes
             .values()
-            .flat_map(|it| Some((it, it.mirror(id)?)));
+            .flat_map(|it| Some((it, it.restore_job(id)?)));
         let (volume, job) = jobs.next().ok_or_else(|| {
             Failure("the job is no longer listed: see 'mortar snapshot jobs'".to_owned())
         })?;
@@ -194,7 +194,7 @@ async fn follow(
             }
             return Err(Failure(format!(
                 "{stall}. {CONTINUES}, or run 'mortar snapshot abort {name}{}'",
-                if job.is_aborted || job.state() == MirrorState::MirrorEnding {
+                if job.is_aborted || job.state() == RestoreState::RestoreEnding {
                     " force"
                 } else {
                     ""
@@ -215,7 +215,7 @@ async fn follow(
     }
 }
 
-fn conclude((volume, job): &(Volume, Mirror), success: &str) -> Result<Report, Failure> {
+fn conclude((volume, job): &(Volume, RestoreJob), success: &str) -> Result<Report, Failure> {
     let note = note_of(volume, job);
     let mut text = match state_of(job) {
         "failed" => return Err(Failure(note)),
@@ -249,7 +249,7 @@ pub async fn restore(
     session: &Session<'_>,
 ) -> Result<Report, Failure> {
     let ((volume, snapshot), job) = (named(view, name)?, random_id());
-    let request = MirrorRequest {
+    let request = RestoreRequest {
         job,
         snapshot: snapshot.id,
         path: directory.unwrap_or_default(),
@@ -292,10 +292,10 @@ pub async fn clone(
     session: &Session<'_>,
 ) -> Result<Report, Failure> {
     let ((volume, snapshot), job, clone) = (named(view, name)?, random_id(), request.clone.clone());
-    let source = Some(MirrorRequest {
+    let source = Some(RestoreRequest {
         job,
         snapshot: snapshot.id,
-        ..MirrorRequest::default()
+        ..RestoreRequest::default()
     });
     let done = session
         .call(
@@ -336,10 +336,10 @@ pub async fn clone(
 pub async fn abort(
     view: &View,
     (name, number): (&str, Option<u32>),
-    order: AbortMirror,
+    order: AbortRestoreJob,
     session: &Session<'_>,
 ) -> Result<Report, Failure> {
-    let running = volumes(view, Some(name))?[0].running_mirrors();
+    let running = volumes(view, Some(name))?[0].running_restores();
     let job = match Vec::from_iter(
         running.filter(|it| number.is_none_or(|number| it.number == number)),
     )[..]
@@ -362,7 +362,7 @@ pub async fn abort(
     send(
         session,
         name,
-        What::Abort(AbortMirror {
+        What::Abort(AbortRestoreJob {
             id: job.id,
             ..order
         }),

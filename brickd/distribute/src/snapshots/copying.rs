@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use brickd_history::folder_counter;
 use brickd_replica::HistoryFailure;
 use brickd_replica::primary::scrub::{ScrubError, Verifier};
+use brickd_snapshots::folder_counter;
 use mortar_common::history::HistoryName;
 use mortar_common::{FsError, Gfid, ProjectId};
 use mortar_proto::data::snapshot_read::What;

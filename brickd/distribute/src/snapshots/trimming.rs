@@ -2,8 +2,8 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use brickd_history::{History, TrimQueue, files_in};
 use brickd_replica::HistoryFailure;
+use brickd_snapshots::{History, TrimQueue, files_in};
 use mortar_common::FsError;
 use mortar_common::history::HistoryName;
 use mortar_sys::now_ms;

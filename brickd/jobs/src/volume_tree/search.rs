@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use brickd_repair::split::version::Version;
-use mortar_common::name::SPLIT_DIR;
+use brickd_repair::split_brain::version::Version;
+use mortar_common::name::SPLIT_BRAIN_DIR;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::Client;
 use mortar_proto::data::ReadDir;
@@ -81,7 +81,7 @@ impl Tree {
     pub fn find_conflict(&self, top: Node, path: &str) -> Result<Option<String>, FsError> {
         let mut in_conflict = BTreeSet::new();
         let listed = self
-            .subdirectory(Node::new(Gfid::ROOT), SPLIT_DIR)
+            .subdirectory(Node::new(Gfid::ROOT), SPLIT_BRAIN_DIR)
             .and_then(|versions| {
                 self.each_entry(versions, |entry| {
                     in_conflict.extend(Version::parse(&entry.name).map(|it| it.survivor));

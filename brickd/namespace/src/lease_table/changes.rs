@@ -35,7 +35,7 @@ impl Author {
 }
 
 #[derive(Debug, Default)]
-struct History {
+struct RecentChanges {
     running: u32,
     author: Author,
     ended: Stamp,
@@ -45,7 +45,7 @@ struct History {
     is_contended: bool,
 }
 
-impl History {
+impl RecentChanges {
     fn is_recent(&self, now_ms: u64) -> bool {
         self.running > 0 || now_ms < self.ended_ms + COOLDOWN_MS
     }
@@ -57,7 +57,7 @@ impl History {
 
 #[derive(Debug, Default)]
 pub(super) struct Changes {
-    keys: HashMap<LeaseKey, History>,
+    keys: HashMap<LeaseKey, RecentChanges>,
     now: Stamp,
     /// The latest forgotten change.
     horizon: Stamp,
@@ -70,9 +70,9 @@ impl Changes {
     }
 
     pub fn begin(&mut self, key: LeaseKey, now_ms: u64) {
-        let history = self.keys.entry(key).or_default();
-        history.is_contended &= history.is_recent(now_ms);
-        history.running += 1;
+        let recent = self.keys.entry(key).or_default();
+        recent.is_contended &= recent.is_recent(now_ms);
+        recent.running += 1;
     }
 
     /// Records a change that takes no time.
@@ -93,15 +93,15 @@ impl Changes {
     }
 
     pub fn end(&mut self, key: LeaseKey, author: Author, now_ms: u64) {
-        let Some(history) = self.keys.get_mut(&key) else {
+        let Some(recent) = self.keys.get_mut(&key) else {
             return;
         };
         self.now.0 += 1;
-        history.running -= 1;
-        if std::mem::replace(&mut history.author, author) != author {
-            history.other_ended = history.ended;
+        recent.running -= 1;
+        if std::mem::replace(&mut recent.author, author) != author {
+            recent.other_ended = recent.ended;
         }
-        (history.ended, history.ended_ms) = (self.now, now_ms);
+        (recent.ended, recent.ended_ms) = (self.now, now_ms);
     }
 
     /// Returns whether nobody but `reader` has changed `key` since `began`, or is about to.

@@ -4,7 +4,7 @@ use brickd_store::brick::store::{BrickError, Store};
 use mortar_common::name::{PRIVATE_DIR, check_entry_name, is_reserved};
 use mortar_common::placement::name_slot;
 use mortar_common::{FsError, Gfid, SessionId};
-use mortar_proto::data::{DiskSpace, Object, Presence, SplitWork};
+use mortar_proto::data::{DiskSpace, Object, Presence, SplitBrainWork};
 
 use super::cross_set::remote::Dentry;
 use super::{Context, PlanError, ReserveUse};
@@ -182,7 +182,7 @@ impl Context<'_> {
     ) -> Result<(), PlanError> {
         // An object created by a merge has, or will have, a different name. In a volume with
         // several sets the client chooses the slot.
-        let placed = self.split != SplitWork::SplitNone
+        let placed = self.split != SplitBrainWork::None
             || self.others.is_some()
             || home != 0
             || gfid.slot() == name_slot(parent, name);

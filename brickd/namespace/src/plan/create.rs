@@ -6,7 +6,7 @@ use mortar_common::name::{QUARANTINE_DIR, check_entry_name};
 use mortar_common::placement::policy::PlacementPolicy;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
-use mortar_proto::data::{Create, CreateStep, Object, OpenStep, Presence, SplitWork};
+use mortar_proto::data::{Create, CreateStep, Object, OpenStep, Presence, SplitBrainWork};
 use mortar_proto::registry::Limits;
 use mortar_proto::wire::LEVEL_PLACEMENT;
 
@@ -107,7 +107,7 @@ pub(super) fn create(op: &Create, context: &Context<'_>) -> Result<Planned, Plan
         opened_by: 0,
         born: 0,
         project: match op.home != 0
-            || parent_gfid == Gfid::SPLIT && context.split != SplitWork::SplitNone
+            || parent_gfid == Gfid::SPLIT && context.split != SplitBrainWork::None
         {
             true => op.project,
             false => parent.project,

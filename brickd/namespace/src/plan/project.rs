@@ -9,7 +9,8 @@ use mortar_common::{FsError, Gfid, ProjectId};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op;
 use mortar_proto::data::{
-    Arrive, FsyncStep, Link, Object, Rename, RenameMode, SetAttrStep, SetProject, SplitWork, Usage,
+    Arrive, FsyncStep, Link, Object, Rename, RenameMode, SetAttrStep, SetProject, SplitBrainWork,
+    Usage,
 };
 use mortar_proto::registry::{Quota, QuotaState};
 
@@ -122,7 +123,7 @@ impl Context<'_> {
     }
 
     fn enforces_quotas(&self) -> bool {
-        self.quotas.is_some() && self.split == SplitWork::SplitNone
+        self.quotas.is_some() && self.split == SplitBrainWork::None
     }
 
     /// Fails with EXDEV if the rename leaves or enters a project. A quota's own directory may move

@@ -3,7 +3,7 @@
 use mortar_common::name::check_entry_name;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
-use mortar_proto::data::{Object, Rename, RenameMode, RenameStep, SplitWork};
+use mortar_proto::data::{Object, Rename, RenameMode, RenameStep, SplitBrainWork};
 
 use super::context::check_name;
 use super::cross_set::remote::{Dentry, PointerEntry};
@@ -276,7 +276,7 @@ impl ResolvedRename<'_> {
             let is_last = target.is_dir() || target.nlink <= 1;
             // A merge frees the replaced file even if it is open, so that applications cannot keep
             // writing to an old version that nobody sees.
-            let is_kept = context.split == SplitWork::SplitNone && context.is_open(gfid);
+            let is_kept = context.split == SplitBrainWork::None && context.is_open(gfid);
             replaced_orphan = is_last && !target.is_dir() && is_kept;
             freed = (is_last && !replaced_orphan).then(|| without_links(target));
         }

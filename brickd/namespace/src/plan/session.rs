@@ -17,7 +17,7 @@ use crate::session_state::SessionStatus;
 pub(super) fn begin(op: &SessionOpen, context: &Context<'_>) -> Result<Planned, PlanError> {
     let session = context.session()?;
     let status = context.query_state(|sessions| Some(sessions.session_status(session)));
-    if status == Some(SessionStatus::Fenced) {
+    if status == Some(SessionStatus::Ended) {
         return Err(FsError::NotConnected.into());
     }
     if status == Some(SessionStatus::Known) {

@@ -1,7 +1,7 @@
 //! Plans `unlink` and `rmdir`, of local and of remote objects.
 
 use bytes::Bytes;
-use mortar_common::name::SPLIT_TEMP_SUFFIX;
+use mortar_common::name::SPLIT_BRAIN_TEMP_SUFFIX;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Object, ReadDir, RmDir, RmDirStep, Unlink, UnlinkStep};
@@ -60,7 +60,7 @@ pub(super) fn unlink_local(
     context: &Context<'_>,
 ) -> Planned {
     let is_last = object.nlink <= 1;
-    let is_staged = parent == Gfid::SPLIT && name.ends_with(SPLIT_TEMP_SUFFIX);
+    let is_staged = parent == Gfid::SPLIT && name.ends_with(SPLIT_BRAIN_TEMP_SUFFIX);
     let orphan = is_last && !is_staged && context.is_open(gfid);
     let step = UnlinkStep {
         parent: Some(parent),

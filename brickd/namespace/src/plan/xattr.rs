@@ -7,7 +7,7 @@ use mortar_common::placement::policy::PlacementPolicy;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{
-    Object, Presence, RemoveXattr, RemoveXattrStep, SetXattr, SetXattrStep, SplitWork,
+    Object, Presence, RemoveXattr, RemoveXattrStep, SetXattr, SetXattrStep, SplitBrainWork,
 };
 
 use super::acl::{self, Acl};
@@ -53,7 +53,7 @@ pub(super) fn set(op: &SetXattr, context: &Context<'_>) -> Result<Planned, PlanE
         return Err(FsError::Invalid.into());
     }
     // A merge replays values that were already accepted, possibly by an older release.
-    if op.name == PlacementPolicy::XATTR.as_bytes() && context.split == SplitWork::SplitNone {
+    if op.name == PlacementPolicy::XATTR.as_bytes() && context.split == SplitBrainWork::None {
         check_placement_policy(&object, value)?;
     }
     let exists = xattr_value(gfid, &op.name, context)?.is_some();

@@ -23,7 +23,7 @@ pub(super) enum Owner {
 
 impl SessionTable {
     /// Returns whether the holder of `key` may use `session`, and binds an unbound session to it.
-    pub fn claim(&mut self, session: SessionId, key: Fingerprint) -> bool {
+    pub fn bind_owner(&mut self, session: SessionId, key: Fingerprint) -> bool {
         self.sessions.get_mut(session).is_none_or(|it| {
             if it.owner == Owner::Unknown {
                 it.owner = Owner::Key(key);

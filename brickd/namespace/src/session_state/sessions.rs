@@ -13,7 +13,7 @@ use super::reply_cache::ReplyCache;
 pub const SESSIONS_MAX: usize = 10_000;
 /// Maximum number of ended sessions remembered. An older one becomes unknown and is refused as
 /// such.
-pub const FENCES_MAX: usize = 65_536;
+pub const JOB_FENCES_MAX: usize = 65_536;
 
 /// Whether a session is open, fenced or unknown.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -21,7 +21,7 @@ pub enum SessionStatus {
     /// The session is open.
     Known,
     /// The session has expired or was closed; all its requests are refused permanently.
-    Fenced,
+    Ended,
     /// The session is not on record and must start with a `SessionOpen`.
     Unknown,
 }
@@ -80,7 +80,7 @@ impl Sessions {
         if self.ended.insert(id) {
             self.ended_order.push_back(id);
         }
-        while self.ended_order.len() > FENCES_MAX {
+        while self.ended_order.len() > JOB_FENCES_MAX {
             if let Some(oldest) = self.ended_order.pop_front() {
                 self.ended.remove(&oldest);
             }
@@ -91,7 +91,7 @@ impl Sessions {
         if self.known.contains_key(&id) {
             SessionStatus::Known
         } else if self.ended.contains(&id) {
-            SessionStatus::Fenced
+            SessionStatus::Ended
         } else {
             SessionStatus::Unknown
         }

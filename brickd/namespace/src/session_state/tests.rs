@@ -206,14 +206,14 @@ fn session_end_is_final_and_releases_opens_and_locks() {
     apply(&mut memory, lock_step(lock_for(1)));
     assert!(memory.is_open(gfid(5)) && memory.conflicting_lock(gfid(5), &lock_for(2)).is_some());
     apply(&mut memory, Step::SessionEnd(SessionEndStep { session: 1 }));
-    assert_eq!(memory.session_status(ONE), SessionStatus::Fenced);
+    assert_eq!(memory.session_status(ONE), SessionStatus::Ended);
     assert_eq!(memory.session_status(SessionId(77)), SessionStatus::Unknown);
     // Neither a change that is applied after the session's end nor a late session open has any
     // effect.
     open(&mut memory, 1, 6);
     apply(&mut memory, lock_step(lock_for(1)));
     open_session(&mut memory, ONE);
-    assert_eq!(memory.session_status(ONE), SessionStatus::Fenced);
+    assert_eq!(memory.session_status(ONE), SessionStatus::Ended);
     assert!(!memory.is_open(gfid(5)) && !memory.is_open(gfid(6)));
     assert!(memory.conflicting_lock(gfid(5), &lock_for(2)).is_none());
 }
@@ -487,7 +487,7 @@ fn joining_replica_receives_the_whole_session_state() {
     }
     assert_eq!(joiner.export(), (table, states));
     assert!(joiner.is_open(gfid(4)) && joiner.is_orphan(gfid(70)));
-    assert_eq!(joiner.session_status(SessionId(55)), SessionStatus::Fenced);
+    assert_eq!(joiner.session_status(SessionId(55)), SessionStatus::Ended);
     assert_eq!(
         joiner.session_status(SessionId(1234)),
         SessionStatus::Unknown

@@ -11,14 +11,14 @@ use mortar_proto::registry::Policy;
 use tonic::transport::Channel;
 
 use super::refused;
-use crate::Inner;
+use crate::LocalPeer;
 use crate::auth::{policy_of, security_of};
 use crate::error::RegistryError;
 
 /// Timeout for a probed peer's reply, in milliseconds.
 pub(super) const PROBE_MS: u64 = 3000;
 
-impl Inner {
+impl LocalPeer {
     /// Identifies the host to invite, and redeems its token. Returns `None` for an offline member. The
     /// key in the greeting is empty unless the pool is secured.
     pub(super) async fn introduce(

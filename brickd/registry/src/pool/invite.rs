@@ -23,7 +23,7 @@ use crate::host_names::{has_host_name, names, same_host};
 use crate::membership::target_voter_count;
 use crate::node::Node;
 use crate::types::{Change, PoolMeta};
-use crate::{Inner, Registry};
+use crate::{LocalPeer, Registry};
 
 /// Timeout for a join request, in milliseconds. The joining peer persists its new membership first.
 const JOIN_MS: u64 = 10_000;
@@ -104,7 +104,7 @@ impl Registry {
     }
 }
 
-impl Inner {
+impl LocalPeer {
     async fn invite(
         self: &Arc<Self>,
         host: &str,

@@ -8,7 +8,7 @@ use mortar_proto::registry::{Peer, Policy, View};
 use super::super::error::RegistryError;
 use super::super::host_names::has_host_name;
 use super::super::state::definition;
-use super::super::{Inner, Registry};
+use super::super::{LocalPeer, Registry};
 use super::refused;
 
 impl Registry {
@@ -25,7 +25,7 @@ impl Registry {
     }
 }
 
-impl Inner {
+impl LocalPeer {
     async fn restore(
         self: &Arc<Self>,
         mut view: View,

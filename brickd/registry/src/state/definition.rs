@@ -31,7 +31,7 @@ pub fn of(view: &View, volume: &Volume) -> View {
 
 /// Returns whether two definitions describe the same volume configuration, so that the copy stored
 /// on a brick need not be rewritten. Ignores frequently changing fields: the registry version, and
-/// each replica set's epoch, epoch history, generation and last flushed change. Also ignores the
+/// each replica set's epoch, epoch ancestry, generation and last flushed change. Also ignores the
 /// pool's feature level (op-version).
 pub fn is_same(one: &View, other: &View) -> bool {
     let lasting = |view: &View| {

@@ -72,9 +72,9 @@ pub(super) fn swap(
         [GeoPrimary, _] => {
             check_primary(volume)?;
             volume
-                .running_mirrors()
+                .running_restores()
                 .next()
-                .map_or(Ok(()), |it| Err(super::mirrors::in_progress(it)))?;
+                .map_or(Ok(()), |it| Err(super::restore_jobs::in_progress(it)))?;
             // A round must get neither EDQUOT nor EXDEV, and the layout does not place foreign gfids.
             new.quotas = replace_quotas(volume, Quotas::default());
             super::drain::allow(volume);

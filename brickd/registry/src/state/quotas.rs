@@ -70,7 +70,7 @@ pub(super) fn change(view: &mut View, command: &ChangeQuotas) -> Result<(), Stri
     if !matches!(command.what, Some(What::Rescan(_)))
         && let Some(job) = changed.find_map(|it| volume.restore_of(it))
     {
-        return Err(super::mirrors::in_progress(job));
+        return Err(super::restore_jobs::in_progress(job));
     }
     let clients = view.security.iter().flat_map(|it| it.clients.values());
     let confined =

@@ -20,7 +20,7 @@ pub(super) const WEB_TOKEN: &str = "web-token";
 /// Records that the administrator has just set the entry `name`.
 pub(super) fn stamp(security: &mut Security, name: &str, generation: u64) {
     let stamp = security.stamps.entry(name.to_owned()).or_default();
-    // A merge can have brought a stamp from a longer history.
+    // A merge can have brought a stamp from a longer ancestry.
     stamp.generation = stamp.generation.max(generation);
     stamp.version = stamp.version.max(security.version).saturating_add(1);
 }

@@ -2,8 +2,8 @@
 
 use mortar_proto::registry::change_snapshots::What;
 use mortar_proto::registry::{
-    ChangeSnapshots, Mirror, Snapshot, SnapshotSettings, SnapshotState, Snapshots, SwapSchedule,
-    View, Volume,
+    ChangeSnapshots, RestoreJob, Snapshot, SnapshotSettings, SnapshotState, Snapshots,
+    SwapSchedule, View, Volume,
 };
 use mortar_proto::snapshots::PER_SCOPE_MAX;
 
@@ -75,21 +75,21 @@ pub(super) fn change(view: &mut View, command: &ChangeSnapshots) -> Result<(), S
             if new.source_id != 0 {
                 super::geo::check_primary(&volume)?;
             }
-            super::mirrors::begin(view, &mut all.mirrors, new)?;
-            if new.stops_volume && volume.mirror(new.id).is_none() {
+            super::restore_jobs::begin(view, &mut all.mirrors, new)?;
+            if new.stops_volume && volume.restore_job(new.id).is_none() {
                 volume.set_status(mortar_proto::registry::VolumeStatus::VolumeStarted);
                 end_opens(&mut volume, &mut all, &[]);
             }
         }
         What::Mirror(swap) => {
-            super::mirrors::swap(&mut all.mirrors, swap)?;
+            super::restore_jobs::swap(&mut all.mirrors, swap)?;
             // The job has replaced the open files, but it cannot know those of an evicted mount.
-            if let Some(projects) = super::mirrors::restored_projects(swap) {
+            if let Some(projects) = super::restore_jobs::restored_projects(swap) {
                 end_opens(&mut volume, &mut all, projects);
             }
         }
-        What::DiscardClone(id) => return super::mirrors::discard_clone(view, &volume, *id),
-        What::AbortMirror(order) => super::mirrors::abort(&mut all.mirrors, *order)?,
+        What::DiscardClone(id) => return super::restore_jobs::discard_clone(view, &volume, *id),
+        What::AbortMirror(order) => super::restore_jobs::abort(&mut all.mirrors, *order)?,
         What::Delete(named) => update(&named.ids, |it| {
             it.set_state(SnapshotState::SnapshotDeleting)
         }),
@@ -193,7 +193,7 @@ fn check_new(view: &View, volume: &Volume, new: &Snapshot) -> Result<(), String>
         (None, None) => super::geo::check_primary(volume)?,
     }
     if volume
-        .running_mirrors()
+        .running_restores()
         .any(|it| it.safety_name() == new.name)
         || volume
             .as_secondary()
@@ -202,7 +202,7 @@ fn check_new(view: &View, volume: &Volume, new: &Snapshot) -> Result<(), String>
         return Ok(());
     }
     // A new claim has nothing that a snapshot of the volume could tear.
-    let tears = |job: &&Mirror| {
+    let tears = |job: &&RestoreJob| {
         new.projects
             .first()
             .is_some_and(|it| job.fence().excludes(*it))
@@ -210,8 +210,8 @@ fn check_new(view: &View, volume: &Volume, new: &Snapshot) -> Result<(), String>
                 && job.origin == 0
                 && new.contains(job.projects.first().copied().unwrap_or(0))
     };
-    if let Some(job) = volume.running_mirrors().find(tears) {
-        return Err(super::mirrors::in_progress(job));
+    if let Some(job) = volume.running_restores().find(tears) {
+        return Err(super::restore_jobs::in_progress(job));
     }
     let settings = view.snapshot_settings.unwrap_or_default();
     // Auto-delete removes the oldest only once it has a successor.

@@ -349,7 +349,7 @@ fn standalone_epochs_enter_the_bounded_history() {
         );
     }
     let history = &view.volumes["v01"].sets[0].history;
-    assert_eq!(history.len(), HISTORY_MAX);
+    assert_eq!(history.len(), ANCESTRY_MAX);
     assert_eq!(history.last().unwrap().number, 198);
 }
 

@@ -7,14 +7,14 @@ use brickd_registry::{ProbeOutcome, RegistryError};
 use mortar_proto::Program;
 use mortar_proto::control::pool_server::{Pool, PoolServer};
 use mortar_proto::control::{
-    BarrierReply, CheckPage, CheckRequest, Done, Empty, Examined, History, Identity, JoinReply,
+    Activity, BarrierReply, CheckPage, CheckRequest, Done, Empty, Examined, Identity, JoinReply,
     JoinRequest, LeaveRequest, LocalBricksReply, PrepareBrickReply, PrepareBrickRequest,
     RecallReply, RecallRequest, RegistryStatusReply, RootNames, RootNamesRequest, SessionsReply,
     SessionsRequest, VolumeHealReply, VolumeHealRequest, VolumeName, WatchViewRequest,
 };
 use mortar_proto::registry::change_snapshots::What;
 use mortar_proto::registry::{
-    ChangeSnapshots, Command, Mirror, Outcome, SwapMirror, View, command,
+    ChangeSnapshots, Command, Outcome, RestoreJob, SwapRestoreJob, View, command,
 };
 use mortar_proto::wire;
 use tokio::net::TcpListener;
@@ -110,7 +110,7 @@ impl Pool for OldPeer {
         unavailable()
     }
 
-    async fn local_history(&self, _: Request<Empty>) -> RpcResult<History> {
+    async fn local_history(&self, _: Request<Empty>) -> RpcResult<Activity> {
         unavailable()
     }
 
@@ -168,12 +168,12 @@ async fn a_takeover_and_the_discard_of_a_clone_wait_for_an_offline_peer() {
     server.abort();
 
     let swap = |takes_over| {
-        What::Mirror(SwapMirror {
-            new: Some(Mirror {
+        What::Mirror(SwapRestoreJob {
+            new: Some(RestoreJob {
                 takes_over,
-                ..Mirror::default()
+                ..RestoreJob::default()
             }),
-            ..SwapMirror::default()
+            ..SwapRestoreJob::default()
         })
     };
     for (what, cause) in [

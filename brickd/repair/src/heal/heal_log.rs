@@ -27,7 +27,7 @@ pub enum Verdict {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct HealAttempt(u64);
 
-struct Inner {
+struct LogState {
     attempt: HealAttempt,
     dirty: DirtyRecords,
     /// Changes sent to the partner during its heal that may not have arrived. They block nothing,
@@ -42,7 +42,7 @@ struct Inner {
     is_behind: bool,
 }
 
-impl Inner {
+impl LogState {
     /// Appends new dirty records to the heal log file, without syncing. If the previous write
     /// failed, durably rewrites the whole file from memory instead.
     fn persist(&mut self, record: &DirtyBatch) -> Result<(), BrickError> {
@@ -74,7 +74,7 @@ pub enum PartnerApplied {
 /// Thread-safe. Methods write only to the page cache unless they are documented as durable.
 pub struct HealLog {
     partner: BrickId,
-    inner: Mutex<Inner>,
+    inner: Mutex<LogState>,
     marked: Signal,
 }
 
@@ -126,7 +126,7 @@ impl HealLog {
     }
 
     fn from_parts(partner: BrickId, dirty: DirtyRecords, journal: Journal) -> Self {
-        let inner = Inner {
+        let inner = LogState {
             attempt: HealAttempt(0),
             dirty,
             sent: DirtyRecords::new(),
@@ -451,7 +451,7 @@ impl HealLog {
         drop(self.marked.wait_timeout(inner, timeout));
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner> {
+    fn lock(&self) -> MutexGuard<'_, LogState> {
         self.inner.lock()
     }
 }

@@ -490,7 +490,7 @@ impl Replica {
                 role == Role::Backup && self.refusals.is_inherited(ack.number)
             }
             Role::Starting | Role::Waiting(_) | Role::Out | Role::Syncing => is_joining,
-            Role::Primary | Role::Split | Role::Stopped(_) => false,
+            Role::Primary | Role::SplitBrain | Role::Stopped(_) => false,
         };
         if must_leave {
             self.leave_after_refusal();

@@ -55,7 +55,7 @@ impl CoveredSession {
         let (session, now_ms) = (SessionId(beat.session), context.now_ms);
         if context
             .key
-            .is_some_and(|key| !replica.lock_session_state().claim(session, key))
+            .is_some_and(|key| !replica.lock_session_state().bind_owner(session, key))
         {
             return None;
         }
@@ -73,7 +73,9 @@ impl CoveredSession {
             // The newer replica may serve behind a partition. It may also be dead, so only the clients
             // that can lose locks are sent to look for a relay.
             Role::Waiting(Awaited::Newer(_)) if locked_in.is_some() => Standing::Elsewhere,
-            Role::Starting | Role::Waiting(_) | Role::Split | Role::Stopped(_) => Standing::Unknown,
+            Role::Starting | Role::Waiting(_) | Role::SplitBrain | Role::Stopped(_) => {
+                Standing::Unknown
+            }
         };
         drop(core);
         if votes == VotingMode::Two {

@@ -22,7 +22,7 @@ impl Privilege {
         if self == Privilege::Peer {
             return Ok(());
         }
-        let is_internal = request.for_set || request.split_work != 0;
+        let is_internal = request.for_set || request.split_brain_work != 0;
         let needed = request.ops.iter().flat_map(|it| &it.op).map(needed_by);
         match needed
             .chain(is_internal.then_some(Privilege::Peer))

@@ -4,7 +4,7 @@ use mortar_common::{BrickId, Incarnation};
 use mortar_proto::data::EpochRef;
 use mortar_proto::registry::{Copy, Epoch};
 
-use super::history::{self, EpochLineage, Relation, epoch_ref, extended};
+use super::ancestry::{self, EpochLineage, Relation, epoch_ref, extended};
 use super::{
     ChosenBy, Command, Core, Link, PartnerState, ProposalOutcome, RegistryView, Role,
     StandaloneChanges, StoringEpoch, SurvivorChoice, TAKEOVER_GAP,
@@ -39,7 +39,7 @@ impl Core {
         let theirs = epoch_ref(&view.epoch);
         let relation = self.relation_to_lineage(&EpochLineage {
             epoch: theirs,
-            history: &view.history,
+            ancestry: &view.ancestry,
             standalone: false,
         });
         match relation {
@@ -48,12 +48,12 @@ impl Core {
                 self.fence_on_split_brain(&mut out);
             }
             Relation::Newer => {
-                self.adopt(view.epoch.clone(), view.history.clone(), &mut out);
+                self.adopt(view.epoch.clone(), view.ancestry.clone(), &mut out);
             }
             // A peer's locally applied state may be stale; a linearizable read is not.
             Relation::Older => self.unregistered |= view.linearizable,
             Relation::Diverged if self.is_rolled_back_to_ancestor_of(&view) => {
-                self.adopt(view.epoch.clone(), view.history.clone(), &mut out);
+                self.adopt(view.epoch.clone(), view.ancestry.clone(), &mut out);
             }
             Relation::Diverged => {
                 let lags = !view.linearizable && theirs.number < self.epoch.number;
@@ -167,7 +167,7 @@ impl Core {
     ///
     /// Fences this replica instead if another replica is known to be in a conflicting epoch
     /// (split-brain).
-    pub(super) fn adopt(&mut self, epoch: Epoch, history: Vec<EpochRef>, out: &mut Vec<Command>) {
+    pub(super) fn adopt(&mut self, epoch: Epoch, ancestry: Vec<EpochRef>, out: &mut Vec<Command>) {
         let newest = self
             .storing
             .as_ref()
@@ -175,7 +175,7 @@ impl Core {
         if epoch.number <= newest.number {
             return;
         }
-        if self.diverges_from_newer(&epoch, &history) {
+        if self.diverges_from_newer(&epoch, &ancestry) {
             return self.fence_on_split_brain(out);
         }
         let mine = self
@@ -186,24 +186,24 @@ impl Core {
             return self.on_committed(out);
         }
         let serves = epoch.primary == self.me.0
-            && history::member_incarnation(&epoch, self.me) == Some(self.incarnation);
+            && ancestry::member_incarnation(&epoch, self.me) == Some(self.incarnation);
         if self.is_primary() && !serves {
             self.lose_primaryship(out);
             self.become_role(Role::Out, out);
         }
         // Any proposal in flight is obsolete: the epoch it expects has been replaced.
-        self.record_adoption(&epoch, &history);
+        self.record_adoption(&epoch, &ancestry);
         self.proposal = None;
         if self.view.is_some() {
             // Another replica continued after the administrator chose this one. Its changes must
             // not be discarded.
             self.survivor_choice = None;
         }
-        let history = extended(&history, []);
+        let ancestry = extended(&ancestry, []);
         self.store(
             StoringEpoch {
                 epoch,
-                history,
+                ancestry,
                 standalone: false,
                 unregistered: false,
                 unregistered_ancestors: Vec::new(),
@@ -213,11 +213,11 @@ impl Core {
     }
 
     /// Returns whether entering `epoch` would mean a split-brain, because another replica is known
-    /// to be in a conflicting epoch. `history` lists the ancestors of `epoch`. This happens if that
+    /// to be in a conflicting epoch. `ancestry` lists the ancestors of `epoch`. This happens if that
     /// replica continued without quorum before the registry committed a delayed proposal.
-    fn diverges_from_newer(&self, epoch: &Epoch, history: &[EpochRef]) -> bool {
+    fn diverges_from_newer(&self, epoch: &Epoch, ancestry: &[EpochRef]) -> bool {
         let diverges = |newer: EpochRef| {
-            newer.number <= epoch.number && newer != epoch_ref(epoch) && !history.contains(&newer)
+            newer.number <= epoch.number && newer != epoch_ref(epoch) && !ancestry.contains(&newer)
         };
         // The successor supersedes a handover that it has missed.
         self.newer.is_some_and(diverges) && !self.is_handover(epoch)
@@ -253,14 +253,14 @@ impl Core {
         let before = [proposal.expect]
             .into_iter()
             .chain(proposal.unregistered_ancestors.iter().map(epoch_ref));
-        let history = extended(&self.history, before.chain([self.epoch_ref()]));
+        let ancestry = extended(&self.ancestry, before.chain([self.epoch_ref()]));
         // A replica that yields is healed before it serves, and so lacks only what its successor lacks.
         if proposal.next.primary == self.me.0 {
-            self.record_lost_epochs(&history, proposal.chosen_by);
+            self.record_lost_epochs(&ancestry, proposal.chosen_by);
         }
         let storing = StoringEpoch {
             epoch: proposal.next,
-            history,
+            ancestry,
             standalone: false,
             unregistered: false,
             unregistered_ancestors: Vec::new(),
@@ -293,13 +293,13 @@ impl Core {
         let theirs = epoch_ref(&view.epoch);
         let (in_sync, mine) = (self.epoch.in_sync.clone(), self.epoch.clone());
         let epoch = self.next_epoch(mine.number.max(theirs.number), in_sync, self.me);
-        let history = extended(&self.history, [epoch_ref(&mine), theirs]);
+        let ancestry = extended(&self.ancestry, [epoch_ref(&mine), theirs]);
         let mut ancestors = self.unregistered_ancestors.clone();
         ancestors.push(mine);
         self.store(
             StoringEpoch {
                 epoch,
-                history,
+                ancestry,
                 standalone: true,
                 unregistered: true,
                 unregistered_ancestors: ancestors,
@@ -332,8 +332,8 @@ impl Core {
                 view.epoch = current;
             }
         }
-        if is_chosen && (is_mine || self.role == Role::Split) {
-            // The administrator chose between two diverged histories. The choice stands even if the
+        if is_chosen && (is_mine || self.role == Role::SplitBrain) {
+            // The administrator chose between two diverged ancestries. The choice stands even if the
             // other one has advanced.
             self.survivor_choice = Some(SurvivorChoice {
                 by: ChosenBy::Operator,
@@ -353,11 +353,11 @@ impl Core {
             self.standalone = false;
             out.push(Command::Store {
                 epoch: self.epoch.clone(),
-                history: self.history.clone(),
+                ancestry: self.ancestry.clone(),
                 standalone: false,
             });
         }
-        if self.role == Role::Split && self.is_member() && self.epoch.primary == self.me.0 {
+        if self.role == Role::SplitBrain && self.is_member() && self.epoch.primary == self.me.0 {
             let same = self.epoch.clone();
             self.begin_recovery(&same, now_ms, out);
         }
@@ -379,7 +379,7 @@ impl Core {
         self.view.as_ref().is_some_and(|view| {
             let common = epoch_ref(&view.epoch);
             let is_shared =
-                history::descends_from(other.epoch.unwrap_or_default(), &other.history, common);
+                ancestry::descends_from(other.epoch.unwrap_or_default(), &other.ancestry, common);
             (view.epoch.primary == self.me.0 || !is_shared)
                 && common != self.epoch_ref()
                 && self.knows_epoch(common)
@@ -389,7 +389,7 @@ impl Core {
     /// Fences this replica after a split-brain: it steps down if primary, drops its epoch proposal
     /// and stops accepting replicated changes. Does nothing if it is already fenced or stopped.
     pub(super) fn fence_on_split_brain(&mut self, out: &mut Vec<Command>) {
-        if matches!(self.role, Role::Split | Role::Stopped(_)) {
+        if matches!(self.role, Role::SplitBrain | Role::Stopped(_)) {
             return;
         }
         if self.is_primary() {
@@ -397,13 +397,13 @@ impl Core {
         }
         self.proposal = None;
         self.incoming = None;
-        self.become_role(Role::Split, out);
+        self.become_role(Role::SplitBrain, out);
     }
 
     pub(super) fn store(&mut self, storing: StoringEpoch, out: &mut Vec<Command>) {
         out.push(Command::Store {
             epoch: storing.epoch.clone(),
-            history: storing.history.clone(),
+            ancestry: storing.ancestry.clone(),
             standalone: storing.standalone,
         });
         self.storing = Some(storing);
@@ -417,7 +417,7 @@ impl Core {
         if self.is_member() {
             self.entered = self.epoch_ref();
         }
-        self.history = storing.history;
+        self.ancestry = storing.ancestry;
         self.standalone = storing.standalone;
         self.unregistered = storing.unregistered;
         self.unregistered_ancestors = storing.unregistered_ancestors;
@@ -476,7 +476,7 @@ impl Core {
         let epoch = &self.epoch;
         self.incoming = self.incoming.filter(|stream| {
             epoch.primary == stream.from.0
-                && history::member_incarnation(epoch, stream.from) == Some(stream.incarnation)
+                && ancestry::member_incarnation(epoch, stream.from) == Some(stream.incarnation)
         });
     }
 
@@ -484,8 +484,8 @@ impl Core {
     /// a heal log for each evicted replica and stops waiting for its acks. Ends the heals of the
     /// replicas that joined, and restarts an unfinished failover recovery.
     fn change_members(&mut self, old: &Epoch, now_ms: u64, out: &mut Vec<Command>) {
-        for (brick, incarnation) in old.in_sync.iter().map(history::member_ids) {
-            let stays = history::member_incarnation(&self.epoch, brick) == Some(incarnation);
+        for (brick, incarnation) in old.in_sync.iter().map(ancestry::member_ids) {
+            let stays = ancestry::member_incarnation(&self.epoch, brick) == Some(incarnation);
             if stays || brick == self.me {
                 continue;
             }
@@ -517,9 +517,9 @@ impl Core {
             .epoch
             .in_sync
             .iter()
-            .map(history::member_ids)
+            .map(ancestry::member_ids)
             .filter(|(brick, incarnation)| {
-                history::member_incarnation(old, *brick) != Some(*incarnation)
+                ancestry::member_incarnation(old, *brick) != Some(*incarnation)
             })
             .collect();
         for (brick, incarnation) in joined {
@@ -549,7 +549,7 @@ impl Core {
             .epoch
             .in_sync
             .iter()
-            .map(history::member_ids)
+            .map(ancestry::member_ids)
             .filter(|(brick, _)| *brick != self.me)
             .map(|(brick, incarnation)| (brick, Link::new(incarnation, now_ms)))
             .collect();
@@ -561,9 +561,9 @@ impl Core {
     /// Starts a heal log (a record of missed changes) for each replica that was in sync in epoch
     /// `old` and is not in the current epoch. Backups keep these logs too, not only the primary.
     fn mark_evicted(&self, old: &Epoch, out: &mut Vec<Command>) {
-        for (brick, incarnation) in old.in_sync.iter().map(history::member_ids) {
+        for (brick, incarnation) in old.in_sync.iter().map(ancestry::member_ids) {
             if brick != self.me
-                && history::member_incarnation(&self.epoch, brick) != Some(incarnation)
+                && ancestry::member_incarnation(&self.epoch, brick) != Some(incarnation)
             {
                 out.push(Command::MarkDirty {
                     brick,

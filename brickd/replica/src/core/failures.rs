@@ -9,7 +9,7 @@
 
 use mortar_common::{BrickId, Incarnation};
 
-use super::history::{self, epoch_ref};
+use super::ancestry::{self, epoch_ref};
 use super::{Command, Core, Death, DeathCause, JoinStage, Role, Syncing};
 
 /// Maximum number of dead incarnations to remember. Beyond it, those that are neither in the
@@ -48,7 +48,7 @@ impl Core {
     ) -> Vec<Command> {
         let known = [
             self.links.get(&brick).map(|link| link.incarnation),
-            history::member_incarnation(&self.epoch, brick),
+            ancestry::member_incarnation(&self.epoch, brick),
             self.syncing.get(&brick).map(|replica| replica.incarnation),
         ];
         let death = Death {
@@ -83,7 +83,7 @@ impl Core {
     ) {
         if self.role == Role::Backup
             && brick.0 == self.epoch.primary
-            && history::member_incarnation(&self.epoch, brick) == Some(incarnation)
+            && ancestry::member_incarnation(&self.epoch, brick) == Some(incarnation)
         {
             self.primary_death = Some((self.epoch.number, now_ms));
         }
@@ -198,7 +198,7 @@ impl Core {
     pub(super) fn is_removed(&self, brick: BrickId) -> bool {
         let left = |view: &super::RegistryView| !view.bricks.contains(&brick);
         self.view.as_ref().is_some_and(left)
-            && history::member_incarnation(&self.epoch, brick).is_none()
+            && ancestry::member_incarnation(&self.epoch, brick).is_none()
     }
 
     /// Stops healing `brick`, cancels its pending join into the epoch, and returns the changes that
@@ -274,7 +274,7 @@ impl Core {
         if self.dead.len() > DEAD_MAX {
             let (epoch, links) = (&self.epoch, &self.links);
             self.dead.retain(|(brick, incarnation), _| {
-                history::member_incarnation(epoch, *brick) == Some(*incarnation)
+                ancestry::member_incarnation(epoch, *brick) == Some(*incarnation)
                     || links
                         .get(brick)
                         .is_some_and(|link| link.incarnation == *incarnation)

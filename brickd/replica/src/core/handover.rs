@@ -16,7 +16,7 @@ use mortar_proto::data::EpochRef;
 use mortar_proto::registry::Epoch;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::history::epoch_ref;
+use super::ancestry::epoch_ref;
 use super::{Command, Core, Proposal, Role};
 
 /// A handover is cancelled if the changes in flight take longer than this.
@@ -101,7 +101,7 @@ impl Core {
     /// Returns whether `epoch` hands the primary role to this replica, which went standalone before
     /// it learned of that. No change can have been ordered in `epoch`.
     pub(super) fn has_missed_handover(&self, epoch: EpochRef) -> bool {
-        let mut parents = self.history.iter();
+        let mut parents = self.ancestry.iter();
         self.standalone
             && self.is_sole_member_of(&self.epoch)
             && parents.any(|parent| handover_epoch(*parent, self.me) == epoch)

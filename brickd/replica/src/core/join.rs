@@ -10,7 +10,7 @@
 use mortar_common::{BrickId, Incarnation};
 use mortar_proto::data::EpochRef;
 
-use super::history::{self, Relation};
+use super::ancestry::{self, Relation};
 use super::{
     Command, Core, IncomingStream, InheritedTail, JoinStage, Link, PendingChange, PendingJoin,
     Role, Syncing,
@@ -114,7 +114,7 @@ impl Core {
                     "replication stream refused: this replica is stopped: {reason}"
                 ));
             }
-            Role::Split => {
+            Role::SplitBrain => {
                 return Err(
                     "replication stream refused: this replica is fenced after a split-brain"
                         .to_owned(),
@@ -154,7 +154,7 @@ impl Core {
             ));
         }
         if self.epoch.primary != from.0
-            || history::member_incarnation(&self.epoch, from) != Some(incarnation)
+            || ancestry::member_incarnation(&self.epoch, from) != Some(incarnation)
         {
             return Err(format!(
                 "replication stream refused: the sending instance of brick {from} is not the \
@@ -358,7 +358,7 @@ impl Core {
         }
         self.next_open_ms = now_ms + OPEN_RETRY_MS;
         for (to, link) in self.links.iter().filter(|(_, link)| !link.up) {
-            let joined = history::member_incarnation(&self.epoch, *to) == Some(link.incarnation);
+            let joined = ancestry::member_incarnation(&self.epoch, *to) == Some(link.incarnation);
             out.push(Command::OpenStream {
                 to: *to,
                 incarnation: link.incarnation,
@@ -398,7 +398,7 @@ impl Core {
             let heals = now_ms < seen.at_ms + STATE_FRESH_MS
                 && matches!(relation, Relation::Same | Relation::Older)
                 && !self.is_dead(brick, incarnation)
-                && history::member_incarnation(&self.epoch, brick) != Some(incarnation);
+                && ancestry::member_incarnation(&self.epoch, brick) != Some(incarnation);
             match self.syncing.get(&brick) {
                 Some(replica) if replica.up || replica.incarnation == incarnation && heals => {}
                 _ if heals => {
@@ -439,6 +439,6 @@ impl Core {
     /// Returns whether the current epoch lists this replica as in sync, and the replica has not
     /// restarted since it was listed.
     pub(super) fn is_member(&self) -> bool {
-        history::member_incarnation(&self.epoch, self.me) == Some(self.incarnation)
+        ancestry::member_incarnation(&self.epoch, self.me) == Some(self.incarnation)
     }
 }

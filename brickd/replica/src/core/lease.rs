@@ -5,7 +5,7 @@ use mortar_proto::data::EpochRef;
 
 use mortar_proto::registry::Epoch;
 
-use super::history::{self, EpochLineage, Relation};
+use super::ancestry::{self, EpochLineage, Relation};
 use super::{Command, Core, Link, NotServing, PartnerState, Role, VotingMode};
 
 impl Core {
@@ -150,7 +150,7 @@ impl Core {
     ) -> Vec<Command> {
         let mut out = Vec::new();
         let mine = self.epoch_ref();
-        let is_upcoming = |next: &Epoch| history::epoch_ref(next) == epoch;
+        let is_upcoming = |next: &Epoch| ancestry::epoch_ref(next) == epoch;
         let expected = epoch == mine
             || self
                 .proposal
@@ -198,7 +198,7 @@ impl Core {
         let proposed = self
             .proposal
             .as_ref()
-            .map(|proposal| history::epoch_ref(&proposal.next));
+            .map(|proposal| ancestry::epoch_ref(&proposal.next));
         if proposed == Some(epoch) && self.is_primary() {
             // The registry has committed this primary's own proposal; its reply is still in flight.
             return;
@@ -220,20 +220,20 @@ impl Core {
     pub(super) fn relation_to(&self, state: &PartnerState) -> Relation {
         self.relation_to_lineage(&EpochLineage {
             epoch: state.epoch.unwrap_or_default(),
-            history: &state.history,
+            ancestry: &state.ancestry,
             standalone: state.alone,
         })
     }
 
     /// Returns how the epoch of `theirs` relates to this replica's epoch, judging by both
-    /// histories.
+    /// ancestries.
     pub(super) fn relation_to_lineage(&self, theirs: &EpochLineage<'_>) -> Relation {
         let mine = EpochLineage {
             epoch: self.epoch_ref(),
-            history: &self.history,
+            ancestry: &self.ancestry,
             standalone: self.standalone,
         };
-        history::relation(&mine, theirs)
+        ancestry::relation(&mine, theirs)
     }
 
     /// Returns whether the primary should evict `brick`: it has failed, died, left the replica set,

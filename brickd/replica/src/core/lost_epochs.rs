@@ -1,7 +1,7 @@
 //! Tells a client whether this replica lacks changes that its replica set has acknowledged.
 //!
-//! A forced start, the choice of a split-brain side and a restored brick all continue the set's history
-//! without some of its changes. The history lists their epochs as ancestors nevertheless, so that the
+//! A forced start, the choice of a split-brain side and a restored brick all continue the set's ancestry
+//! without some of its changes. The ancestry lists their epochs as ancestors nevertheless, so that the
 //! other replicas can rejoin. Those learn the lost epochs before they do, and store them with each epoch.
 //!
 //! A merge takes over the other side's changes, but not its locks. Those epochs are kept in memory only,
@@ -11,7 +11,7 @@ use mortar_common::BrickId;
 use mortar_proto::data::EpochRef;
 use mortar_proto::registry::Epoch;
 
-use super::{ChosenBy, Core, PartnerState, history};
+use super::{ChosenBy, Core, PartnerState, ancestry};
 
 impl Core {
     /// Returns whether this replica is the primary, and may lack changes that were made in `epoch`.
@@ -46,9 +46,9 @@ impl Core {
     pub(super) fn adopt_lost_epochs(&mut self, partner: &PartnerState) {
         if partner.serving && !self.is_member() {
             let theirs = partner.lost_epochs.iter().copied();
-            self.lost_epochs = history::extended(&self.lost_epochs, theirs);
+            self.lost_epochs = ancestry::extended(&self.lost_epochs, theirs);
             let theirs = partner.merged_epochs.iter().copied();
-            self.merged_epochs = history::extended(&self.merged_epochs, theirs);
+            self.merged_epochs = ancestry::extended(&self.merged_epochs, theirs);
         }
     }
 
@@ -62,19 +62,23 @@ impl Core {
 
     /// Like [`Core::record_lost_epochs`], for an `epoch` from the registry. A forced start makes a replica
     /// primary without a proposal of its own.
-    pub(super) fn record_adoption(&mut self, epoch: &Epoch, history: &[EpochRef]) {
+    pub(super) fn record_adoption(&mut self, epoch: &Epoch, ancestry: &[EpochRef]) {
         // A forced epoch has one member. One with more may name the incarnation before a restart.
-        let is_listed = history::member_incarnation(epoch, self.me) == Some(self.incarnation);
+        let is_listed = ancestry::member_incarnation(epoch, self.me) == Some(self.incarnation);
         if epoch.primary == self.me.0 && (is_listed || epoch.in_sync.len() == 1) {
             let own = self.proposal.as_ref().filter(|it| it.next.id == epoch.id);
             let chosen_by = own.map_or(Some(ChosenBy::Operator), |it| it.chosen_by);
-            self.record_lost_epochs(history, chosen_by);
+            self.record_lost_epochs(ancestry, chosen_by);
         }
     }
 
     /// Records the epochs whose changes this replica may lack, before it enters an epoch that it has
-    /// proposed. `history` lists the ancestors of that epoch.
-    pub(super) fn record_lost_epochs(&mut self, history: &[EpochRef], chosen_by: Option<ChosenBy>) {
+    /// proposed. `ancestry` lists the ancestors of that epoch.
+    pub(super) fn record_lost_epochs(
+        &mut self,
+        ancestry: &[EpochRef],
+        chosen_by: Option<ChosenBy>,
+    ) {
         let is_in_sync = self.is_member();
         if chosen_by.is_none() && is_in_sync {
             return;
@@ -82,14 +86,14 @@ impl Core {
         // The files of a restored brick can be older than its epoch.
         let is_restored = !is_in_sync && (self.copied_at_start || self.rolled_back);
         let is_complete = |epoch: &EpochRef| {
-            let is_own = *epoch == self.epoch_ref() || self.history.contains(epoch);
+            let is_own = *epoch == self.epoch_ref() || self.ancestry.contains(epoch);
             let has_entered = epoch.number < self.entered.number || *epoch == self.entered;
             is_own && has_entered && !is_restored && !self.lost_epochs.contains(epoch)
         };
-        let missed = Vec::from_iter(history.iter().copied().filter(|it| !is_complete(it)));
+        let missed = Vec::from_iter(ancestry.iter().copied().filter(|it| !is_complete(it)));
         match chosen_by {
             Some(ChosenBy::Merge) => {
-                self.merged_epochs = history::extended(&self.merged_epochs, missed);
+                self.merged_epochs = ancestry::extended(&self.merged_epochs, missed);
             }
             Some(ChosenBy::Operator) | None => self.lost_epochs = missed,
         }

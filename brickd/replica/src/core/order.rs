@@ -4,8 +4,8 @@ use mortar_common::BrickId;
 use mortar_proto::data::EpochRef;
 
 use super::{
-    Backups, ChangeAck, Command, Core, NotServing, OrderedChange, PendingChange, Role,
-    SplitOutcome, WaitFor,
+    Backups, ChangeAck, Command, Core, NotServing, OrderedChange, PartialRefusal, PendingChange,
+    Role, WaitFor,
 };
 
 /// Maximum number of changes in flight. Further changes wait before they are ordered.
@@ -43,7 +43,7 @@ impl Core {
                     waits_for_space: false,
                     applied_here: false,
                     declined_by: Backups::new(),
-                    split: SplitOutcome::Undo,
+                    split: PartialRefusal::Undo,
                 };
                 self.pending.insert(number, pending);
                 self.last_replicated = number;
@@ -131,7 +131,7 @@ impl Core {
         &mut self,
         from: BrickId,
         number: u64,
-        split: SplitOutcome,
+        split: PartialRefusal,
         now_ms: u64,
     ) -> Vec<Command> {
         let Some(pending) = self.pending.get_mut(&number) else {
@@ -250,7 +250,7 @@ impl Core {
             Role::Recovering | Role::Starting => NotServing::Wait,
             Role::Backup | Role::Syncing | Role::Out => NotServing::NotPrimary(self.primary()),
             Role::Waiting(awaited) => NotServing::Awaits(*awaited),
-            Role::Split => NotServing::Unavailable(
+            Role::SplitBrain => NotServing::Unavailable(
                 "split-brain: this replica is fenced because its history has diverged from \
                  another replica's; choose the brick whose data to keep with 'volume start V \
                  force BRICK'"
@@ -284,7 +284,7 @@ impl Core {
                 out.push(Command::Apply(*number));
             }
             if pending.applied_here
-                && pending.split == SplitOutcome::Evict
+                && pending.split == PartialRefusal::Evict
                 && !pending.declined_by.contains(&self.me)
             {
                 for brick in &pending.declined_by {
@@ -337,8 +337,8 @@ impl Core {
         unacked
     }
 
-    /// Returns whether `epoch` is the current epoch or is in this replica's epoch history.
+    /// Returns whether `epoch` is the current epoch or is in this replica's epoch ancestry.
     pub(super) fn knows_epoch(&self, epoch: EpochRef) -> bool {
-        epoch == self.epoch_ref() || self.history.contains(&epoch)
+        epoch == self.epoch_ref() || self.ancestry.contains(&epoch)
     }
 }

@@ -18,7 +18,7 @@ use mortar_common::BrickId;
 use mortar_proto::data::EpochRef;
 use mortar_proto::registry::{Copy, Epoch};
 
-use super::history::{self, epoch_ref};
+use super::ancestry::{self, epoch_ref};
 use super::{Command, Core, JoinStage, Proposal, Role, VotingMode};
 
 /// Stagger between the backups' attempts to replace the primary.
@@ -160,7 +160,7 @@ impl Core {
             Role::Backup => self.reconcile_backup(now_ms, out),
             Role::Starting | Role::Waiting(_) | Role::Out => self.reconcile_startup(now_ms, out),
             Role::Stopped(_) => self.reconcile_stopped(now_ms, out),
-            Role::Syncing | Role::Split => {}
+            Role::Syncing | Role::SplitBrain => {}
         }
     }
 
@@ -175,7 +175,7 @@ impl Core {
             let lost = self.lost_replicas(now_ms);
             if lost.is_empty() {
                 let waiting = self.links.iter().any(|(brick, link)| {
-                    history::member_incarnation(&self.epoch, *brick) != Some(link.incarnation)
+                    ancestry::member_incarnation(&self.epoch, *brick) != Some(link.incarnation)
                 });
                 if waiting {
                     let mut in_sync = self.epoch.in_sync.clone();
@@ -232,7 +232,7 @@ impl Core {
     /// nothing if it has already joined, or has not reached the stage at which changes wait for its
     /// acks.
     pub(super) fn abort_join(&mut self, brick: BrickId, out: &mut Vec<Command>) {
-        if history::member_incarnation(&self.epoch, brick).is_none()
+        if ancestry::member_incarnation(&self.epoch, brick).is_none()
             && let Some(link) = self.links.remove(&brick)
         {
             let unacked = self.stop_waiting_for(brick);
@@ -274,7 +274,7 @@ impl Core {
         let primary = BrickId(self.epoch.primary);
         let mut in_sync = self.epoch.in_sync.clone();
         in_sync.retain(|replica| {
-            let (brick, incarnation) = history::member_ids(replica);
+            let (brick, incarnation) = ancestry::member_ids(replica);
             brick != primary && !self.is_dead(brick, incarnation)
         });
         self.propose_members(in_sync, self.me, now_ms, out);
@@ -288,7 +288,7 @@ impl Core {
     /// recent last heartbeat or a recent report that it has restarted in this epoch.
     pub(super) fn primary_is_lost(&self, now_ms: u64) -> bool {
         let primary = BrickId(self.epoch.primary);
-        let Some(incarnation) = history::member_incarnation(&self.epoch, primary) else {
+        let Some(incarnation) = ancestry::member_incarnation(&self.epoch, primary) else {
             return true;
         };
         let turn = self
@@ -332,7 +332,7 @@ impl Core {
         }
         let mut in_sync = self.epoch.in_sync.clone();
         in_sync.retain(|replica| {
-            let (brick, incarnation) = history::member_ids(replica);
+            let (brick, incarnation) = ancestry::member_ids(replica);
             brick != self.me && !self.is_dead(brick, incarnation)
         });
         match in_sync.first() {
@@ -410,7 +410,7 @@ impl Core {
                 .any(|it| epoch_ref(it) == *past)
         };
         let lacking = move |past: &&EpochRef| past.number > expect.number && !is_unregistered(past);
-        self.history.iter().filter(lacking).map(|past| Epoch {
+        self.ancestry.iter().filter(lacking).map(|past| Epoch {
             number: past.number,
             id: past.id,
             ..Epoch::default()
@@ -513,7 +513,7 @@ impl Core {
             || self.unregistered
             || matches!(
                 self.role,
-                Role::Starting | Role::Waiting(_) | Role::Out | Role::Split
+                Role::Starting | Role::Waiting(_) | Role::Out | Role::SplitBrain
             );
         seldom || often && now_ms >= self.next_read_ms
     }
@@ -527,7 +527,7 @@ impl Core {
 
     fn is_primary_dead(&self) -> bool {
         let primary = BrickId(self.epoch.primary);
-        let incarnation = history::member_incarnation(&self.epoch, primary);
+        let incarnation = ancestry::member_incarnation(&self.epoch, primary);
         incarnation.is_some_and(|incarnation| self.is_dead(primary, incarnation))
     }
 

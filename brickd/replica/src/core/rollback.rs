@@ -13,7 +13,7 @@ use mortar_proto::data::{CopySynced, EpochRef};
 use mortar_proto::registry::{Copy, Epoch};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::history::{self, Relation};
+use super::ancestry::{self, Relation};
 use super::{Awaited, Command, Core, PartnerState, RegistryView, Role};
 
 /// The bits of a yielded epoch's id that follow from the previous epoch alone.
@@ -84,7 +84,7 @@ impl Core {
             state.takeover_rank > 0
                 && rank_of(state) > (!self.copied_at_start, self.applied_at_start)
         };
-        let members = self.epoch.in_sync.iter().map(history::member_ids);
+        let members = self.epoch.in_sync.iter().map(ancestry::member_ids);
         for (brick, listed) in members.filter(|(brick, _)| *brick != self.me) {
             // A report does not expire: a replica that falls silent still has its changes.
             let state = self.states.get(&brick).map(|it| &it.state);
@@ -160,10 +160,10 @@ impl Core {
         let is_yielded = |it: &EpochRef| {
             it.number == self.epoch.number + 1 && it.id & YIELD_MARK_BITS == yield_mark(&self.epoch)
         };
-        let current = history::epoch_ref(&view.epoch);
+        let current = ancestry::epoch_ref(&view.epoch);
         self.epoch.lists(self.me.0)
             && self.entered.number < self.epoch.number
-            && view.history.iter().chain([&current]).any(is_yielded)
+            && view.ancestry.iter().chain([&current]).any(is_yielded)
     }
 
     /// Returns whether this disk was rolled back to an ancestor of the epoch in `view`. It then has no
@@ -171,7 +171,7 @@ impl Core {
     pub(super) fn is_rolled_back_to_ancestor_of(&self, view: &RegistryView) -> bool {
         (self.rolled_back || self.copied_at_start)
             && view.epoch.number > self.epoch.number
-            && view.history.contains(&self.entered)
+            && view.ancestry.contains(&self.entered)
             && !view.epoch.lists(self.me.0)
     }
 }

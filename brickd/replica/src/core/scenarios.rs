@@ -120,7 +120,7 @@ fn declined_change_cancels_a_handover() {
         Err(NotServing::Wait)
     );
     a.core
-        .on_declined(B, number, super::SplitOutcome::Undo, a.now);
+        .on_declined(B, number, super::PartialRefusal::Undo, a.now);
     assert_eq!(proposal(&a.core.on_applied(number, a.now)), None);
     // The revocation can be ordered.
     order(&mut a);

@@ -19,7 +19,7 @@
 //! With three voters, every epoch is committed before any replica acts in it, so the sets need no
 //! coordination.
 
-use super::history::Relation;
+use super::ancestry::Relation;
 use super::{Command, Core, PartnerState, Role, VotingMode};
 
 /// A replica's replication state, as seen by its siblings (the same host's replicas of the volume's
@@ -54,7 +54,7 @@ impl Pairing {
 /// Whether a host made changes while it was standalone.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StandaloneChanges {
-    /// No changes, so discarding its history loses nothing.
+    /// No changes, so discarding its epochs loses nothing.
     None,
     /// Changes were made, or it is unknown.
     Some,
@@ -111,7 +111,7 @@ impl Core {
                 _ if self.unregistered => Pairing::Standalone,
                 _ => Pairing::Sole,
             },
-            Role::Split => Pairing::Fenced,
+            Role::SplitBrain => Pairing::Fenced,
             Role::Starting | Role::Waiting(_) => Pairing::Starting,
             Role::Out | Role::Syncing | Role::Stopped(_) => Pairing::Unavailable,
         }
@@ -129,7 +129,7 @@ impl Core {
                     self.fence_on_split_brain(&mut out)
                 }
                 // Both replicas were fenced, and the registry turned out to hold this host's
-                // history.
+                // ancestry.
                 Siblings::Follow(Pairing::Sole) if self.can_unfence() => {
                     let same = self.epoch.clone();
                     self.begin_recovery(&same, now_ms, &mut out);
@@ -143,10 +143,10 @@ impl Core {
 
     /// Returns whether this primary, which was fenced after a split-brain, may resume serving. It
     /// may if the registry's epoch is an ancestor of this replica's epoch, which shows that the
-    /// registry has not accepted the other side's history.
+    /// registry has not accepted the other side's ancestry.
     fn can_unfence(&self) -> bool {
         let serves = self.is_member() && self.epoch.primary == self.me.0;
-        self.role == Role::Split && serves && self.stale_registry_epoch().is_some()
+        self.role == Role::SplitBrain && serves && self.stale_registry_epoch().is_some()
     }
 
     /// Returns whether this replica may continue without quorum after the other replica has timed
@@ -182,7 +182,7 @@ impl Core {
             && self.votes() == VotingMode::Two
             && self.epoch.in_sync.len() == 2
             && self.is_member()
-            && !matches!(self.role, Role::Split | Role::Stopped(_))
+            && !matches!(self.role, Role::SplitBrain | Role::Stopped(_))
     }
 
     /// Returns whether this replica may resolve a possible split-brain now, by fencing itself or by

@@ -2,7 +2,7 @@
 //!
 //! Two replicas that both went standalone detect the split-brain when they reconnect: their epochs
 //! have the same number but different ids. One of them, the *survivor*, continues. It is the one
-//! backed by the registry, usually the old primary. The other is fenced ([`Role::Split`]) and
+//! backed by the registry, usually the old primary. The other is fenced ([`Role::SplitBrain`]) and
 //! accepts no writes. Until then both serve clients as primary, and a client stays with the one
 //! that serves it.
 
@@ -13,7 +13,7 @@ use mortar_common::{BrickId, Incarnation};
 use mortar_proto::data::EpochRef;
 use mortar_proto::registry::Copy;
 
-use super::history::{self, Relation, epoch_ref};
+use super::ancestry::{self, Relation, epoch_ref};
 use super::rollback::Ranking;
 use super::{
     Awaited, Command, Core, Death, DeathCause, Pairing, PartnerState, ReportedState, Role,
@@ -45,8 +45,8 @@ impl Core {
             timing,
             random: seed,
             role: Role::Starting,
-            history: history::extended(&stored.history, []),
-            lost_epochs: history::extended(&stored.lost_epochs, []),
+            ancestry: ancestry::extended(&stored.ancestry, []),
+            lost_epochs: ancestry::extended(&stored.lost_epochs, []),
             merged_epochs: Vec::new(),
             standalone,
             unregistered: standalone,
@@ -113,7 +113,7 @@ impl Core {
         let theirs = state.epoch.unwrap_or_default();
         // A reply from a different incarnation proves that the one in the epoch has ended.
         let incarnations = [
-            history::member_incarnation(&self.epoch, brick),
+            ancestry::member_incarnation(&self.epoch, brick),
             self.links.get(&brick).map(|link| link.incarnation),
         ];
         for old in incarnations
@@ -145,7 +145,7 @@ impl Core {
             // Split-brain. The replica backed by the registry survives, or else the former primary.
             // The other is fenced and keeps its data.
             Relation::Diverged if self.unregistered || self.standalone => {
-                let known = self.storing.is_some() || self.role == Role::Split;
+                let known = self.storing.is_some() || self.role == Role::SplitBrain;
                 if !known && self.may_resolve_split_brain(now_ms) && !self.is_survivor(&state) {
                     self.fence_on_split_brain(&mut out);
                 }
@@ -172,7 +172,7 @@ impl Core {
         if view.votes == VotingMode::Quorum && !self.registry_read_done {
             return self.report_waiting(now_ms, Awaited::Quorum, out);
         }
-        if history::member_incarnation(&self.epoch, self.me).is_none() && self.registry_read_done {
+        if ancestry::member_incarnation(&self.epoch, self.me).is_none() && self.registry_read_done {
             return self.reconcile_evicted(now_ms, out);
         }
         let unknown = self.members_not_known_dead();
@@ -232,7 +232,7 @@ impl Core {
             .epoch
             .in_sync
             .iter()
-            .map(history::member_ids)
+            .map(ancestry::member_ids)
             .filter(|(b, _)| *b != self.me);
         others
             .filter(|(brick, partner_incarnation)| {
@@ -282,7 +282,7 @@ impl Core {
     /// timeout, has not restarted since it joined, and is not known to be dead.
     fn is_known_alive(&self, brick: BrickId, now_ms: u64) -> bool {
         self.recent_state(brick, now_ms).is_some_and(|state| {
-            history::member_incarnation(&self.epoch, brick) == Some(Incarnation(state.incarnation))
+            ancestry::member_incarnation(&self.epoch, brick) == Some(Incarnation(state.incarnation))
         })
     }
 
@@ -297,7 +297,7 @@ impl Core {
             && (self.standalone || lead_is_standalone)
             && self.view.is_some()
             && !self.registry_read_done
-            && history::member_incarnation(&self.epoch, self.me).is_some()
+            && ancestry::member_incarnation(&self.epoch, self.me).is_some()
             && now_ms >= self.started_ms + self.timing.ping_timeout_ms
     }
 

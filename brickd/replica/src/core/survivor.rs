@@ -4,7 +4,7 @@ use mortar_common::BrickId;
 use mortar_proto::data::EpochRef;
 use mortar_proto::registry::{Copy, Epoch};
 
-use super::history::epoch_ref;
+use super::ancestry::epoch_ref;
 use super::{ChosenBy, Command, Core, Proposal, ReportedState, Role, SurvivorChoice};
 
 /// How long a replica chosen by the administrator waits for the others to report their epochs.
@@ -90,7 +90,7 @@ impl Core {
             let is_ancestor = |other: EpochRef| {
                 other.number == 0
                     || other == epoch_ref(&self.epoch)
-                    || self.history.contains(&other)
+                    || self.ancestry.contains(&other)
                     || proposal
                         .unregistered_ancestors
                         .iter()
@@ -120,7 +120,7 @@ impl Core {
         ancestors.push(self.epoch.clone());
         ancestors.retain(|epoch| {
             let named = epoch_ref(epoch);
-            let known = self.history.contains(&named) && named.number < registry.number;
+            let known = self.ancestry.contains(&named) && named.number < registry.number;
             epoch.number > 0 && named != expect && !known
         });
         // List every other replica's epoch as an ancestor, so that it sees the split-brain as

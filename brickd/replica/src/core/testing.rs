@@ -132,7 +132,7 @@ impl Harness {
     pub fn view(
         &mut self,
         epoch: &Epoch,
-        history: &[EpochRef],
+        ancestry: &[EpochRef],
         linearizable: bool,
     ) -> Vec<Command> {
         let view = RegistryView {
@@ -140,7 +140,7 @@ impl Harness {
             restores: Vec::new(),
             last_in_sync: self.last_in_sync.clone(),
             epoch: epoch.clone(),
-            history: history.to_vec(),
+            ancestry: ancestry.to_vec(),
             bricks: (1..=self.bricks).map(BrickId).collect(),
             votes: self.votes,
             linearizable,
@@ -150,8 +150,8 @@ impl Harness {
 
     /// Delivers a linearizable registry view with `epoch` and completes its store. Returns the
     /// commands emitted on entering the epoch.
-    pub fn learn(&mut self, epoch: &Epoch, history: &[EpochRef]) -> Vec<Command> {
-        let commands = self.view(epoch, history, true);
+    pub fn learn(&mut self, epoch: &Epoch, ancestry: &[EpochRef]) -> Vec<Command> {
+        let commands = self.view(epoch, ancestry, true);
         assert!(
             stored(&commands).is_some(),
             "no epoch was stored: {commands:?}"
@@ -201,13 +201,13 @@ impl Harness {
         brick: u64,
         incarnation: Incarnation,
         epoch: EpochRef,
-        history: &[EpochRef],
+        ancestry: &[EpochRef],
     ) -> Vec<Command> {
         let state = CopyState {
             brick,
             incarnation: incarnation.0,
             epoch: Some(epoch),
-            history: history.to_vec(),
+            ancestry: ancestry.to_vec(),
             ..CopyState::default()
         };
         self.core.on_partner_state(state, self.now)

@@ -93,7 +93,7 @@ pub enum Role {
     /// Orders changes and serves clients.
     Primary,
     /// Fenced after a split-brain, until that is resolved.
-    Split,
+    SplitBrain,
     /// Stopped by a disk failure or on request, with the reason. Final for this incarnation.
     Stopped(String),
 }
@@ -150,13 +150,13 @@ pub enum Command {
         /// first.
         unregistered_ancestors: Vec<Epoch>,
     },
-    /// Durably store the epoch, its history and the standalone flag, then call
+    /// Durably store the epoch, its ancestry and the standalone flag, then call
     /// [`super::Core::on_epoch_stored`].
     Store {
         /// The epoch to store.
         epoch: Epoch,
         /// Its ancestors, newest last.
-        history: Vec<EpochRef>,
+        ancestry: Vec<EpochRef>,
         /// Whether the epoch was created standalone, without the registry.
         standalone: bool,
     },
@@ -280,8 +280,8 @@ pub struct RegistryView {
     /// The set's epoch. Its number is 0 before the first start.
     pub epoch: Epoch,
     /// Its ancestors, newest last.
-    pub history: Vec<EpochRef>,
-    /// Where in that history the set has continued from other disks.
+    pub ancestry: Vec<EpochRef>,
+    /// Where in that ancestry the set has continued from other disks.
     pub restores: Vec<mortar_proto::restore_marks::RestoreMark>,
     /// The set's bricks. The first becomes the primary of a new set.
     pub bricks: Vec<BrickId>,

@@ -129,7 +129,9 @@ impl Replica {
         let is_known = match role {
             Role::Recovering | Role::Primary | Role::Backup => true,
             Role::Syncing => epoch.primary == brick.0,
-            Role::Starting | Role::Waiting(_) | Role::Out | Role::Split | Role::Stopped(_) => false,
+            Role::Starting | Role::Waiting(_) | Role::Out | Role::SplitBrain | Role::Stopped(_) => {
+                false
+            }
         };
         let member = epoch.in_sync.iter().find(|it| it.brick == brick.0);
         member.filter(|_| is_known).map(|it| it.incarnation)

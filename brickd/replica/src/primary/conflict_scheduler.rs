@@ -35,11 +35,11 @@ pub fn holds_outdated_keys(current: Succession) -> bool {
 /// Admits requests with conflicting keys one at a time, in arrival order.
 #[derive(Default)]
 pub struct ConflictScheduler {
-    inner: Mutex<Inner>,
+    inner: Mutex<KeyTable>,
 }
 
 #[derive(Default)]
-struct Inner {
+struct KeyTable {
     queue: KeyQueue<u64>,
     next_ticket: u64,
     waiting: HashMap<u64, Arc<Grant>>,

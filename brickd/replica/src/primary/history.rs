@@ -1,4 +1,4 @@
-//! Drives [`brickd_history`]: keeps the catalog of folders, and orders the steps that it plans.
+//! Drives [`brickd_snapshots`]: keeps the catalog of folders, and orders the steps that it plans.
 
 mod barrier;
 mod changes;
@@ -9,10 +9,10 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
-use brickd_history::{Cache, Catalog, History, HistoryError, Round, Unchecked};
 use brickd_namespace::keys::{Key, Keys, Mode, keys_of_all};
 use brickd_namespace::lease_table::{Author, broken_by};
 use brickd_namespace::plan::{OtherSets, PlanError};
+use brickd_snapshots::{Cache, Catalog, History, HistoryError, Round, Unchecked};
 use brickd_store::brick::BrickError;
 use mortar_common::history::HistoryName;
 use mortar_common::{FsError, Gfid, ProjectId};
@@ -240,7 +240,7 @@ impl Replica {
         self: &Arc<Self>,
         others: Option<OtherSets<'_>>,
         confined_to: ProjectId,
-        mut read: impl FnMut(&History<'_>) -> brickd_history::Result<T>,
+        mut read: impl FnMut(&History<'_>) -> brickd_snapshots::Result<T>,
     ) -> Outcome<T> {
         // Another replica may have an intact copy, so a reader does not give up the version.
         let plan = |history: &History<'_>| {
@@ -259,7 +259,7 @@ impl Replica {
     pub fn run_rounds(
         self: &Arc<Self>,
         others: Option<OtherSets<'_>>,
-        plan: impl Fn(&History<'_>, u64) -> brickd_history::Result<Round>,
+        plan: impl Fn(&History<'_>, u64) -> brickd_snapshots::Result<Round>,
     ) -> Outcome<()> {
         let (mut cursor, mut verifier) = (Some(0), Verifier::default());
         while let Some(at) = cursor {
@@ -324,7 +324,7 @@ impl Replica {
     fn with_history<P, T>(
         self: &Arc<Self>,
         (others, confined_to): (Option<OtherSets<'_>>, ProjectId),
-        mut plan: impl FnMut(&History<'_>) -> brickd_history::Result<P>,
+        mut plan: impl FnMut(&History<'_>) -> brickd_snapshots::Result<P>,
         execute: impl FnOnce(&Tenure, P) -> Outcome<T>,
     ) -> Outcome<T> {
         let (mut keys, mut repaired, mut lost) =

@@ -42,10 +42,10 @@ use tracing::info;
 use self::undo::releases_of;
 pub(super) use self::undo::{restoring_step, undo_step};
 use super::order::{ChangeError, Provenance};
-use super::space::SelfFenceReason;
+use super::space::SelfStopReason;
 use super::streams::OrderedChange;
 use crate::Replica;
-use crate::core::{NotServing, Role, SplitOutcome, WaitFor};
+use crate::core::{NotServing, PartialRefusal, Role, WaitFor};
 
 /// The error with which a replica declines a change that depends on a declined one.
 const DEPENDS_ON_DECLINED: FsError = FsError::Again;
@@ -86,7 +86,7 @@ struct Refusal {
     change: Change,
     /// The replicas that have declined the change, each with its reason.
     by: Vec<(BrickId, FsError)>,
-    split: SplitOutcome,
+    split: PartialRefusal,
     undo: Option<Step>,
 }
 
@@ -109,7 +109,7 @@ impl Refusals {
         result
     }
 
-    fn insert(&self, numbered: &OrderedChange, by: (BrickId, FsError), split: SplitOutcome) {
+    fn insert(&self, numbered: &OrderedChange, by: (BrickId, FsError), split: PartialRefusal) {
         let change = &numbered.change;
         self.update(|state| {
             let refusal = state.undecided.entry(change.number).or_insert(Refusal {
@@ -220,14 +220,14 @@ impl Replica {
     }
 
     fn decline(&self, numbered: &OrderedChange, error: FsError) -> Applied {
-        let split = self.split_outcome(numbered, error);
+        let split = self.partial_refusal(numbered, error);
         self.refusals
             .insert(numbered, (self.setting.me, error), split);
         Applied::Declined(error)
     }
 
     /// Returns what becomes of `numbered` if some replicas decline it with `error`, and others apply it.
-    fn split_outcome(&self, numbered: &OrderedChange, error: FsError) -> SplitOutcome {
+    fn partial_refusal(&self, numbered: &OrderedChange, error: FsError) -> PartialRefusal {
         // Other errors, such as EPERM, mean that one brick was tampered with. It must not stop the others.
         let is_limit = matches!(
             error,
@@ -241,8 +241,8 @@ impl Replica {
         );
         let can_undo = undo_step(numbered).is_some() && !is_planted("evict-after-any-refusal");
         match is_limit && can_undo && self.min_peer_level() >= LEVEL_REFUSALS {
-            true => SplitOutcome::Undo,
-            false => SplitOutcome::Evict,
+            true => PartialRefusal::Undo,
+            false => PartialRefusal::Evict,
         }
     }
 
@@ -253,7 +253,7 @@ impl Replica {
         numbered: &OrderedChange,
         error: FsError,
     ) {
-        let (change, split) = (&numbered.change, self.split_outcome(numbered, error));
+        let (change, split) = (&numbered.change, self.partial_refusal(numbered, error));
         if from == self.setting.me {
             // A heal target may have applied it.
             for brick in self.partner_bricks() {
@@ -286,7 +286,7 @@ impl Replica {
             match self.refusals.get(number) {
                 // The replicas that have declined it are evicted by now.
                 Some(it)
-                    if it.split == SplitOutcome::Evict
+                    if it.split == PartialRefusal::Evict
                         && it.error_of(self.setting.me).is_none() =>
                 {
                     self.refusals.remove(number);
@@ -312,7 +312,7 @@ impl Replica {
             };
             let origin = if is_final { *origin } else { Origin::default() };
             self.revoke(revocation, Step::Settled(settled), origin)
-        } else if first.split == SplitOutcome::Undo && void.len() == 1 {
+        } else if first.split == PartialRefusal::Undo && void.len() == 1 {
             self.undo(revocation, first)
         } else {
             Err(ChangeError::Failed)
@@ -418,7 +418,7 @@ impl Replica {
             |it| self.describe_refusal(&it),
         );
         let reason = format!("{cause}; another replica may have applied it");
-        self.take_offline(reason, Some(SelfFenceReason::Refusal));
+        self.take_offline(reason, Some(SelfStopReason::Refusal));
     }
 
     /// Names the brick, the call, the file and the errno of `refusal`.

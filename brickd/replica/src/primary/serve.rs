@@ -49,7 +49,7 @@ pub use callbacks::{CallbackChannels, Summons};
 pub use change::Attempt;
 pub use keyed_mutex::KeyedMutex;
 pub use not_served::NotServed;
-pub use operation::{Executed, Lease, Operation, error_result};
+pub use operation::{Executed, Operation, PrimaryProof, error_result};
 pub use pipeline::Pipeline;
 
 /// How long a request waits while the replica set is not ready. The client is then told to retry,
@@ -190,15 +190,15 @@ impl Replica {
             let payload = late_payload.exchange(&request, frame.payload);
             cpu_latency::count_request();
             output.clear();
-            let claim = || {
+            let service_lock = || {
                 connection.remote_key().is_none_or(|key| {
                     self.lock_session_state()
-                        .claim(SessionId(request.session), key)
+                        .bind_owner(SessionId(request.session), key)
                 })
             };
-            if !claim() {
+            if !service_lock() {
                 let mut reply = self.reply_header(&request, handler.layout_version());
-                reply.set_status(ReplyStatus::ReplyFenced);
+                reply.set_status(ReplyStatus::ReplySessionEnded);
                 reply.untouched = true;
                 frame::send(&mut connection, Kind::Reply, &reply, &[])?;
                 continue;
@@ -213,7 +213,7 @@ impl Replica {
             };
             self.streams.flush();
             if opens_session(&request) {
-                claim();
+                service_lock();
             }
             let mut reply = self.reply_header(&request, handler.layout_version());
             match results {
@@ -422,7 +422,7 @@ impl Replica {
                     .map_err(|it| progress.ended_by(it))?;
                 progress.record(executed.lease);
                 has_unconfirmed_release |= matches!(op.op, Some(OpKind::Release(_)));
-                has_unconfirmed_release &= executed.lease == Lease::Unconfirmed;
+                has_unconfirmed_release &= executed.lease == PrimaryProof::Unconfirmed;
                 executed.result
             };
             let failed = result.errno != 0;
@@ -499,8 +499,8 @@ impl Replica {
                 let status = ReplyStatus::ReplyUnknownSession;
                 return Err(NotServed::new(status, "no such session"));
             }
-            SessionStatus::Fenced => {
-                let status = ReplyStatus::ReplyFenced;
+            SessionStatus::Ended => {
+                let status = ReplyStatus::ReplySessionEnded;
                 return Err(NotServed::new(status, "the session has expired"));
             }
         }
@@ -567,7 +567,7 @@ impl Replica {
             held_keys: held,
             quotas: self.quota_enforcer.quotas(),
             confined_to: ProjectId(operation.request.confined_to),
-            split: operation.request.split_work(),
+            split: operation.request.split_brain_work(),
             others,
         }
     }

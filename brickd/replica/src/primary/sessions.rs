@@ -110,7 +110,7 @@ impl Replica {
         let reason = "its locks are from the other side of a split-brain";
         info!(%session, "ending a client session: {reason}");
         self.end_session(session);
-        Err(NotServed::new(ReplyStatus::ReplyFenced, reason))
+        Err(NotServed::new(ReplyStatus::ReplySessionEnded, reason))
     }
 
     /// The first step of an eviction: makes the requests of `sessions` wait until their leases have ended.

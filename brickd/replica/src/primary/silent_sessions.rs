@@ -7,15 +7,15 @@ use std::sync::atomic::Ordering;
 use brickd_namespace::plan::{self, Context};
 use brickd_namespace::session_state::{Need, SessionTable};
 use mortar_common::{Gfid, SessionId};
-use mortar_proto::claims::ClaimStanding;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op;
 use mortar_proto::data::{
-    ClaimRef, GetLock, KeepAlive, Lock, LockStep, Object, Request, SetLock, SilenceStep,
+    GetLock, KeepAlive, Lock, LockStep, Object, Request, ServiceLockRef, SetLock, SilenceStep,
 };
 use mortar_proto::quota::Resource;
 use mortar_proto::registry::Quotas;
-use mortar_proto::wire::{LEVEL_CLAIM_FENCES, LEVEL_SILENT_SESSIONS};
+use mortar_proto::service_locks::ServiceLockStanding;
+use mortar_proto::wire::{LEVEL_SERVICE_LOCK_FENCES, LEVEL_SILENT_SESSIONS};
 use mortar_sys::{is_planted, now_ms};
 use tracing::{debug, info};
 
@@ -166,16 +166,16 @@ impl Replica {
         Ok(())
     }
 
-    /// Returns whether the service lock `claim` is still held. May wait for the registry.
-    pub fn standing_of(&self, claim: ClaimRef) -> ClaimStanding {
-        self.ports.standing_of(claim)
+    /// Returns whether `service_lock` is still held. May wait for the registry.
+    pub fn standing_of(&self, service_lock: ServiceLockRef) -> ServiceLockStanding {
+        self.ports.standing_of(service_lock)
     }
 
     /// Frees the locks on `file` of the owner of `held`, whose session is silent. The other programs on
     /// that mount keep their locks and data.
     fn break_silent_lock(self: &Arc<Self>, file: Gfid, held: Lock) -> Result<(), NotServed> {
         let session = SessionId(held.session);
-        if self.min_peer_level() < LEVEL_CLAIM_FENCES
+        if self.min_peer_level() < LEVEL_SERVICE_LOCK_FENCES
             || !self.lock_session_state().can_break_lock(session)
             || is_planted("evict-for-one-lock")
         {

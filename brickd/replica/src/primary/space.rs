@@ -50,16 +50,16 @@ const UNLIMITED: DiskSpace = DiskSpace {
 /// The known free space of all replicas' disks.
 #[derive(Default)]
 pub struct SpaceTracker {
-    inner: Mutex<Inner>,
+    inner: Mutex<SpaceState>,
     /// Why this replica fenced itself, if it will restart automatically.
-    fence_reason: Mutex<Option<SelfFenceReason>>,
+    self_stop_reason: Mutex<Option<SelfStopReason>>,
     /// Whether an overwrite may need new blocks on the local disk.
     copies_on_write: OnceLock<bool>,
 }
 
 /// A reason for which a replica fences itself and later restarts automatically.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum SelfFenceReason {
+pub enum SelfStopReason {
     /// The brick's disk was full.
     DiskFull,
     /// Files were deleted from the brick directory behind Mortar's back.
@@ -69,7 +69,7 @@ pub enum SelfFenceReason {
 }
 
 #[derive(Default)]
-struct Inner {
+struct SpaceState {
     own: Option<Measured>,
     /// The bytes of ordered changes that are not complete. A measurement may not include them.
     in_flight_bytes: u64,
@@ -125,7 +125,7 @@ struct SpaceReport {
     failed_reservations: Vec<u64>,
 }
 
-impl Inner {
+impl SpaceState {
     /// Returns the free space of `disk`, less the changes in flight.
     fn unclaimed(&self, disk: &StatFs) -> DiskSpace {
         let mut free = free_space_of(disk);
@@ -160,7 +160,7 @@ impl SpaceTracker {
     /// space of every replica.
     fn charge(&self, bytes: u64, objects: u64) -> Charge<'_> {
         let mut inner = self.lock();
-        let Inner { own, others, .. } = &mut *inner;
+        let SpaceState { own, others, .. } = &mut *inner;
         let own = own.iter_mut().map(|measured| &mut measured.free);
         let mut least_bytes = u64::MAX;
         for free in own.chain(others.values_mut().map(|report| &mut report.free)) {
@@ -237,7 +237,7 @@ impl SpaceTracker {
         free
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner> {
+    fn lock(&self) -> MutexGuard<'_, SpaceState> {
         self.inner.lock()
     }
 }

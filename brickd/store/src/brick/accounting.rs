@@ -18,7 +18,7 @@ use rustix::io::Errno;
 
 use super::Brick;
 use super::ballast::BallastUse;
-use super::inner::Inner;
+use super::open_brick::OpenBrick;
 use crate::steps::{PerObject, assigned_project, charged_objects};
 use ledger::{Charge, Ledger, RecountStep};
 
@@ -126,7 +126,7 @@ impl Brick {
     }
 }
 
-impl Inner {
+impl OpenBrick {
     /// Runs `apply`, which applies `step`, and counts its effect.
     pub fn account_step(
         &self,

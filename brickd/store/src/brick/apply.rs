@@ -1,5 +1,5 @@
 //! Applies ordered changes to the disk, with one submodule per kind of change. Submodules return
-//! plain errnos; [`Inner::apply`] adds the context.
+//! plain errnos; [`OpenBrick::apply`] adds the context.
 
 mod bad_blocks;
 mod create;
@@ -32,8 +32,8 @@ use rustix::io::Errno;
 use super::ballast::BallastUse;
 use super::digests::EntryChange;
 use super::disk_format::EntryName;
-use super::inner::Inner;
 use super::inode_cache::Touch;
+use super::open_brick::OpenBrick;
 use super::store::BrickError;
 use crate::steps::{Effect, is_batched, is_heal, is_memory_only, step_info};
 
@@ -53,7 +53,7 @@ enum Occupant {
     Stray,
 }
 
-impl Inner {
+impl OpenBrick {
     /// Applies to the disk one change that the primary has ordered. `payload` holds the data of a
     /// write or of a healed block. The change may not be durable until the next sync.
     ///

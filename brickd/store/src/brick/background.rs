@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mortar_sys::workers::Task;
 
-use super::inner::Inner;
+use super::open_brick::OpenBrick;
 
 /// Interval between write-backs of idle inodes.
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_millis(250);
@@ -25,21 +25,27 @@ pub(super) struct Tasks {
     pub verification: Task,
 }
 
-impl Inner {
-    /// Starts the background tasks. They keep the brick open until [`Inner::stop_tasks`].
+impl OpenBrick {
+    /// Starts the background tasks. They keep the brick open until [`OpenBrick::stop_tasks`].
     pub fn start_tasks(self: &Arc<Self>) {
-        let start = |task: &Task, work: fn(&Inner)| {
+        let start = |task: &Task, work: fn(&OpenBrick)| {
             let inner = Arc::clone(self);
             task.start(move || work(&inner));
         };
-        start(&self.tasks.large_file_reclaim, Inner::reclaim_large_files);
+        start(
+            &self.tasks.large_file_reclaim,
+            OpenBrick::reclaim_large_files,
+        );
         start(&self.tasks.reclaim, |inner| {
             inner.reclaim.free_queued();
         });
-        start(&self.tasks.write_behind, Inner::start_due_writebacks);
-        start(&self.tasks.sweep, Inner::finish_sweep);
-        start(&self.tasks.recount, Inner::recount_if_due);
-        start(&self.tasks.verification, Inner::verify_queued_directories);
+        start(&self.tasks.write_behind, OpenBrick::start_due_writebacks);
+        start(&self.tasks.sweep, OpenBrick::finish_sweep);
+        start(&self.tasks.recount, OpenBrick::recount_if_due);
+        start(
+            &self.tasks.verification,
+            OpenBrick::verify_queued_directories,
+        );
         let (inner, mut listings_from_ms) = (Arc::clone(self), self.now_ms());
         self.tasks.housekeeping.start(move || {
             let now_ms = inner.now_ms();

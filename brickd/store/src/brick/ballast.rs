@@ -14,7 +14,7 @@ use rustix::fs::{AtFlags, FallocateFlags, Mode, OFlags};
 use rustix::io::Errno;
 
 use super::durable::OPEN;
-use super::inner::is_full;
+use super::open_brick::is_full;
 
 /// Number of ballast files, and thus of inodes held.
 const FILES: u64 = 32;

@@ -18,8 +18,8 @@ use super::Brick;
 use super::apply::FREE_PREFIX;
 use super::durable::OPEN_DIR;
 use super::handle::each_entry;
-use super::inner::Inner;
 use super::inode_cache::Dirty;
+use super::open_brick::OpenBrick;
 use super::read::gfid_of_name;
 use super::store::{BrickError, check_sort_key};
 
@@ -148,7 +148,7 @@ impl Brick {
     }
 }
 
-impl Inner {
+impl OpenBrick {
     fn bucket_from(&self, from: u32) -> Result<Option<u32>, Errno> {
         let cached = self.check_cache.lock().buckets.take();
         let buckets = match cached {

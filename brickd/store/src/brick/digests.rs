@@ -37,9 +37,9 @@ use mortar_proto::data::{Cover, RawBlocks};
 use mortar_sys::{HashSet, Mutex};
 use rustix::io::Errno;
 
-use super::inner::Inner;
 use super::inode_cache::CachedInode;
 use super::lost_ranges::FileLosses;
+use super::open_brick::OpenBrick;
 use super::volume_file::VolumeFile;
 use super::{Brick, BrickError};
 
@@ -137,7 +137,7 @@ impl Digests {
     }
 }
 
-impl Inner {
+impl OpenBrick {
     /// Returns the sums of a new regular file with this `content`.
     pub(super) fn sums_of_new_file(&self, content: &[u8]) -> BlockSums {
         if self.digests.are_kept() && content.len() as u64 <= SMALL_BYTES_MAX {

@@ -8,7 +8,7 @@ use mortar_sys::DiskAccess;
 use rustix::fs::{AtFlags, Mode, OFlags, Timespec, Timestamps};
 use rustix::io::Errno;
 
-use super::inner::is_full;
+use super::open_brick::is_full;
 
 /// Flags for every open on a brick: do not follow symlinks, block on a FIFO or update atime.
 pub(super) const OPEN: OFlags = OFlags::NOFOLLOW

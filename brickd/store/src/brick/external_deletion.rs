@@ -20,8 +20,8 @@ use super::ballast::BallastUse;
 use super::disk_format::{HandleName, ObjectXattr, XATTR};
 use super::durable::OPEN_DIR;
 use super::handle::{DIR_BUFFER_BYTES, gfid_of};
-use super::inner::{Inner, is_disk_failure};
 use super::link_locks::InTransition;
+use super::open_brick::{OpenBrick, is_disk_failure};
 use super::read::gfid_of_name;
 use super::store::{BrickError, DeletionCheck};
 use super::xattr::{self, XattrTarget};
@@ -73,7 +73,7 @@ fn is_file(stat: &Stat) -> bool {
     stat.st_mode & libc::S_IFMT == libc::S_IFREG
 }
 
-impl Inner {
+impl OpenBrick {
     /// Checks a sample of files to detect deletions made directly in the brick directory, bypassing
     /// Mortar. On detecting such deletions, durably flags the brick for a full heal and fails with
     /// `BrickError::Emptied`.
@@ -272,7 +272,7 @@ impl Inner {
         self.lacks_entry_locked(gfid, &self.link_locks.of(gfid))
     }
 
-    /// Like [`Inner::lacks_entry`], for a caller that holds the link lock of `gfid`.
+    /// Like [`OpenBrick::lacks_entry`], for a caller that holds the link lock of `gfid`.
     pub(super) fn lacks_entry_locked(
         &self,
         gfid: Gfid,

@@ -14,8 +14,8 @@ use rustix::io::Errno;
 use super::digests::{Digest, StoredTotal};
 use super::disk_format::{self, EntryName, HandleName, ObjectXattr, XATTR_BYTES_MAX};
 use super::durable::{OPEN, OPEN_DIR};
-use super::inner::Inner;
 use super::inode_cache::{CachedInode, InodeState, InsertOutcome};
+use super::open_brick::OpenBrick;
 use super::xattr::{self, XattrTarget};
 
 /// Maximum size of a kernel file handle (MAX_HANDLE_SZ).
@@ -132,7 +132,7 @@ pub(super) struct DiskInode {
     dir: Option<OwnedFd>,
 }
 
-impl Inner {
+impl OpenBrick {
     /// Returns the cached inode of `gfid`, loading it from disk on a cache miss. A load may evict
     /// and write back other inodes. Fails with ENOENT if the object does not exist, and with EAGAIN
     /// if concurrent cache updates keep invalidating the load.

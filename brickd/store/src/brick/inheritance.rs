@@ -9,11 +9,11 @@ use rustix::fs::{Gid, Mode};
 use rustix::io::Errno;
 
 use super::durable::OPEN_DIR;
-use super::inner::Inner;
+use super::open_brick::OpenBrick;
 use super::recover::names_in;
 use super::xattr::{self, ACL_ACCESS, ACL_DEFAULT, XattrTarget};
 
-impl Inner {
+impl OpenBrick {
     /// Ensures that the directories in which objects are created pass nothing on.
     pub(super) fn clear_inheritance(&self) -> Result<(), Errno> {
         if !passes_on(self.handle.as_fd())? && !passes_on(self.txn.as_fd())? {

@@ -14,7 +14,7 @@ use rustix::io::Errno;
 
 use super::durable::OPEN_DIR;
 use super::handle::{each_entry, millis};
-use super::inner::{Inner, disk_clock_ms};
+use super::open_brick::{OpenBrick, disk_clock_ms};
 use super::read::gfid_of_name;
 use super::recover::names_in;
 use super::store::Freshness;
@@ -66,7 +66,7 @@ impl InodeIndex {
     }
 }
 
-impl Inner {
+impl OpenBrick {
     /// See [`super::Store::find_inode`].
     pub fn find_inode(&self, ino: u64, freshness: Freshness) -> Result<Option<Gfid>, Errno> {
         let indexed = || self.inode_index.get(ino, self.now_ms());

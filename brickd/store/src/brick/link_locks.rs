@@ -3,7 +3,7 @@
 use mortar_common::Gfid;
 use mortar_sys::{Mutex, MutexGuard};
 
-use super::inner::OBJECT_LOCKS;
+use super::open_brick::OBJECT_LOCKS;
 
 /// Striped per-object locks, held while linking or unlinking a file. They make the last-link check,
 /// the orphan marker update and the operation atomic. Conflict keys serialize the changes to one

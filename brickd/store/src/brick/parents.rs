@@ -11,11 +11,11 @@ use rustix::io::Errno;
 use super::disk_format::HandleName;
 use super::durable::OPEN_DIR;
 use super::handle::each_entry;
-use super::inner::Inner;
+use super::open_brick::OpenBrick;
 use super::read::gfid_of_name;
 use super::recover::names_in;
 
-impl Inner {
+impl OpenBrick {
     /// See [`super::Store::name_of_dir`].
     pub fn name_of_dir(&self, gfid: Gfid) -> Result<Bytes, Errno> {
         Ok(Bytes::copy_from_slice(self.locate_dir(gfid)?.name.bytes()))

@@ -9,7 +9,7 @@ use mortar_proto::data::Extent;
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 
-use super::inner::Inner;
+use super::open_brick::OpenBrick;
 use super::{SpaceClass, free_space_of};
 
 /// Minimum size of the pieces in which space is allocated, with a look at the free space before each.
@@ -131,7 +131,7 @@ pub(super) fn preallocate(fd: &OwnedFd, ranges: &[Extent]) -> Result<(), Errno> 
     Ok(())
 }
 
-impl Inner {
+impl OpenBrick {
     /// Preallocates `range` like [`preallocate`]. Fails with ENOSPC as soon as the rest of it exceeds
     /// the free space of `class`; the part that is allocated by then stays.
     ///

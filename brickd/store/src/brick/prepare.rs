@@ -17,7 +17,7 @@ use rustix::io::Errno;
 use super::disk_format::{self, ObjectXattr};
 use super::durable::{self, OPEN, OPEN_DIR};
 use super::handle::{KernelHandle, each_entry};
-use super::inner::{Inner, disk_clock_ms, is_full};
+use super::open_brick::{OpenBrick, disk_clock_ms, is_full};
 use super::store::BrickError;
 use super::volume_file::VolumeFile;
 use super::xattr::{self, XattrTarget};
@@ -384,7 +384,7 @@ pub(super) fn open(path: &Path, identity: &BrickIdentity) -> Result<OpenedBrick,
             file.brick, file.volume_name, identity.brick, identity.volume_name
         ));
     }
-    if !Inner::is_root(&root) {
+    if !OpenBrick::is_root(&root) {
         return Err(not_here(
             "the directory lacks the xattr trusted.mortar, or its value is invalid, as in a copy \
              that was made without xattrs",

@@ -20,9 +20,9 @@ use super::digests::{File, Source};
 use super::disk_format::{EntryName, HandleName};
 use super::durable::{OPEN, OPEN_DIR};
 use super::handle::{Target, each_entry, gfid_of};
-use super::inner::Inner;
 use super::inode_cache::CachedInode;
 use super::lost_ranges::FileLosses;
+use super::open_brick::OpenBrick;
 use super::xattr;
 use crate::steps::BLOCK_BYTES;
 
@@ -34,7 +34,7 @@ const SUM_BYTES: usize = 256 * 1024;
 /// object.
 const NAME_TRIES_MAX: usize = 8;
 
-impl Inner {
+impl OpenBrick {
     pub fn object(&self, gfid: Gfid) -> Result<Object, Errno> {
         let inode = self.cached_inode(gfid)?;
         // Read the cached state first, so that the on-disk attributes are never older than the

@@ -22,8 +22,8 @@ use rustix::io::Errno;
 
 use super::disk_format::EntryName;
 use super::handle::each_entry;
-use super::inner::Inner;
 use super::inode_cache::CachedInode;
+use super::open_brick::OpenBrick;
 
 /// Default memory limit for all snapshots of a brick (`brick.readdir-memory`).
 const SNAPSHOTS_BYTES_MAX: usize = 64 << 20;
@@ -296,7 +296,7 @@ impl CacheState {
     }
 }
 
-impl Inner {
+impl OpenBrick {
     /// Returns the page of a directory listing that follows the cursor in `page`, sorted by (name
     /// hash, name). Omits `.mortar` and entries without a gfid. Includes attributes if `page.plus`
     /// is set. The page size is capped at 4 MiB.

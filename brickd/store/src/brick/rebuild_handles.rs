@@ -11,11 +11,11 @@ use rustix::io::Errno;
 use super::disk_format::HandleName;
 use super::durable::OPEN_DIR;
 use super::handle::{KernelHandle, each_entry};
-use super::inner::Inner;
+use super::open_brick::OpenBrick;
 
-impl Inner {
+impl OpenBrick {
     /// Returns how many times the brick's gfid index has been rebuilt since the brick was opened.
-    /// Blocks while a rebuild is running. [`Inner::rewrite_handles`] takes this number to detect
+    /// Blocks while a rebuild is running. [`OpenBrick::rewrite_handles`] takes this number to detect
     /// that another thread has rebuilt the index in the meantime.
     pub fn walks(&self) -> u64 {
         *self.walks.lock()
@@ -23,7 +23,7 @@ impl Inner {
 
     /// Rebuilds the gfid index `.mortar/handle` by walking the brick's tree and `.mortar/orphan`.
     /// Rewrites the handles of all directories, and the missing or stale handles of files. Does
-    /// nothing if another rebuild has completed since [`Inner::walks`] returned `walks_before`.
+    /// nothing if another rebuild has completed since [`OpenBrick::walks`] returned `walks_before`.
     pub fn rewrite_handles(&self, walks_before: u64) -> Result<(), Errno> {
         let mut walks = self.walks.lock();
         if *walks != walks_before {

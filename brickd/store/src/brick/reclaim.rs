@@ -17,7 +17,7 @@ use mortar_sys::{Mutex, Signal};
 use rustix::fs::{Mode, OFlags, Stat};
 
 use super::disk_format::HandleName;
-use super::inner::Inner;
+use super::open_brick::OpenBrick;
 
 /// Maximum queue length. Beyond it, the unlinking thread frees the object itself.
 const QUEUE_MAX: usize = 256;
@@ -96,7 +96,7 @@ impl ReclaimQueue {
     }
 }
 
-impl Inner {
+impl OpenBrick {
     /// Holds a file open before its last link is removed, so that the slow freeing of its blocks
     /// happens later, when a background thread closes it. Reuses the cached descriptor, or else
     /// opens the file if it is a regular file with allocated blocks. Returns `None` if nothing is

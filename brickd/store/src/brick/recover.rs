@@ -9,11 +9,11 @@ use rustix::io::Errno;
 use super::apply::{FREE_PREFIX, PENDING_PREFIX, parse_staged_keep};
 use super::ballast::BallastUse;
 use super::handle::each_entry;
-use super::inner::{Inner, is_disk_failure, is_full};
+use super::open_brick::{OpenBrick, is_disk_failure, is_full};
 use super::read::gfid_of_name;
 use super::{dirty_spans, durable};
 
-impl Inner {
+impl OpenBrick {
     /// Runs crash recovery when the brick is opened: completes or rolls back interrupted
     /// operations. If `swept_from_ms`, the time of the last sync, is given, also frees files that
     /// were left without a directory entry after that time.

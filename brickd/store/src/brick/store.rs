@@ -188,7 +188,7 @@ pub struct StoredState {
     /// The last epoch in which a primary began to heal this disk.
     pub healed_in: u64,
     /// Earlier epochs, newest last.
-    pub history: Vec<EpochRef>,
+    pub ancestry: Vec<EpochRef>,
     /// The earlier epochs whose changes the replica set may lack, as after a forced start.
     pub lost_epochs: Vec<EpochRef>,
     /// The epoch that this replica created without quorum, if the registry has not committed it.

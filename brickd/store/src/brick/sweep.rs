@@ -15,7 +15,7 @@ use rustix::io::Errno;
 use super::disk_format::HandleName;
 use super::durable::OPEN_DIR;
 use super::handle::{each_entry, millis};
-use super::inner::Inner;
+use super::open_brick::OpenBrick;
 use super::read::gfid_of_name;
 use super::recover::names_in;
 
@@ -28,9 +28,9 @@ const FOREGROUND_HANDLES_MAX: usize = 2_000;
 /// cannot have been in flight, so they were deleted directly from the brick.
 const BACKGROUND_LEAKS_MAX: usize = 4_096;
 
-impl Inner {
+impl OpenBrick {
     /// Removes obsolete orphan markers, and frees the files that have leaked since `synced_ms` or
-    /// leaves that to [`Inner::finish_sweep`]. A `synced_ms` of 0 sweeps the whole brick at once.
+    /// leaves that to [`OpenBrick::finish_sweep`]. A `synced_ms` of 0 sweeps the whole brick at once.
     pub(super) fn begin_sweep(&self, synced_ms: u64) -> Result<(), Errno> {
         let handles_max = match synced_ms {
             0 => usize::MAX,
@@ -44,7 +44,7 @@ impl Inner {
         orphans.try_for_each(|gfid| self.sweep_marker(gfid))
     }
 
-    /// Completes a sweep that [`Inner::begin_sweep`] has deferred.
+    /// Completes a sweep that [`OpenBrick::begin_sweep`] has deferred.
     pub(super) fn finish_sweep(&self) {
         let Some(synced_ms) = *self.pending_sweep.lock() else {
             return;

@@ -1,4 +1,4 @@
-//! `.mortar/volume`: the brick's identity, the epoch history of its replica set, and crash recovery
+//! `.mortar/volume`: the brick's identity, the epoch ancestry of its replica set, and crash recovery
 //! state.
 //!
 //! Format: `MORTARBK`, the format version and the message length (4 bytes each, little-endian), the
@@ -44,7 +44,7 @@ const SAVED_PROJECTS_MAX: usize = 16_384;
 /// Oldest format version that this release reads.
 const VERSION_OLDEST: u32 = 1;
 const HEADER_BYTES: usize = 24;
-/// Maximum valid file size. The registry bounds the length of the epoch history.
+/// Maximum valid file size. The registry bounds the length of the epoch ancestry.
 const STATE_BYTES_MAX: usize = 1 << 20;
 /// Change numbers reserved at a time, at the cost of one fsync.
 const NUMBERS_RESERVED: u64 = 1 << 20;
@@ -67,7 +67,7 @@ pub(super) struct VolumeFile {
     #[prost(message, optional, tag = "5")]
     pub epoch: Option<Epoch>,
     #[prost(message, repeated, tag = "6")]
-    pub history: Vec<EpochRef>,
+    pub ancestry: Vec<EpochRef>,
     #[prost(message, optional, tag = "7")]
     pub alone: Option<EpochRef>,
     #[prost(uint64, tag = "8")]
@@ -313,7 +313,7 @@ impl StateFile {
     pub fn stored(&self, last_applied: u64) -> StoredState {
         StoredState {
             epoch: self.file.epoch.clone(),
-            history: self.file.history.clone(),
+            ancestry: self.file.ancestry.clone(),
             lost_epochs: self.file.lost_epochs.clone(),
             entered: self.file.entered,
             healed_in: self.file.healed_in,
@@ -337,7 +337,7 @@ impl StateFile {
     pub fn store(&mut self, private: BorrowedFd<'_>, state: &StoredState) -> Result<(), Errno> {
         let next = VolumeFile {
             epoch: state.epoch.clone(),
-            history: state.history.clone(),
+            ancestry: state.ancestry.clone(),
             lost_epochs: state.lost_epochs.clone(),
             entered: state.entered,
             healed_in: state.healed_in,

@@ -12,7 +12,7 @@ use std::time::Duration;
 use mortar_sys::Mutex;
 
 use super::durable;
-use super::inner::Inner;
+use super::open_brick::OpenBrick;
 
 /// Sequential bytes written before writeback is started.
 const CHUNK_BYTES: u64 = 8 << 20;
@@ -52,7 +52,7 @@ pub(super) struct WriteBehindQueue {
     waiting: Mutex<VecDeque<Arc<OwnedFd>>>,
 }
 
-impl Inner {
+impl OpenBrick {
     /// Records a write of `len` bytes at `offset` in `stream`, the file's sequential-write
     /// detector. After every 8 MiB of sequential data, queues `fd` for early writeback, unless the
     /// queue is full.

@@ -174,7 +174,7 @@ impl Sources {
     pub fn unfinished_job(&self) -> Option<String> {
         self.definitions
             .iter()
-            .flat_map(Volume::running_mirrors)
+            .flat_map(Volume::running_restores)
             .next()
             .map(|it| it.title())
             .or_else(|| {

@@ -100,16 +100,16 @@ impl Session {
             caller: Some(call.caller),
             ops: call.ops,
             logged: call.logged,
-            split_work: call.split_work.into(),
+            split_brain_work: call.split_brain_work.into(),
             for_set: call.requester != Requester::Client,
-            mirror: match call.requester {
-                Requester::Mirror(token) => token,
+            job_token: match call.requester {
+                Requester::Job(token) => token,
                 Requester::Client | Requester::ReplicaSet => 0,
             },
-            claims: call
+            service_locks: call
                 .precondition
                 .filter(|_| call.idempotency.is_change())
-                .map_or_else(Vec::new, Precondition::claims),
+                .map_or_else(Vec::new, Precondition::service_locks),
             ..Default::default()
         };
         let mut attempts = Attempts::of(call.idempotency, call.precondition);
@@ -318,7 +318,7 @@ impl Session {
                     ReplyStatus::ReplySilent => {
                         return Ok(SendOutcome::Silent(reply.silences, reply.broken_locks));
                     }
-                    ReplyStatus::ReplyFenced => return Ok(SendOutcome::Expired),
+                    ReplyStatus::ReplySessionEnded => return Ok(SendOutcome::Expired),
                     ReplyStatus::ReplyUnknownSession => {
                         self.report_outage(brick.brick, BrickClock::received(reply.clock_ms));
                         return Ok(SendOutcome::UnknownSession);

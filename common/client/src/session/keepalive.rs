@@ -221,7 +221,9 @@ fn send_keepalive(
                 .route
                 .record_redirect(reply.primary, reply.epoch.as_ref());
         }
-        ReplyStatus::ReplyFenced | ReplyStatus::ReplySilent | ReplyStatus::ReplyUnknownSession
+        ReplyStatus::ReplySessionEnded
+        | ReplyStatus::ReplySilent
+        | ReplyStatus::ReplyUnknownSession
             if session.route.is_served_by_other_than(address.brick) => {}
         ReplyStatus::ReplySilent => {
             let waiting = WaitPolicy::until(mortar_sys::now() + REPLY_TIMEOUT * 5);
@@ -229,9 +231,9 @@ fn send_keepalive(
                 tracing::debug!("keepalive: cannot resume the session yet: {error}");
             }
         }
-        status @ (ReplyStatus::ReplyFenced | ReplyStatus::ReplyUnknownSession) => {
+        status @ (ReplyStatus::ReplySessionEnded | ReplyStatus::ReplyUnknownSession) => {
             let end = match status {
-                ReplyStatus::ReplyFenced => EndReason::Expired,
+                ReplyStatus::ReplySessionEnded => EndReason::Expired,
                 _ => EndReason::UnknownSession,
             };
             let waiting = WaitPolicy::until(mortar_sys::now() + REPLY_TIMEOUT * 5);

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use mortar_common::FsError;
 use mortar_common::placement::SetIndex;
-use mortar_proto::data::{Caller, ClaimRef, Logged, Op, Result as OpResult, SplitWork};
+use mortar_proto::data::{Caller, Logged, Op, Result as OpResult, ServiceLockRef, SplitBrainWork};
 
 use super::{IncarnationNumber, Journal, Requester};
 
@@ -52,7 +52,7 @@ pub trait Precondition: fmt::Debug + Sync {
     fn check(&self) -> Result<(), FsError>;
 
     /// Returns the service locks under which the call makes its change. The primary checks those.
-    fn claims(&self) -> Vec<ClaimRef>;
+    fn service_locks(&self) -> Vec<ServiceLockRef>;
 
     /// Returns for how long after a check the change may still be ordered, if the condition can end without
     /// the knowledge of the change's primary.
@@ -78,7 +78,7 @@ pub struct Call<'a> {
     /// Whether the request can be retried in a new session.
     pub idempotency: Idempotency,
     /// The request's role in split-brain recovery; none for a mount.
-    pub split_work: SplitWork,
+    pub split_brain_work: SplitBrainWork,
     /// Whether a client or another replica set sends the request.
     pub requester: Requester,
     /// Fails the call when a lock that it depends on is lost, also while it is in flight.
@@ -96,7 +96,7 @@ impl Call<'_> {
             payload: &[],
             logged: Vec::new(),
             idempotency,
-            split_work: SplitWork::SplitNone,
+            split_brain_work: SplitBrainWork::None,
             requester: Requester::Client,
             precondition: None,
             journal: None,

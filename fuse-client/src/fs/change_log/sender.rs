@@ -14,7 +14,7 @@ use mortar_sys::{Mutex, Signal, now_ms};
 use super::delegations::Delegations;
 use super::entries::{Batch, Entries};
 use super::{ChangeLog, State};
-use crate::fs::locking::lock_fence::{Fence, NeededLocks};
+use crate::fs::locking::lock_fence::{LockFence, NeededLocks};
 use crate::fs::{Fs, FsResult};
 use crate::options::WriteBehind;
 
@@ -126,7 +126,7 @@ impl Fs {
 
     fn send_entries(&self, log: &ChangeLog, batch: Batch) {
         let (session, caller, last) = (&log.session, Caller::default(), batch.ops.len() - 1);
-        let fence = Fence {
+        let fence = LockFence {
             fs: self,
             caller,
             needs: NeededLocks::ForBuffer(

@@ -27,7 +27,7 @@ impl HandleRecord {
     /// Records who has opened a file, and its era and quota at that time.
     pub(super) fn opened_by(self, opener: Origin, era: u32, project: ProjectId) -> Self {
         self.0.lock().update(|it| {
-            (it.opener, it.claims) = (Some(opener.process), opener.claims);
+            (it.opener, it.service_locks) = (Some(opener.process), opener.service_locks);
             (it.open_era, it.project) = (era, project.0);
         });
         self

@@ -31,7 +31,7 @@ use crate::fs::page_cache::range_changes::RangeChanges;
 use crate::fs::{FsResult, PageCacheMode};
 use mortar_client::records::{Kept, Store};
 use mortar_client::session::open_state::LostLocks;
-use mortar_proto::data::ClaimRef;
+use mortar_proto::data::ServiceLockRef;
 use mortar_proto::mount;
 
 /// The state of an open file handle.
@@ -61,7 +61,7 @@ pub struct File {
     /// The process that has opened the file; if it is read-only, the thread. An older client has not recorded it.
     pub opener: Option<u32>,
     /// The service locks of that process, if the file is writable. Every change through the handle needs them.
-    pub claims: Vec<ClaimRef>,
+    pub service_locks: Vec<ServiceLockRef>,
     /// The number of invalidations in progress that must discard the file's dirty pages.
     pub discards: AtomicU32,
     /// Set if the file was opened without a request.
@@ -122,7 +122,7 @@ impl File {
             open_era: stored.open_era,
             project: mortar_common::ProjectId(stored.project),
             opener: stored.opener,
-            claims: stored.claims,
+            service_locks: stored.service_locks,
             discards: AtomicU32::new(0),
             pages: match flags & libc::O_DIRECT {
                 0 => PageCacheMode::Keep,

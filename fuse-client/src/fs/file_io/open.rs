@@ -168,7 +168,7 @@ impl Fs {
             _ => NeededLocks::OfProcess(&[]),
         };
         let session_losses = self.retries.session_losses();
-        let reply = self.send_ops_fenced(needs, caller, ops, &[], effect);
+        let reply = self.send_ops_under_locks(needs, caller, ops, &[], effect);
         let reply = reply.and_then(|mut reply| {
             let object = reply
                 .take(0)

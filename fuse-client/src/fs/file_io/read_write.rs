@@ -313,7 +313,7 @@ impl Fs {
             || self.router.has_quotas() && offset > self.buffered_size(node, file.gfid);
         if is_plain
             && !may_exceed_quota()
-            && file.claims.is_empty()
+            && file.service_locks.is_empty()
             && !self.is_under_service_lock(caller)
             && self.buffer(caller, file.gfid, Change::Write(offset, bytes))?
         {
@@ -430,7 +430,7 @@ impl Fs {
             true => NeededLocks::ForPages(&through),
             false => NeededLocks::OfProcess(&through),
         };
-        let mut reply = self.send_ops_fenced(needs, caller, ops, bytes, effect)?;
+        let mut reply = self.send_ops_under_locks(needs, caller, ops, bytes, effect)?;
         let result = reply.take(0)?;
         if let Some(object) = object_of(&result, file.gfid) {
             self.inodes.record_write(node, object.data_counter, origin);

@@ -23,7 +23,7 @@ use mortar_sys::{HashMap, Mutex, MutexGuard, Signal, now_ms};
 
 use crate::cache::{Attrs, NodeId, Timestamp};
 use crate::fs::InFlight;
-use crate::fs::locking::lock_fence::{Fence, NeededLocks};
+use crate::fs::locking::lock_fence::{LockFence, NeededLocks};
 use crate::fs::{Fs, FsResult};
 use crate::options::WriteBehind;
 use buffer::{BatchOrder, FileBuffer};
@@ -134,7 +134,7 @@ impl Fs {
         {
             return Ok(false);
         }
-        Fence {
+        LockFence {
             fs: self,
             caller,
             needs: NeededLocks::OfProcess(&[]),

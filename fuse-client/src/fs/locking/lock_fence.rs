@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use mortar_client::session::{Idempotency, Precondition, RECHECK_AFTER_MS};
 use mortar_common::FsError;
-use mortar_proto::data::{Caller, ClaimRef, op};
+use mortar_proto::data::{Caller, ServiceLockRef, op};
 use mortar_proto::mount::Holder;
 
 use super::buffer_writers::Writers;
@@ -70,13 +70,13 @@ fn mappable<'a>(files: &'a [&'a File]) -> impl Iterator<Item = &'a File> {
 
 /// A request precondition that fails if a lock that the request depends on is lost.
 #[derive(Debug)]
-pub(in crate::fs) struct Fence<'a> {
+pub(in crate::fs) struct LockFence<'a> {
     pub fs: &'a Fs,
     pub caller: Caller,
     pub needs: NeededLocks<'a>,
 }
 
-impl Precondition for Fence<'_> {
+impl Precondition for LockFence<'_> {
     fn check(&self) -> FsResult<()> {
         self.needs.check_handles(self.fs)?;
         match self.needs {
@@ -94,21 +94,23 @@ impl Precondition for Fence<'_> {
         }
     }
 
-    fn claims(&self) -> Vec<ClaimRef> {
+    fn service_locks(&self) -> Vec<ServiceLockRef> {
         let of_handles =
-            |files: &[&File]| Vec::from_iter(files.iter().flat_map(|it| it.claims.clone()));
-        let mut claims = match self.needs {
+            |files: &[&File]| Vec::from_iter(files.iter().flat_map(|it| it.service_locks.clone()));
+        let mut service_locks = match self.needs {
             NeededLocks::OfHandles(files) => of_handles(files),
-            NeededLocks::OfProcess(files) => {
-                [of_handles(files), self.fs.origin_of(self.caller).claims].concat()
-            }
+            NeededLocks::OfProcess(files) => [
+                of_handles(files),
+                self.fs.origin_of(self.caller).service_locks,
+            ]
+            .concat(),
             NeededLocks::ForPages(files) => of_handles(&Vec::from_iter(mappable(files))),
             // No change under a service lock is buffered or logged.
             NeededLocks::ForBuffer(..) => Vec::new(),
         };
-        claims.sort_unstable_by_key(|it| it.id);
-        claims.dedup();
-        claims
+        service_locks.sort_unstable_by_key(|it| it.id);
+        service_locks.dedup();
+        service_locks
     }
 
     /// A primary knows when a lock in its own replica set may have ended.

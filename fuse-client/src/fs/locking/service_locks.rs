@@ -1,12 +1,12 @@
-//! Finds the service locks under which a caller runs. See `proto/src/claims.rs`.
+//! Finds the service locks under which a caller runs. See `proto/src/service_locks.rs`.
 //!
 //! The supervisor of `mortar lock` stays an ancestor of every process of its command. That also holds across
 //! mount namespaces and nested PID namespaces, and needs no message to the mount.
 
 use std::sync::OnceLock;
 
-use mortar_proto::claims::{Fencing, SUPERVISOR_NAME};
-use mortar_proto::data::{Caller, ClaimRef};
+use mortar_proto::data::{Caller, ServiceLockRef};
+use mortar_proto::service_locks::{SUPERVISOR_NAME, ServiceLockFencing};
 use mortar_sys::{HashMap, Mutex, now_ms};
 
 use super::processes::{DEPTH_MAX, Status, is_proc_ours};
@@ -24,7 +24,7 @@ const SEARCHES_MAX: usize = 4;
 #[derive(Clone, Debug, Default)]
 pub(in crate::fs) struct Origin {
     pub process: u32,
-    pub claims: Vec<ClaimRef>,
+    pub service_locks: Vec<ServiceLockRef>,
     /// If the process is in a container: its first ancestor there, or else itself.
     pub container: Option<u32>,
 }
@@ -86,7 +86,7 @@ impl Callers {
         }
         for (id, status) in lineage.into_iter().rev() {
             if status.name == SUPERVISOR_NAME {
-                origin.claims.extend(ClaimRef::from_title(
+                origin.service_locks.extend(ServiceLockRef::from_title(
                     &mortar_sys::title_of_process(id).ok()?,
                 ));
             }
@@ -119,14 +119,14 @@ impl Fs {
     /// Returns whether a primary may refuse a change of `caller` because a service lock has ended. Such a
     /// change must not be acknowledged before it is sent.
     pub(in crate::fs) fn is_under_service_lock(&self, caller: Caller) -> bool {
-        !self.origin_of(caller).claims.is_empty()
+        !self.origin_of(caller).service_locks.is_empty()
     }
 
     /// Returns whether all holders of a lock that `caller` takes through `file` run under a service lock.
     /// A descriptor that was opened outside the service may be shared with other programs.
     pub(super) fn is_lock_of_service(&self, caller: Caller, file: &File) -> bool {
         let is_opened_in_service = || match file.is_writable {
-            true => !file.claims.is_empty(),
+            true => !file.service_locks.is_empty(),
             false => file
                 .opener
                 .is_some_and(|pid| self.is_under_service_lock(Caller { pid, ..caller })),
@@ -135,21 +135,21 @@ impl Fs {
     }
 
     /// Returns whether a service that `caller` starts under a lock of `pool` would be fenced.
-    pub(in crate::fs) fn fencing_of(&self, caller: Caller, pool: u64) -> Fencing {
+    pub(in crate::fs) fn fencing_of(&self, caller: Caller, pool: u64) -> ServiceLockFencing {
         if pool != self.router.pool() {
-            Fencing::Foreign
+            ServiceLockFencing::Foreign
         } else if self.callers.are_visible() && Status::of(caller.pid).is_some() {
-            Fencing::Effective
+            ServiceLockFencing::Effective
         } else {
-            Fencing::Hidden
+            ServiceLockFencing::Hidden
         }
     }
 
-    /// Returns whether the kernel may still write back pages that were dirtied under `claim`.
-    pub(in crate::fs) fn may_have_pages_of(&self, claim: ClaimRef) -> bool {
+    /// Returns whether the kernel may still write back pages that were dirtied under `service_lock`.
+    pub(in crate::fs) fn may_have_pages_of(&self, service_lock: ServiceLockRef) -> bool {
         let files = self.handles.all_files();
-        files
-            .iter()
-            .any(|it| it.purpose == OpenPurpose::ReadWrite && it.claims.contains(&claim))
+        files.iter().any(|it| {
+            it.purpose == OpenPurpose::ReadWrite && it.service_locks.contains(&service_lock)
+        })
     }
 }

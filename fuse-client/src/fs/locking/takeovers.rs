@@ -10,11 +10,11 @@ use std::time::Duration;
 use mortar_client::records::{Kept, Record, Store};
 use mortar_client::session::{Idempotency, Precondition};
 use mortar_common::FsError;
-use mortar_proto::data::{Caller, ClaimRef};
+use mortar_proto::data::{Caller, ServiceLockRef};
 use mortar_proto::mount::Takeover;
 use mortar_sys::Mutex;
 
-use super::lock_fence::{Fence, NeededLocks};
+use super::lock_fence::{LockFence, NeededLocks};
 use super::processes::{init_of_namespace, started_after};
 use crate::fs::{Fs, FsResult};
 
@@ -74,22 +74,22 @@ impl Takeovers {
     }
 }
 
-/// Adds to a [`Fence`] that a change fails if a takeover is assumed while it is blocked.
+/// Adds to a [`LockFence`] that a change fails if a takeover is assumed while it is blocked.
 #[derive(Debug)]
 pub(in crate::fs) struct UntilTakeover<'a> {
-    fence: Fence<'a>,
+    fence: LockFence<'a>,
     /// For a change: the number of takeovers before it.
     takeovers: Option<u64>,
 }
 
 impl<'a> UntilTakeover<'a> {
-    pub fn new(fence: Fence<'a>, effect: Idempotency) -> Self {
+    pub fn new(fence: LockFence<'a>, effect: Idempotency) -> Self {
         let takeovers = effect.is_change().then(|| fence.fs.takeovers.count());
         UntilTakeover { fence, takeovers }
     }
 
     /// For a change that a predecessor of this process has begun.
-    pub fn inherited(fence: Fence<'a>) -> Self {
+    pub fn inherited(fence: LockFence<'a>) -> Self {
         UntilTakeover {
             fence,
             takeovers: Some(0),
@@ -112,8 +112,8 @@ impl Precondition for UntilTakeover<'_> {
         }
     }
 
-    fn claims(&self) -> Vec<ClaimRef> {
-        self.fence.claims()
+    fn service_locks(&self) -> Vec<ServiceLockRef> {
+        self.fence.service_locks()
     }
 
     fn validity(&self) -> Option<Duration> {

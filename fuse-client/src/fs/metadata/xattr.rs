@@ -5,10 +5,10 @@ use mortar_common::labels::is_host_label;
 use mortar_common::name::PATHINFO_XATTR;
 use mortar_common::placement::policy::PlacementPolicy;
 use mortar_common::{FsError, Gfid};
-use mortar_proto::claims::Fencing;
 use mortar_proto::data::{
-    Caller, ClaimRef, GetXattr, ListXattr, Presence, RemoveXattr, SetXattr, op, result,
+    Caller, GetXattr, ListXattr, Presence, RemoveXattr, ServiceLockRef, SetXattr, op, result,
 };
+use mortar_proto::service_locks::ServiceLockFencing;
 use tracing::info;
 
 use crate::cache::{Attrs, NodeId};
@@ -64,11 +64,11 @@ impl Fs {
         if name == PATHINFO_XATTR {
             return fit_to_buffer(self.path_info(caller, gfid)?, buffer_size);
         }
-        if let Some(claim) = ClaimRef::from_xattr(name) {
-            let value = self.may_have_pages_of(claim).then(Bytes::new);
+        if let Some(service_lock) = ServiceLockRef::from_xattr(name) {
+            let value = self.may_have_pages_of(service_lock).then(Bytes::new);
             return fit_to_buffer(value.ok_or(FsError::NoAttribute)?, buffer_size);
         }
-        if let Some(pool) = Fencing::pool_of_xattr(name) {
+        if let Some(pool) = ServiceLockFencing::pool_of_xattr(name) {
             let value = Bytes::from_static(self.fencing_of(caller, pool).to_value());
             return fit_to_buffer(value, buffer_size);
         }

@@ -16,7 +16,7 @@ use mortar_proto::data::{Caller, Request};
 use mortar_proto::mount;
 use mortar_sys::Mutex;
 
-use crate::fs::locking::lock_fence::{Fence, NeededLocks};
+use crate::fs::locking::lock_fence::{LockFence, NeededLocks};
 use crate::fs::locking::takeovers::UntilTakeover;
 use crate::fs::page_cache::range_changes::RangeChangeGuard;
 use crate::fs::{Fs, FsResult};
@@ -238,7 +238,7 @@ impl Replay {
         };
         fs.router.session_with(SetIndex(self.call.set))?.call(Call {
             payload,
-            precondition: Some(&UntilTakeover::inherited(Fence { fs, caller, needs })),
+            precondition: Some(&UntilTakeover::inherited(LockFence { fs, caller, needs })),
             journal: Some(journal),
             ..Call::new(caller, request.ops.clone(), effect)
         })

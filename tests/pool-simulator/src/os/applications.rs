@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use fuse_client::fs::Interrupt;
-use mortar_proto::claims::SUPERVISOR_NAME;
+use mortar_proto::service_locks::SUPERVISOR_NAME;
 
 use super::scheduler::{FIRST_PID, now};
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use brickd_store::brick::{Brick, BrickIdentity};
-use mortar_admin::{Admin, BrickdAddress};
+use mortar_admin_client::{Admin, BrickdAddress};
 use mortar_common::destruction::Site;
 use mortar_common::{BrickId, FsError, VolumeId};
 use mortar_proto::control::{QuotaAction, VolumeQuotaRequest};
@@ -43,7 +43,7 @@ pub(super) fn try_for_claim(
     project: u32,
 ) -> Result<Option<Quota>, String> {
     let admin = Admin {
-        address: BrickdAddress::Host(mortar_admin::host_and_port(
+        address: BrickdAddress::Host(mortar_admin_client::host_and_port(
             &address_of(PEERS[0]).to_string(),
         )),
         key_dir: KEY_DIR.into(),

@@ -4,12 +4,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use libc::{O_CREAT, O_RDWR};
-use mortar_admin::BrickdAddress;
+use mortar_admin_client::BrickdAddress;
 use mortar_common::FsError;
-use mortar_proto::control::ClaimId;
+use mortar_proto::control::ServiceLockId;
 use mortar_proto::control::claims_client::ClaimsClient;
-use mortar_proto::data::{ClaimRef, LockKind, LockType};
-use mortar_proto::registry::Claim;
+use mortar_proto::data::{LockKind, LockType, ServiceLockRef};
+use mortar_proto::registry::ServiceLock;
 
 use super::change_logs::take;
 use super::sessions::during;
@@ -741,25 +741,25 @@ fn a_blocked_truncation_spares_the_file_that_has_been_renamed(world: &World, _: 
 
 /// Does what `mortar lock` does on `peer` before it starts its command. First breaks the lock, whose holder
 /// has the number before `holder`.
-pub fn take_service_lock(peer: Host, holder: u64) -> ClaimRef {
-    let claim = Claim {
+pub fn take_service_lock(peer: Host, holder: u64) -> ServiceLockRef {
+    let service_lock = ServiceLock {
         id: holder,
         name: "service".to_owned(),
         holder: holder.to_string(),
         ttl_ms: 3_600_000,
-        ..Claim::default()
+        ..ServiceLock::default()
     };
-    let take = async || -> Result<ClaimRef, Box<dyn std::error::Error>> {
+    let take = async || -> Result<ServiceLockRef, Box<dyn std::error::Error>> {
         let address = BrickdAddress::Host(address_of(peer).to_string());
         let mut client = ClaimsClient::new(address.connect(Path::new(KEY_DIR), SECOND).await?);
-        client.release(ClaimId { id: holder - 1 }).await?;
-        assert!(client.take(claim.clone()).await?.get_ref().held);
+        client.release(ServiceLockId { id: holder - 1 }).await?;
+        assert!(client.take(service_lock.clone()).await?.get_ref().held);
         let reply = client
-            .fence_former_holders(claim.clone())
+            .fence_former_holders(service_lock.clone())
             .await?
             .into_inner();
         match reply.busy_hosts.is_empty() {
-            true => Ok(ClaimRef {
+            true => Ok(ServiceLockRef {
                 pool: reply.pool,
                 id: holder,
             }),
@@ -874,6 +874,6 @@ fn a_service_survives_the_loss_of_any_peer(world: &World, _: &mut Random) {
         });
         world.pool.wait_healed();
     }
-    let foreign = file.app.fork_service(ClaimRef { pool: 1, id: 7 });
+    let foreign = file.app.fork_service(ServiceLockRef { pool: 1, id: 7 });
     foreign.store("/top/foreign", b"kept").unwrap();
 }

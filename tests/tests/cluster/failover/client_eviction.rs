@@ -209,7 +209,7 @@ fn a_client_that_cannot_lose_a_single_lock_is_evicted_when_it_returns() {
     let silent = keep_alive(false, 0);
     assert_eq!(silent.status(), ReplyStatus::ReplySilent);
     let resumed = keep_alive(true, silent.silences);
-    assert_eq!(resumed.status(), ReplyStatus::ReplyFenced);
+    assert_eq!(resumed.status(), ReplyStatus::ReplySessionEnded);
 }
 
 #[derive(Clone, Copy)]

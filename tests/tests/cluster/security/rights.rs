@@ -325,7 +325,7 @@ fn every_operation_is_open_only_to_its_callers() {
         assert!(!may_send(
             open(false),
             Request {
-                split_work: 2,
+                split_brain_work: 2,
                 ..Request::default()
             }
         ));
@@ -339,7 +339,7 @@ fn every_operation_is_open_only_to_its_callers() {
                 .request(op::Op::Keepalive(KeepAlive::default()))
                 .unwrap()
                 .status(),
-            ReplyStatus::ReplyFenced
+            ReplyStatus::ReplySessionEnded
         );
         let mut owner = bystander.connect_same_session(host, &volume, primary_of(&volume));
         assert_eq!(

@@ -3,7 +3,7 @@
 use mortar_proto::registry::GeoRole::{
     GeoDemoted, GeoDemoting, GeoOpening, GeoPrimary, GeoPromoting, GeoSecondary,
 };
-use mortar_proto::registry::{Damage, GeoSession, GeoState, MirrorKind, Volume, VolumeStatus};
+use mortar_proto::registry::{Damage, GeoSession, GeoState, RestoreKind, Volume, VolumeStatus};
 use serde_json::{Value, json};
 
 use crate::commands::snapshots::schedule::now_secs;
@@ -50,8 +50,8 @@ pub fn stall_of(volume: &Volume, session: &GeoSession) -> Option<String> {
         (GeoDemoting | GeoPromoting | GeoOpening, _) => failure,
         (GeoPrimary, _)
             if volume
-                .running_mirrors()
-                .any(|it| it.kind() == MirrorKind::MirrorUnknown) =>
+                .running_restores()
+                .any(|it| it.kind() == RestoreKind::RestoreUnknown) =>
         {
             lost_role(name)
         }

@@ -111,7 +111,7 @@ impl AdminService {
             ));
         }
         let needs_all = can_split(&view) || replicas == Replicas::Unconfirmed;
-        let is_split = |it: &BrickState| it.reason() == CopyReason::ReasonSplit;
+        let is_split = |it: &BrickState| it.reason() == CopyReason::ReasonSplitBrain;
         match needs_all && !is_in_sync(&volume, &states) || states.iter().any(is_split) {
             true => Err(Refusal::new(
                 "a deletion waits until the replicas are in sync, because they may have diverged",

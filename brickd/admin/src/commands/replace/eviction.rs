@@ -75,7 +75,7 @@ impl AdminService {
         let is_split_brain = |id: u64| {
             states
                 .get(&id)
-                .is_some_and(|state| reason_of(state) == CopyReason::ReasonSplit)
+                .is_some_and(|state| reason_of(state) == CopyReason::ReasonSplitBrain)
         };
         // A replica that is dead but not yet evicted could not take over from this one.
         let is_alive = |replica: &&Copy| {

@@ -22,7 +22,7 @@ const ABANDONED_MS: u64 = 120_000;
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Job {
     Tend,
-    Mirror(u64),
+    RestoreJob(u64),
     Session(u64),
 }
 
@@ -44,8 +44,8 @@ impl AdminService {
             for volume in view.volumes.values().filter(|it| has_jobs(it, me)) {
                 let sessions = volume.geo_sessions().iter().map(|it| Job::Session(it.id));
                 for kind in volume
-                    .running_mirrors()
-                    .map(|it| Job::Mirror(it.id))
+                    .running_restores()
+                    .map(|it| Job::RestoreJob(it.id))
                     .chain(sessions)
                     .chain([Job::Tend])
                 {
@@ -54,7 +54,7 @@ impl AdminService {
                         jobs.push(async move {
                             match kind {
                                 Job::Session(id) => Box::pin(admin.run_session(&job.0, id)).await,
-                                Job::Mirror(id) => admin.run_mirror(&job.0, id, me).await,
+                                Job::RestoreJob(id) => admin.run_restore(&job.0, id, me).await,
                                 Job::Tend => admin.tend_snapshots(job.0.clone(), me).await,
                             }
                             job

@@ -1,18 +1,20 @@
-//! The commands that begin a restore or a clone. They only register a job: see [`super::mirror`].
+//! The commands that begin a restore or a clone. They only register a job: see [`super::restore_job`].
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
 use brickd_options::{Access, Options};
 use mortar_common::events::{self, Kind};
-use mortar_common::name::{PRIVATE_DIR, QUARANTINE_DIR, SPLIT_DIR, is_reserved};
+use mortar_common::name::{PRIVATE_DIR, QUARANTINE_DIR, SPLIT_BRAIN_DIR, is_reserved};
 use mortar_common::{FsError, Gfid, history};
-use mortar_proto::control::{MirrorRequest, SnapshotCloneRequest, VolumeCreateRequest};
+use mortar_proto::control::{RestoreRequest, SnapshotCloneRequest, VolumeCreateRequest};
 use mortar_proto::data::SnapshotAction::SnapshotHolders;
-use mortar_proto::registry::MirrorKind::{MirrorBeside, MirrorClaim, MirrorClone, MirrorInPlace};
+use mortar_proto::registry::RestoreKind::{
+    RestoreBeside, RestoreClaim, RestoreClone, RestoreInPlace,
+};
 use mortar_proto::registry::change_snapshots::What;
 use mortar_proto::registry::{
-    Mirror, Quota, QuotaState, SetOptions, Snapshot, Volume, VolumeStatus, command,
+    Quota, QuotaState, RestoreJob, SetOptions, Snapshot, Volume, VolumeStatus, command,
 };
 
 use super::create::scope_of;
@@ -29,8 +31,8 @@ pub const IS_DAMAGED: &str = "is damaged";
 /// Returns the snapshot of `request`, and a job that copies all of it to a volume's root.
 fn draft<'a>(
     volume: &'a Volume,
-    request: &MirrorRequest,
-) -> Result<(&'a Snapshot, Mirror), Refusal> {
+    request: &RestoreRequest,
+) -> Result<(&'a Snapshot, RestoreJob), Refusal> {
     let snapshot = volume
         .ready_snapshots()
         .find(|it| it.id == request.snapshot)
@@ -41,7 +43,7 @@ fn draft<'a>(
             snapshot.name
         )));
     }
-    let job = Mirror {
+    let job = RestoreJob {
         id: request.job,
         source_volume: volume.name.clone(),
         source_id: snapshot.id,
@@ -49,7 +51,7 @@ fn draft<'a>(
         from: snapshot.root().to_string(),
         to: Gfid::ROOT.to_string(),
         path: "/".to_owned(),
-        ..Mirror::default()
+        ..RestoreJob::default()
     };
     Ok((snapshot, job))
 }
@@ -62,8 +64,8 @@ impl AdminService {
     async fn plan_restore(
         &self,
         name: &str,
-        request: &MirrorRequest,
-    ) -> Result<(Volume, Mirror), Refusal> {
+        request: &RestoreRequest,
+    ) -> Result<(Volume, RestoreJob), Refusal> {
         let volume = self.current_volume(name).await?;
         let (snapshot, mut job) = draft(&volume, request)?;
         brickd_registry::check_primary(&volume).map_err(Refusal)?;
@@ -93,13 +95,13 @@ impl AdminService {
             })?
             .display()
             .to_string();
-        job.set_kind(MirrorInPlace);
+        job.set_kind(RestoreInPlace);
         if job.path != "/" {
             let below = Some(below).filter(|_| !request.path.is_empty());
             self.plan_directory(&volume, snapshot, below, &mut job)
                 .await?;
         } else if volume.status() == VolumeStatus::VolumeStarted
-            && volume.running_mirrors().next().is_none()
+            && volume.running_restores().next().is_none()
         {
             return Err(Refusal(format!(
                 "Volume ({name}) has been started. Volume needs to be stopped before restoring a snapshot. To restore one directory while it runs, name a subdirectory with --directory"
@@ -122,7 +124,7 @@ impl AdminService {
         volume: &Volume,
         snapshot: &Snapshot,
         below: Option<String>,
-        job: &mut Mirror,
+        job: &mut RestoreJob,
     ) -> Result<(), Refusal> {
         let (snapshot, hint) = (snapshot.clone(), job.path.clone());
         let (from, moved_to) = self
@@ -170,7 +172,7 @@ impl AdminService {
                 (quota.root().to_string(), scope_of(volume, Some(quota.id))?);
             return Ok(());
         }
-        job.set_kind(MirrorBeside);
+        job.set_kind(RestoreBeside);
         let current = if volume.enabled_quotas().is_some() {
             self.refresh_all(&volume.name).await?
         } else {
@@ -191,7 +193,7 @@ impl AdminService {
     pub(super) async fn describe_restore(
         &self,
         name: &str,
-        request: &MirrorRequest,
+        request: &RestoreRequest,
     ) -> Result<String, Refusal> {
         let (volume, job) = self.plan_restore(name, request).await?;
         let (path, kept) = (&job.path, job.safety_name());
@@ -199,7 +201,7 @@ impl AdminService {
             "{path} of volume {name} returns to the state of {}. ",
             job.source_name
         );
-        if job.kind() == MirrorBeside {
+        if job.kind() == RestoreBeside {
             text += &format!(
                 "What is there now, if anything, moves to {path}.{kept}. It keeps its open files, and counts in the quotas above until you remove it. "
             );
@@ -232,11 +234,11 @@ impl AdminService {
     pub(super) async fn begin_restore(
         &self,
         name: &str,
-        request: &MirrorRequest,
+        request: &RestoreRequest,
     ) -> Result<(), Refusal> {
         let (volume, mut job) = self.plan_restore(name, request).await?;
-        if job.kind() == MirrorInPlace {
-            return Ok(self.begin_mirror(name, job).await?);
+        if job.kind() == RestoreInPlace {
+            return Ok(self.register_job(name, job).await?);
         }
         let (parent, id, path) = (
             Node::new(job.parent.parse().unwrap_or_default()),
@@ -260,7 +262,7 @@ impl AdminService {
             )));
         }
         job.to = copy.gfid.unwrap_or_default().to_string();
-        let begun = self.begin_mirror(name, job).await;
+        let begun = self.register_job(name, job).await;
         if matches!(begun, Err(ProposeError::NotApplied(_))) {
             self.with_tree(&volume, &path, move |tree| {
                 tree.remove(parent, &Tree::transient_name(id).into(), &copy)
@@ -274,16 +276,16 @@ impl AdminService {
     pub(super) async fn begin_claim(
         &self,
         name: &str,
-        request: &MirrorRequest,
+        request: &RestoreRequest,
     ) -> Result<(), Refusal> {
-        let (volume, MirrorRequest { path, origin, .. }) =
+        let (volume, RestoreRequest { path, origin, .. }) =
             (self.current_volume(name).await?, request.clone());
         let quota = quotas(&volume)
             .find(|it| it.path == path && it.is_provisioned)
             .ok_or_else(|| Refusal(format!("{path} is no claim")))?;
         if quota.origin == origin
             || volume
-                .running_mirrors()
+                .running_restores()
                 .any(|it| it.path == path && it.origin == origin)
         {
             return Ok(());
@@ -298,15 +300,15 @@ impl AdminService {
                 "{path} {HAS_OTHER_CONTENT}: create the claim under another name"
             )));
         }
-        let job = Mirror {
-            kind: MirrorClaim.into(),
+        let job = RestoreJob {
+            kind: RestoreClaim.into(),
             to: root.gfid.to_string(),
             projects: vec![quota.id],
             path,
             origin,
             ..draft(&volume, request)?.1
         };
-        Ok(self.begin_mirror(name, job).await?)
+        Ok(self.register_job(name, job).await?)
     }
 
     /// Creates a volume with a brick beside each of the original's, and fills it.
@@ -322,8 +324,8 @@ impl AdminService {
         let (snapshot, job) = draft(&volume, &request.source.unwrap_or_default())?;
         let (snapshot, job) = (
             snapshot.clone(),
-            Mirror {
-                kind: MirrorClone.into(),
+            RestoreJob {
+                kind: RestoreClone.into(),
                 stops_volume: true,
                 ..job
             },
@@ -365,7 +367,7 @@ impl AdminService {
                 options: volume.options.clone(),
             }))
             .await?;
-            self.begin_mirror(&name, job).await
+            self.register_job(&name, job).await
         };
         begun.await.map_err(|why| {
             Refusal(format!(
@@ -375,7 +377,7 @@ impl AdminService {
         })
     }
 
-    async fn begin_mirror(&self, name: &str, job: Mirror) -> Result<(), ProposeError> {
+    async fn register_job(&self, name: &str, job: RestoreJob) -> Result<(), ProposeError> {
         let event = format!("{name}: {} begins", job.title());
         self.change_snapshots(name, What::BeginMirror(job))
             .await
@@ -388,7 +390,7 @@ fn reserved_name(source: &SnapshotTree) -> Result<Option<String>, FsError> {
     let mut found = None;
     source.each_entry(Node::new(source.root), |entry, _| {
         let name = entry.name.escape_ascii().to_string();
-        if [PRIVATE_DIR, SPLIT_DIR, history::DIRECTORY].contains(&&*name)
+        if [PRIVATE_DIR, SPLIT_BRAIN_DIR, history::DIRECTORY].contains(&&*name)
             || is_reserved(&entry.name) && !name.starts_with(QUARANTINE_DIR)
         {
             found = Some(name);

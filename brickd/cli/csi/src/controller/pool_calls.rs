@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use mortar_admin::{Admin, BrickdAddress, Failure};
+use mortar_admin_client::{Admin, BrickdAddress, Failure};
 use mortar_proto::control::admin_client::AdminClient;
 use mortar_proto::control::volume_snapshot_request::What;
 use mortar_proto::control::{Done, QuotaAction, VolumeQuotaRequest, VolumeSnapshotRequest};

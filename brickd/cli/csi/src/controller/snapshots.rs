@@ -7,7 +7,7 @@ use std::time::Duration;
 use brickd_admin::commands::snapshots::{HAS_OTHER_CONTENT, IS_DAMAGED};
 use mortar_common::ids::random_id;
 use mortar_proto::control::volume_snapshot_request::What;
-use mortar_proto::control::{MirrorRequest, QuotaAction, VolumeQuotaRequest};
+use mortar_proto::control::{QuotaAction, RestoreRequest, VolumeQuotaRequest};
 use mortar_proto::csi::source::Kind;
 use mortar_proto::csi::{self, Capacity, DeleteRequest, SnapshotRequest, Source, Timestamp};
 use mortar_proto::registry::{Quota, Snapshot, SnapshotIds, SnapshotState, Volume};
@@ -294,7 +294,7 @@ impl<'a> Filling<'a> {
             return Ok(());
         };
         let last = volume
-            .mirrors()
+            .restore_jobs()
             .iter()
             .rfind(|it| it.projects == [quota.id]);
         let Some(job) =
@@ -314,7 +314,7 @@ impl<'a> Filling<'a> {
     }
 
     async fn begin(&self, source: &Snapshot, quota: &Quota) -> Result<(), Status> {
-        let request = What::FillClaim(MirrorRequest {
+        let request = What::FillClaim(RestoreRequest {
             job: random_id(),
             snapshot: source.id,
             path: self.path.to_owned(),
@@ -347,7 +347,7 @@ impl<'a> Filling<'a> {
         let mut stall = String::new();
         for _ in 0..POLLS_MAX {
             let volume = self.provisioner.volume(self.secret, self.volume).await?;
-            match volume.running_mirrors().find(|it| it.path == self.path) {
+            match volume.running_restores().find(|it| it.path == self.path) {
                 Some(job) => stall.clone_from(&job.failure),
                 // The claim exists, so no failure may be final.
                 None if self.origin_in(&volume) == self.origin => {

@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use brickd_history::files_in;
 use brickd_namespace::keys::Keys;
 use brickd_namespace::plan::{Member, unseen_rename};
+use brickd_snapshots::files_in;
 use brickd_store::brick::BrickError;
 use bytes::Bytes;
 use mortar_common::history::HistoryName;

@@ -5,7 +5,7 @@ use brickd_namespace::plan::{is_internal, pointer_dir_of, unseen_rename};
 use brickd_repair::heal::query::if_exists;
 use brickd_store::brick::BrickError;
 use mortar_common::link_dir::LinkDir;
-use mortar_common::name::SPLIT_DIR;
+use mortar_common::name::SPLIT_BRAIN_DIR;
 use mortar_common::placement::{Layout, name_hash};
 use mortar_common::{FsError, Gfid, pointer};
 use mortar_proto::data::RmDirStep;
@@ -67,7 +67,11 @@ impl Reconciler<'_> {
     /// Removes the versions directory from a stand-in for the root, where no client or command reaches
     /// it. Its entries become links without a pointer, which the quarantine collects.
     pub(super) fn dissolve_versions_dir(&self) -> Result<(), SkipReason> {
-        let found = if_exists(self.set.store().lookup(Gfid::ROOT, SPLIT_DIR.as_bytes()))?;
+        let found = if_exists(
+            self.set
+                .store()
+                .lookup(Gfid::ROOT, SPLIT_BRAIN_DIR.as_bytes()),
+        )?;
         if holdings::has_root(self.set) || found.and_then(|it| it.gfid) != Some(Gfid::SPLIT) {
             return Ok(());
         }
@@ -85,7 +89,7 @@ impl Reconciler<'_> {
         }
         self.order(Step::Rmdir(RmDirStep {
             parent: Some(Gfid::ROOT),
-            name: SPLIT_DIR.into(),
+            name: SPLIT_BRAIN_DIR.into(),
             gfid: Some(Gfid::SPLIT),
         }))
     }

@@ -3,7 +3,7 @@
 //! A primary knows a conflict only by a local entry of that directory. So the directory, its entries
 //! and the files in conflict are all stored in the replica set of the volume's root.
 
-use mortar_common::name::SPLIT_DIR;
+use mortar_common::name::SPLIT_BRAIN_DIR;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Rename, RenameMode};
 
@@ -25,7 +25,7 @@ impl Context<'_> {
     pub(in crate::plan) fn check_versions_dir_stays(&self, op: &Rename) -> Result<(), PlanError> {
         let is_versions_dir = |parent: Option<Gfid>, name: &[u8]| {
             let is_named =
-                parent.or(self.previous) == Some(Gfid::ROOT) && name == SPLIT_DIR.as_bytes();
+                parent.or(self.previous) == Some(Gfid::ROOT) && name == SPLIT_BRAIN_DIR.as_bytes();
             let found = is_named.then(|| lookup(self.store, Gfid::ROOT, name));
             Ok::<_, PlanError>(
                 found.transpose()?.flatten().and_then(|it| it.gfid) == Some(Gfid::SPLIT),

@@ -35,7 +35,7 @@ fn only_directories_accept_a_policy_and_only_a_known_one() {
     };
     let held = keys_of_op(&op, Some(set.session), None);
     let context = Context {
-        split: SplitWork::SplitMerge,
+        split: SplitBrainWork::Merge,
         ..set.context(&held, None)
     };
     assert!(matches!(plan(&op, &context), Ok(Plan::Ready(_))));

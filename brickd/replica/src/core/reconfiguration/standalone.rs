@@ -3,7 +3,7 @@
 use mortar_common::{BrickId, Incarnation};
 use mortar_proto::registry::Copy;
 
-use crate::core::history::{self, epoch_ref, extended};
+use crate::core::ancestry::{self, epoch_ref, extended};
 use crate::core::{Command, Core, Role, StoringEpoch, VotingMode};
 
 impl Core {
@@ -51,7 +51,7 @@ impl Core {
             Role::Backup if self.epoch.in_sync.len() == 2 => {
                 let primary = BrickId(self.epoch.primary);
                 let incarnation =
-                    history::member_incarnation(&self.epoch, primary).unwrap_or(Incarnation(0));
+                    ancestry::member_incarnation(&self.epoch, primary).unwrap_or(Incarnation(0));
                 let clear =
                     !self.may_have_gone_standalone(primary, incarnation, self.primary_heard_ms);
                 let heard = recent(self.last_heartbeat_ms);
@@ -84,7 +84,7 @@ impl Core {
     ///
     /// This replica may have proposed an epoch that the registry will still commit. To keep that
     /// commit from looking like a split-brain, the proposed epoch is added to the new epoch's
-    /// history. If the proposed epoch already lists only this replica, it is used as the new epoch
+    /// ancestry. If the proposed epoch already lists only this replica, it is used as the new epoch
     /// instead.
     pub(in crate::core) fn go_standalone(&mut self, out: &mut Vec<Command>) {
         let me = Copy {
@@ -115,11 +115,11 @@ impl Core {
         let before = [self.epoch_ref()]
             .into_iter()
             .chain(ancestors.iter().map(epoch_ref));
-        let history = extended(&self.history, before);
+        let ancestry = extended(&self.ancestry, before);
         self.store(
             StoringEpoch {
                 epoch,
-                history,
+                ancestry,
                 standalone: true,
                 unregistered: true,
                 unregistered_ancestors: ancestors,

@@ -94,7 +94,7 @@ fn stream_is_valid_only_while_its_sender_is_primary() {
         b.learn(&second, &[first]);
         let stays = b.core.received(A, 9, first, 0, b.now).is_ok();
         assert_eq!(stays, primary == 1);
-        assert_eq!(b.core.history(), [first]);
+        assert_eq!(b.core.ancestry(), [first]);
     }
 }
 
@@ -102,9 +102,9 @@ fn stream_is_valid_only_while_its_sender_is_primary() {
 fn diverged_registry_fences_the_replica() {
     let mut b = Harness::backup(2, VotingMode::Quorum);
     b.view(&epoch(2, 7, &[1], 1), &[at(1, 8)], true);
-    assert_eq!(b.core.role(), &Role::Split);
+    assert_eq!(b.core.role(), &Role::SplitBrain);
     // A lagging peer may show an epoch that never took effect.
-    for (linearizable, role) in [(false, Role::Backup), (true, Role::Split)] {
+    for (linearizable, role) in [(false, Role::Backup), (true, Role::SplitBrain)] {
         let mut b = Harness::backup(2, VotingMode::Quorum);
         let first = b.core.epoch_ref();
         b.learn(&epoch(2, 2, &[1, 2], 1), &[first]);
@@ -116,13 +116,13 @@ fn diverged_registry_fences_the_replica() {
 /// A replica went standalone before the registry committed another replica's delayed proposal.
 #[test]
 fn epoch_that_diverges_from_a_known_newer_one_is_not_entered() {
-    for (before, role) in [(vec![], Role::Split), (vec![at(2, 99)], Role::Backup)] {
+    for (before, role) in [(vec![], Role::SplitBrain), (vec![at(2, 99)], Role::Backup)] {
         let mut b = Harness::backup(3, VotingMode::Quorum);
         let first = b.core.epoch_ref();
         b.core.on_heartbeat(C, at(2, 99), 0, b.now);
         let next = epoch(3, 5, &[1, 2], 1);
-        let history = [vec![first], before].concat();
-        let commands = b.view(&next, &history, true);
+        let ancestry = [vec![first], before].concat();
+        let commands = b.view(&next, &ancestry, true);
         assert_eq!(stored(&commands).is_some(), role == Role::Backup);
         assert_eq!(b.core.role(), &role);
     }

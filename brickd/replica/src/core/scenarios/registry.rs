@@ -25,7 +25,7 @@ fn stale_view_is_ignored() {
 fn same_number_with_another_id_fences_even_in_a_non_linearizable_view() {
     let mut b = Harness::backup(2, VotingMode::Quorum);
     b.view(&epoch(1, 9, &[1, 2], 1), &[], false);
-    assert_eq!(b.core.role(), &Role::Split);
+    assert_eq!(b.core.role(), &Role::SplitBrain);
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn two_epochs_with_the_same_sole_member_get_a_common_successor() {
     assert_eq!((next.number, members(&next)), (3, vec![2]));
     let commands = b.core.on_epoch_stored(ref_of(&next), b.now);
     for before in [ref_of(&mine), ref_of(&given)] {
-        assert!(b.core.history().contains(&before), "{before:?}");
+        assert!(b.core.ancestry().contains(&before), "{before:?}");
     }
     let (expect, proposed, lone) = proposal(&commands).expect("the new epoch is proposed");
     assert_eq!((expect, ref_of(&proposed)), (ref_of(&given), ref_of(&next)));
@@ -113,7 +113,7 @@ fn refusal_updates_the_known_registry_epoch() {
     let (mut a, _, second) = primary_of_second();
     let other = ProposalOutcome::Refused(epoch(2, 9, &[2, 3], 2));
     a.core.on_proposal_outcome(ref_of(&second), other, a.now);
-    assert_eq!(a.core.role(), &Role::Split);
+    assert_eq!(a.core.role(), &Role::SplitBrain);
 }
 
 #[test]
@@ -132,7 +132,7 @@ fn survivor_choice_is_dropped_if_the_registry_has_advanced() {
 #[test]
 fn replica_with_the_registered_epoch_survives_a_split_brain() {
     let (mut b, mine, _) = split_brain(Harness::backup(2, VotingMode::Two), A);
-    assert_eq!(b.core.role(), &Role::Split);
+    assert_eq!(b.core.role(), &Role::SplitBrain);
     let commands = b.view(&mine, &[EpochRef { number: 1, id: 1 }], true);
     assert!(commands.contains(&Command::Recover), "{commands:?}");
     assert_eq!(b.core.role(), &Role::Recovering);

@@ -15,7 +15,7 @@ fn view_with(harness: &mut Harness, bricks: &[BrickId]) -> Vec<Command> {
         restores: Vec::new(),
         last_in_sync: Vec::new(),
         epoch: harness.core.epoch().clone(),
-        history: harness.core.history().to_vec(),
+        ancestry: harness.core.ancestry().to_vec(),
         bricks: bricks.to_vec(),
         votes: harness.votes,
         linearizable: false,
@@ -30,8 +30,8 @@ pub(super) fn primary_that_heals_c() -> Harness {
         .core
         .on_replica_gone(C, incarnation_of(3), DeathCause::ProcessDied, a.now);
     a.commit(&commands);
-    let (second, history) = (a.core.epoch_ref(), a.core.history().to_vec());
-    a.report_state(3, Incarnation(900), second, &history);
+    let (second, ancestry) = (a.core.epoch_ref(), a.core.ancestry().to_vec());
+    a.report_state(3, Incarnation(900), second, &ancestry);
     let opened = a.advance(300);
     assert!(opened.iter().any(|command| matches!(
         command,

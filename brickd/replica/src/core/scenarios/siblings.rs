@@ -21,7 +21,7 @@ const SETTLED_WITHIN_MS: u64 = 30_000;
 #[derive(Default)]
 struct RegistryEntry {
     epoch: Epoch,
-    history: Vec<EpochRef>,
+    ancestry: Vec<EpochRef>,
 }
 
 /// Two simulated hosts, each with one replica of every set. Commands complete instantly; the
@@ -221,7 +221,7 @@ impl Pool {
             restores: Vec::new(),
             last_in_sync: Vec::new(),
             epoch: known.epoch.clone(),
-            history: known.history.clone(),
+            ancestry: known.ancestry.clone(),
             bricks: vec![brick(set, 0), brick(set, 1)],
             votes: VotingMode::Two,
             linearizable: true,
@@ -258,7 +258,7 @@ impl Pool {
                 } else {
                     let before = [current].into_iter().chain(lone.iter().map(ref_of));
                     known
-                        .history
+                        .ancestry
                         .extend(before.filter(|epoch| epoch.number > 0));
                     known.epoch = next;
                     ProposalOutcome::Committed
@@ -274,12 +274,12 @@ impl Pool {
             }
             Command::Store {
                 epoch,
-                history,
+                ancestry,
                 standalone: alone,
             } => {
                 let stored = StoredState {
                     epoch: Some(epoch.clone()),
-                    history,
+                    ancestry,
                     alone: alone.then(|| ref_of(&epoch)),
                     ..StoredState::default()
                 };
@@ -298,7 +298,7 @@ impl Pool {
                     brick: partner.0,
                     incarnation: self.incarnation(partner).0,
                     epoch: Some(other.epoch_ref()),
-                    history: other.history().to_vec(),
+                    ancestry: other.ancestry().to_vec(),
                     alone: other.standalone(),
                     changed_nothing: other.standalone_changes() == StandaloneChanges::None,
                     ..Default::default()
@@ -372,7 +372,7 @@ impl Pool {
     fn hosts_committed(&self, event: u32) -> BTreeSet<usize> {
         let taken = |set: usize, epoch: &EpochRef| {
             let known = &self.registry[set];
-            ref_of(&known.epoch) == *epoch || known.history.contains(epoch)
+            ref_of(&known.epoch) == *epoch || known.ancestry.contains(epoch)
         };
         let after = self
             .standalone_epochs

@@ -355,12 +355,17 @@ fn file_level_copy_does_not_trust_the_eviction_that_it_records() {
 #[test]
 fn standalone_backup_survives_a_disk_that_diverged_before_their_last_epoch() {
     let (shared, alone) = (epoch(4, 4, &[1, 2], 1), epoch(5, 5, &[2], 2));
-    for (history, survives) in [(vec![FIRST], true), (vec![FIRST, ref_of(&shared)], false)] {
+    for (ancestry, survives) in [(vec![FIRST], true), (vec![FIRST, ref_of(&shared)], false)] {
         let mut b = Harness::restarted(2, 2, VotingMode::Two, &alone, true);
-        b.core.history = vec![FIRST, ref_of(&shared)];
+        b.core.ancestry = vec![FIRST, ref_of(&shared)];
         b.view(&shared, &[FIRST], false);
-        b.report_state(1, Incarnation(901), EpochRef { number: 5, id: 9 }, &history);
-        assert_eq!(b.core.role() != &Role::Split, survives);
+        b.report_state(
+            1,
+            Incarnation(901),
+            EpochRef { number: 5, id: 9 },
+            &ancestry,
+        );
+        assert_eq!(b.core.role() != &Role::SplitBrain, survives);
     }
 }
 
@@ -395,7 +400,7 @@ fn disk_that_has_yielded_before_another_restart_is_not_fenced() {
     for (next, is_fenced) in [(yielded, false), (forced, true)] {
         let mut a = restarted_from_before_an_eviction(2);
         a.view(&epoch(4, 4, &[2], 2), &[FIRST, ref_of(&next)], true);
-        assert_eq!(a.core.role() == &Role::Split, is_fenced);
+        assert_eq!(a.core.role() == &Role::SplitBrain, is_fenced);
     }
 }
 

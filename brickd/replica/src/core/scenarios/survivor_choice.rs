@@ -19,7 +19,7 @@ fn chosen_right_after_a_restart() -> (Harness, Epoch) {
     let mut b = Harness::restarted(2, 2, VotingMode::Two, &epoch(2, 7, &[2], 2), true);
     let theirs = epoch(2, 99, &[1], 1);
     b.view(&theirs, &[FIRST], true);
-    assert_eq!(b.core.role(), &Role::Split);
+    assert_eq!(b.core.role(), &Role::SplitBrain);
     assert_eq!(proposal(&b.core.choose_as_survivor(b.now)), None);
     (b, theirs)
 }
@@ -55,9 +55,9 @@ fn choice_survives_a_refused_proposal() {
     let later = epoch(3, 98, &[1], 1);
     b.core
         .on_proposal_outcome(expect, ProposalOutcome::Refused(later.clone()), b.now);
-    let history = [FIRST, ref_of(&theirs)];
-    b.view(&later, &history, true);
-    let commands = b.report_state(A.0, incarnation_of(A.0), ref_of(&later), &history);
+    let ancestry = [FIRST, ref_of(&theirs)];
+    b.view(&later, &ancestry, true);
+    let commands = b.report_state(A.0, incarnation_of(A.0), ref_of(&later), &ancestry);
     let (expect, next, lone) = proposal(&commands).expect("again");
     assert_eq!((expect, members(&next)), (ref_of(&later), vec![2]));
     assert!(lone.iter().any(|epoch| ref_of(epoch) == ref_of(&later)));
@@ -67,7 +67,7 @@ fn choice_survives_a_refused_proposal() {
 #[test]
 fn choice_survives_a_refusal_after_the_replica_was_unfenced() {
     let (mut b, _, theirs) = split_brain(Harness::backup(2, VotingMode::Two), A);
-    assert_eq!(b.core.role(), &Role::Split);
+    assert_eq!(b.core.role(), &Role::SplitBrain);
     b.view(&epoch(1, 1, &[1, 2], 1), &[], true);
     b.advance(50);
     b.core.choose_as_survivor(b.now);
@@ -79,7 +79,7 @@ fn choice_survives_a_refusal_after_the_replica_was_unfenced() {
     let served = epoch(theirs.number, theirs.id, &[1], 1);
     let refused = ProposalOutcome::Refused(served.clone());
     let commands = b.core.on_proposal_outcome(expect, refused, b.now);
-    assert_eq!(b.core.role(), &Role::Split);
+    assert_eq!(b.core.role(), &Role::SplitBrain);
     let (expect, next, lone) = proposal(&commands).expect("again");
     assert_eq!((expect, members(&next)), (theirs, vec![2]));
     assert!(lone.iter().any(|epoch| ref_of(epoch) == theirs));

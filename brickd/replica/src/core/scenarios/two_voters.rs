@@ -86,7 +86,7 @@ fn death_of_a_joining_replica_starts_a_new_standalone_epoch() {
     let next = stored(&commands).expect("a new standalone epoch").clone();
     assert_eq!((next.number, members(&next)), (with_it.number + 1, vec![1]));
     a.core.on_epoch_stored(ref_of(&next), a.now);
-    assert!(a.core.history().contains(&ref_of(&with_it)));
+    assert!(a.core.ancestry().contains(&ref_of(&with_it)));
     assert_eq!(
         a.core.required_replicas(),
         [],
@@ -123,7 +123,7 @@ fn standalone_flag_is_stored_before_changes_are_applied() {
     let commands = a.view(&lone, &[ref_of(&first)], true);
     assert!(commands.contains(&Command::Store {
         epoch: lone.clone(),
-        history: vec![ref_of(&first)],
+        ancestry: vec![ref_of(&first)],
         standalone: false
     }));
     assert!(!a.core.standalone());
@@ -155,12 +155,12 @@ fn late_commit_of_a_handover_fences_neither_replica() {
     b.report_state(A.0, incarnation_of(A.0), ref_of(&handover), &[first]);
     let commands = b.view(&handover, &[first], true);
     let next = stored(&commands).expect("a common successor").clone();
-    assert_ne!(*b.core.role(), Role::Split);
+    assert_ne!(*b.core.role(), Role::SplitBrain);
 
     let commands = b.core.on_epoch_stored(ref_of(&next), b.now);
     let (expect, ..) = proposal(&commands).expect("a registration");
     assert_eq!(expect, ref_of(&handover));
-    a.learn(&next, b.core.history());
+    a.learn(&next, b.core.ancestry());
     assert_eq!(*a.core.role(), Role::Out);
 }
 
@@ -225,7 +225,7 @@ fn old_primary_survives_a_split_brain_and_resolves_it_after_the_merge() {
 fn split_brain_fences_the_backup_until_the_operator_chooses() {
     let (mut a, mine, theirs) = split_brain(Harness::backup(2, VotingMode::Two), A);
     let first = EpochRef { number: 1, id: 1 };
-    assert_eq!(a.core.role(), &Role::Split);
+    assert_eq!(a.core.role(), &Role::SplitBrain);
     assert!(matches!(
         a.core.order(WaitFor::Everyone, a.now),
         Err(NotServing::Unavailable(_))

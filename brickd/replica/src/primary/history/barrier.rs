@@ -13,7 +13,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use brickd_history::Catalog;
+use brickd_snapshots::Catalog;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::FolderState::{FolderCut, FolderPending, FolderReady};
 use mortar_proto::registry::Snapshot;

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use brickd_history::{History, HistoryError, Need};
 use brickd_namespace::keys::{Keys, keys_of};
 use brickd_namespace::plan::{Context, OtherSets, PlanError, is_internal};
 use brickd_namespace::session_state::SessionTable;
+use brickd_snapshots::{History, HistoryError, Need};
 use brickd_store::steps::is_memory_only;
 use mortar_common::destruction::Site;
 use mortar_common::{FsError, Gfid, ProjectId};

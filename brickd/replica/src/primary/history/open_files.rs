@@ -9,7 +9,7 @@ use std::sync::Arc;
 use brickd_namespace::session_state::Reclaim;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
-use mortar_proto::data::{Fence, FolderList, ReleaseStep};
+use mortar_proto::data::{FolderList, JobFence, ReleaseStep};
 
 use super::Outcome;
 use crate::Replica;
@@ -21,14 +21,14 @@ const HOLDERS_MAX: usize = 20;
 
 impl Replica {
     /// Returns whether a restore keeps mounts from the objects with the quota tag `project`.
-    pub(crate) fn is_fenced(&self, project: u32) -> bool {
+    pub(crate) fn has_job_fence(&self, project: u32) -> bool {
         self.loaded_catalog()
             .is_some_and(|it| it.1.fences.raised.iter().any(|it| it.excludes(project)))
     }
 
     /// Lists the files behind `fence` that are open. Fails with EAGAIN while
     /// mounts reclaim their opens.
-    pub fn open_files(&self, fence: &Fence) -> Outcome<FolderList> {
+    pub fn open_files(&self, fence: &JobFence) -> Outcome<FolderList> {
         let state = self.lock_session_state();
         if state.reclaim() == Reclaim::Running {
             return Err(FsError::Again.into());
@@ -63,7 +63,7 @@ impl Replica {
     }
 
     /// Ends the sessions of all mounts, with their opens and locks, unless `fence` has been superseded.
-    pub fn evict_mounts(self: &Arc<Self>, fence: &Fence) -> Outcome<()> {
+    pub fn evict_mounts(self: &Arc<Self>, fence: &JobFence) -> Outcome<()> {
         if !self.catalog()?.fences.raised.contains(fence) {
             return Err(FsError::Busy.into());
         }
@@ -82,7 +82,7 @@ impl Replica {
     }
 
     /// Ends the opens and locks of the files behind `fence` that have no name, and frees them.
-    pub fn revoke_opens(self: &Arc<Self>, fence: &Fence) -> Outcome<()> {
+    pub fn revoke_opens(self: &Arc<Self>, fence: &JobFence) -> Outcome<()> {
         if !self.catalog()?.fences.raised.contains(fence) {
             return Err(FsError::Busy.into());
         }

@@ -8,8 +8,8 @@ use std::cell::Cell;
 use std::ops::Range;
 use std::sync::Arc;
 
-use brickd_history::{Part, Round};
 use brickd_namespace::plan::{Context, OtherSets, Planned, ReserveUse};
+use brickd_snapshots::{Part, Round};
 use mortar_common::{FsError, Gfid, ProjectId};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{FallocateStep, SetAttrStep};

@@ -18,7 +18,7 @@ use brickd_namespace::keys::{Key, Keys, Mode};
 use brickd_namespace::session_state::{Need, SessionTable};
 use mortar_common::{FsError, Gfid, ProjectId, SessionId};
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{self, Fence, Op, Request, SplitWork};
+use mortar_proto::data::{self, JobFence, Op, Request, SplitBrainWork};
 use mortar_proto::quota::Resource;
 use mortar_proto::wire::LEVEL_DELEGATIONS;
 use mortar_sys::{HashMap, now_ms};
@@ -234,7 +234,7 @@ impl Replica {
         self.await_returns(SilentHolder::Evict, Some(operation.request), &held, || ())
             .inspect_err(|_| {
                 // The requests of a holder from the other side of a split-brain wait for this merge.
-                if operation.request.split_work() == SplitWork::SplitMerge {
+                if operation.request.split_brain_work() == SplitBrainWork::Merge {
                     let holders =
                         Vec::from_iter(held(&self.lock_session_state()).iter().map(|it| it.1));
                     holders
@@ -352,7 +352,7 @@ impl Replica {
     ///
     /// # Errors
     /// Fails if a holder takes too long.
-    pub fn end_delegations_behind(self: &Arc<Self>, fence: &Fence) -> Result<(), NotServed> {
+    pub fn end_delegations_behind(self: &Arc<Self>, fence: &JobFence) -> Result<(), NotServed> {
         // A batch may have made further directories.
         loop {
             let state = self.lock_session_state();

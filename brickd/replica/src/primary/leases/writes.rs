@@ -114,7 +114,7 @@ impl Replica {
             && !self.expects_stop()
             && !self.is_standalone()
             && !self.is_quiesced()
-            && !self.is_fenced(project.0)
+            && !self.has_job_fence(project.0)
     }
 
     /// Returns whether the disk and the quota of `project` have space for buffered writes. When that

@@ -1,7 +1,7 @@
 //! Errors that abort a scrub or a repair.
 
 use brickd_repair::heal::TargetLost;
-use brickd_repair::split::merge::MergeError;
+use brickd_repair::split_brain::merge::MergeError;
 use brickd_store::brick::BrickError;
 use mortar_common::FsError;
 

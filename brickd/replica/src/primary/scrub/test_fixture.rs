@@ -12,7 +12,6 @@ use mortar_common::ids::GfidGenerator;
 use mortar_common::placement::name_slot;
 use mortar_common::{BrickId, Gfid, Incarnation, StillWanted, VolumeId};
 use mortar_net::Socket;
-use mortar_proto::claims::ClaimStanding;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{
     self, Change, CreateStep, EpochRef, Hello, Request, Role as HelloRole, SetAttrStep, Time,
@@ -20,6 +19,7 @@ use mortar_proto::data::{
 };
 use mortar_proto::frame::{self, FrameError};
 use mortar_proto::registry::{Epoch, Limits};
+use mortar_proto::service_locks::ServiceLockStanding;
 use mortar_sys::Mutex;
 
 use super::Scrubber;
@@ -46,7 +46,7 @@ impl FakePorts {
             restores: Vec::new(),
             last_in_sync: Vec::new(),
             epoch: self.epoch.lock().clone(),
-            history: Vec::new(),
+            ancestry: Vec::new(),
             bricks: vec![self.me],
             votes: VotingMode::Quorum,
             linearizable: true,
@@ -104,8 +104,8 @@ impl Ports for FakePorts {
     fn min_peer_level(&self) -> u32 {
         mortar_proto::wire::LEVEL
     }
-    fn standing_of(&self, _: mortar_proto::data::ClaimRef) -> ClaimStanding {
-        ClaimStanding::Foreign
+    fn standing_of(&self, _: mortar_proto::data::ServiceLockRef) -> ServiceLockStanding {
+        ServiceLockStanding::Foreign
     }
     fn siblings(&self) -> Siblings {
         Siblings::None

@@ -3,9 +3,9 @@
 #[cfg(test)]
 mod tests;
 
-use brickd_repair::split::stage::apply_metadata;
-use brickd_repair::split::survivor::{Dentry, SurvivorOps};
-use brickd_repair::split::version::Version;
+use brickd_repair::split_brain::stage::apply_metadata;
+use brickd_repair::split_brain::survivor::{Dentry, SurvivorOps};
+use brickd_repair::split_brain::version::Version;
 use bytes::Bytes;
 use mortar_common::ids::GfidGenerator;
 use mortar_common::placement::{Layout, SetIndex, name_slot};
@@ -39,7 +39,7 @@ pub fn save_backup_version(
     }
     // The snapshots would keep the primary's version, whichever the administrator chooses.
     for range in &differing.ranges {
-        let part = brickd_history::Part::Suspect(range.clone());
+        let part = brickd_snapshots::Part::Suspect(range.clone());
         scrubber
             .replica()
             .run_rounds(None, |it, cursor| {

@@ -14,10 +14,10 @@ use bytes::Bytes;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{Recorded, ReplyStatus, SplitWork};
+use mortar_proto::data::{Recorded, ReplyStatus, SplitBrainWork};
 use mortar_sys::{is_planted, now_ms};
 
-use super::operation::{Lease, Operation};
+use super::operation::{Operation, PrimaryProof};
 use super::pipeline::{Guards, Pipeline};
 use super::{NotServed, READY_TIMEOUT, brick_failed};
 use crate::Replica;
@@ -37,7 +37,7 @@ const BAD_RANGES_MAX: u32 = 4;
 #[derive(Debug)]
 pub enum Attempt {
     /// The planned steps, if any, are applied on all in-sync replicas.
-    Applied(Box<Planned>, Lease),
+    Applied(Box<Planned>, PrimaryProof),
     /// The operation fails with this errno, and has had no visible effect.
     Refused(FsError),
     /// A disk cannot store one of the steps, for this reason. Earlier steps stay, as after a failover.
@@ -382,7 +382,7 @@ impl Replica {
             // It has been acknowledged.
             Some(_) if operation.logged().is_some() => None,
             // A restore removes files last, so it may exceed a limit meanwhile.
-            Some(op) if operation.requester().is_some() && operation.request.mirror == 0 => {
+            Some(op) if operation.requester().is_some() && operation.request.job_token == 0 => {
                 plan::growth_of(op, planned, context)?
             }
             Some(_) | None => None,
@@ -485,7 +485,7 @@ impl Replica {
                 }
                 // The session ended while the request waited. That is not an errno of the file.
                 FsError::NotConnected => {
-                    let status = ReplyStatus::ReplyFenced;
+                    let status = ReplyStatus::ReplySessionEnded;
                     return Err(NotServed::new(status, "the session has ended"));
                 }
                 error => refuse(error),
@@ -537,16 +537,16 @@ impl Replica {
                 drop(guard);
                 let gfid = planned.touched.first().copied();
                 self.record_outcome(request, origin.index, 0, gfid)?;
-                return Ok(Attempt::Applied(planned, Lease::Unconfirmed));
+                return Ok(Attempt::Applied(planned, PrimaryProof::Unconfirmed));
             }
             // A new primary waits only for lease holders to report the opens that it lacks.
             Work::MemoryOnly(Step::Open(_)) if request.lease.is_none() && !request.again => {
-                (WaitFor::Everyone, Lease::Unconfirmed)
+                (WaitFor::Everyone, PrimaryProof::Unconfirmed)
             }
             Work::MemoryOnly(Step::Open(_) | Step::Release(_)) if !request.again => {
-                (WaitFor::Nothing, Lease::Unconfirmed)
+                (WaitFor::Nothing, PrimaryProof::Unconfirmed)
             }
-            Work::MemoryOnly(_) | Work::Disk(_) => (WaitFor::Everyone, Lease::Confirmed),
+            Work::MemoryOnly(_) | Work::Disk(_) => (WaitFor::Everyone, PrimaryProof::Confirmed),
         };
         if matches!(operation.op.op, Some(OpKind::Update(_))) || operation.logged().is_some() {
             let (mut pipeline, guards) = (
@@ -579,7 +579,7 @@ impl Replica {
             error => Err(NotServed::from(error)),
         };
         // A merge would take the reservation for a conflicting change.
-        if request.split_work() == SplitWork::SplitNone {
+        if request.split_brain_work() == SplitBrainWork::None {
             match self.reserve_space(&planned) {
                 // The replicas' figures already include it.
                 Ok(true) => planned.space_bytes = 0,

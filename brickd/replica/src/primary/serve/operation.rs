@@ -5,9 +5,9 @@ use brickd_namespace::keys::{Keys, keys_of_logged, keys_of_op};
 use brickd_namespace::plan::{self, PlanError};
 use bytes::Bytes;
 use mortar_common::{FsError, Gfid, SessionId};
-use mortar_proto::claims::ClaimPass;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, Caller, Op, ReplyStatus, Request};
+use mortar_proto::service_locks::ServiceLockPass;
 
 use super::{NotServed, brick_failed};
 
@@ -26,7 +26,7 @@ pub struct Operation<'a> {
     /// The data of a write.
     pub payload: Bytes,
     /// The confirmations of the service locks under which the change is made.
-    pub passes: &'a [ClaimPass],
+    pub passes: &'a [ServiceLockPass],
 }
 
 impl<'a> Operation<'a> {
@@ -90,7 +90,7 @@ impl<'a> Operation<'a> {
 
 /// Whether executing an operation has proved that this replica is still the primary.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Lease {
+pub enum PrimaryProof {
     /// All in-sync replicas have just acknowledged a change.
     Confirmed,
     /// The result comes from local state, so the lease must be checked before the reply.
@@ -106,10 +106,10 @@ pub(super) struct Progress {
 
 impl Progress {
     /// Records an operation that was executed with `lease`.
-    pub fn record(&mut self, lease: Lease) {
+    pub fn record(&mut self, lease: PrimaryProof) {
         match lease {
-            Lease::Confirmed => self.has_changed = true,
-            Lease::Unconfirmed => self.has_read = true,
+            PrimaryProof::Confirmed => self.has_changed = true,
+            PrimaryProof::Unconfirmed => self.has_read = true,
         }
     }
 
@@ -139,13 +139,13 @@ pub struct Executed {
     /// The result for the client.
     pub result: data::Result,
     /// Whether the result may be sent without checking the lease.
-    pub lease: Lease,
+    pub lease: PrimaryProof,
 }
 
 impl Executed {
     /// Wraps a result that was read from local state.
     pub fn unconfirmed(result: data::Result) -> Self {
-        let lease = Lease::Unconfirmed;
+        let lease = PrimaryProof::Unconfirmed;
         Executed { result, lease }
     }
 }
@@ -172,15 +172,18 @@ mod tests {
     /// The client fails a request with a partial effect with EIO if a split-brain merge follows.
     #[test]
     fn only_a_replicated_change_is_a_partial_effect() {
-        let effect_after = |leases: &[Lease]| {
+        let effect_after = |leases: &[PrimaryProof]| {
             let mut progress = Progress::default();
             leases.iter().for_each(|lease| progress.record(*lease));
             let fenced = NotServed::not_ready("fenced").without_effect();
             progress.ended_by(fenced).effect
         };
         assert_eq!(effect_after(&[]), RequestEffect::Nothing);
-        assert_eq!(effect_after(&[Lease::Unconfirmed]), RequestEffect::Nothing);
-        let change_and_read = [Lease::Confirmed, Lease::Unconfirmed];
+        assert_eq!(
+            effect_after(&[PrimaryProof::Unconfirmed]),
+            RequestEffect::Nothing
+        );
+        let change_and_read = [PrimaryProof::Confirmed, PrimaryProof::Unconfirmed];
         assert_eq!(effect_after(&change_and_read), RequestEffect::MaybePartial);
     }
 }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use brickd_namespace::Origin;
 use brickd_namespace::session_state::OPS_PER_REQUEST_MAX;
 use mortar_common::FsError;
-use mortar_proto::data::SplitWork;
+use mortar_proto::data::SplitBrainWork;
 use mortar_proto::data::change::Step;
 use mortar_sys::is_planted;
 
@@ -41,7 +41,7 @@ impl Operation<'_> {
         // A job or a merge reports the cause, and compares the file again.
         let is_of_user = self.requester().is_some()
             && !self.request.for_set
-            && self.request.split_work() == SplitWork::SplitNone;
+            && self.request.split_brain_work() == SplitBrainWork::None;
         match outcome {
             // After ESTALE, the file is gone or has migrated.
             Ok(Attempt::Refused(error) | Attempt::Declined(error))

@@ -7,7 +7,7 @@ use brickd_namespace::plan::{self, Context, OtherSets, PlanError, READ_BYTES_MAX
 use brickd_store::brick::BrickError;
 use mortar_common::{FsError, Gfid, ProjectId};
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{self, Op, Read, ReplyStatus, SplitWork, result};
+use mortar_proto::data::{self, Op, Read, ReplyStatus, SplitBrainWork, result};
 
 use super::{NotServed, Operation, brick_failed, error_result};
 use crate::Replica;
@@ -68,7 +68,7 @@ impl Replica {
             return self.read_once(operation, others, output);
         }
         // Monitoring must not cost a silent mount its log. A change that follows from such a read does evict it.
-        if request.for_set && request.split_work() == SplitWork::SplitNone {
+        if request.for_set && request.split_brain_work() == SplitBrainWork::None {
             self.recall_from_responsive(&used)
                 .map_err(NotServed::without_effect)?;
             return self.read_once(operation, others, output);
@@ -165,7 +165,7 @@ impl Replica {
         output: &mut Vec<u8>,
     ) -> Result<data::Result, NotServed> {
         let (op, before) = (operation.op, output.len());
-        let split = operation.request.split_work();
+        let split = operation.request.split_brain_work();
         let conflict = self.reads_conflicted_file(op, operation.previous, split);
         if conflict.map_err(|failure| brick_failed(&failure))? {
             return Ok(plan::error_reply(FsError::Io));

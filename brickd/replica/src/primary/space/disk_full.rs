@@ -19,7 +19,7 @@ use crate::Replica;
 use crate::core::Role;
 use crate::primary::order::ChangeError;
 use crate::primary::refusals::Applied;
-use crate::primary::space::SelfFenceReason;
+use crate::primary::space::SelfStopReason;
 use crate::primary::streams::OrderedChange;
 
 /// A primary that is out of space steps down after this long, if another replica has applied the
@@ -142,8 +142,8 @@ impl Replica {
     }
 
     /// Returns why this replica took itself offline, if that cause leads to an automatic restart.
-    pub fn self_fence_reason(&self) -> Option<SelfFenceReason> {
-        *self.space.fence_reason.lock()
+    pub fn self_stop_reason(&self) -> Option<SelfStopReason> {
+        *self.space.self_stop_reason.lock()
     }
 
     /// Returns whether this replica, having taken itself offline, is ready to restart
@@ -156,10 +156,10 @@ impl Replica {
             free.is_ok_and(|free| free.bytes >= START_BYTES_MIN && free.objects > 0)
         };
         !self.is_stopped()
-            && match self.self_fence_reason() {
+            && match self.self_stop_reason() {
                 None => false,
-                Some(SelfFenceReason::DiskFull) => has_space(),
-                Some(SelfFenceReason::MissingFiles | SelfFenceReason::Refusal) => true,
+                Some(SelfStopReason::DiskFull) => has_space(),
+                Some(SelfStopReason::MissingFiles | SelfStopReason::Refusal) => true,
             }
     }
 }
@@ -204,20 +204,20 @@ impl super::SpaceTracker {
     }
 
     /// Records why this replica is taking itself offline, if it will restart automatically.
-    pub(crate) fn record_fence_reason(&self, reason: Option<SelfFenceReason>) {
-        *self.fence_reason.lock() = reason;
+    pub(crate) fn record_self_stop_reason(&self, reason: Option<SelfStopReason>) {
+        *self.self_stop_reason.lock() = reason;
     }
 }
 
-impl SelfFenceReason {
+impl SelfStopReason {
     /// A replica restarts automatically if `failure` is a lack of resources (such as a full disk) or
     /// files missing from the brick, but not after any other failure.
     pub(crate) fn of(failure: &BrickError) -> Option<Self> {
         match failure {
-            BrickError::Emptied(_) => Some(SelfFenceReason::MissingFiles),
+            BrickError::Emptied(_) => Some(SelfStopReason::MissingFiles),
             failure => failure
                 .is_out_of_resources()
-                .then_some(SelfFenceReason::DiskFull),
+                .then_some(SelfStopReason::DiskFull),
         }
     }
 }

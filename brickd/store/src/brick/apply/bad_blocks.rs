@@ -12,14 +12,14 @@ use super::write::{punch, size_of_file};
 use super::{ChangeStamp, required_gfid};
 use crate::brick::digests::{Edit, File, Source};
 use crate::brick::durable;
-use crate::brick::inner::Inner;
 use crate::brick::lost_ranges::FileLosses;
+use crate::brick::open_brick::OpenBrick;
 use crate::steps::{BLOCK_BYTES, partial_blocks};
 
 /// Maximum bad source blocks in one range copy. Beyond this the disk is considered failed.
 const COPIED_BAD_BLOCKS_MAX: usize = 128;
 
-impl Inner {
+impl OpenBrick {
     /// Removes bad disk blocks that made the change `step` fail with EIO, so that the change can be
     /// retried. Returns whether any block was removed.
     ///

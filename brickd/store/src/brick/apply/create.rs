@@ -17,9 +17,9 @@ use crate::brick::digests::{BlockSums, Digest, total_of};
 use crate::brick::disk_format::{self, EntryName, HandleName, INERT_DEVICE, clamp_time};
 use crate::brick::durable::{self, OPEN, OPEN_DIR};
 use crate::brick::handle::Target;
-use crate::brick::inner::{Inner, disk_clock_ms};
 use crate::brick::inode_cache::{CachedInode, InodeState, Touch};
 use crate::brick::lost_ranges::LossCounter;
+use crate::brick::open_brick::{OpenBrick, disk_clock_ms};
 use crate::brick::xattr::{self, ACL_ACCESS, ACL_DEFAULT};
 
 /// The attributes that a new object receives before it is linked into a directory.
@@ -68,7 +68,7 @@ impl NewObject<'_> {
     }
 }
 
-impl Inner {
+impl OpenBrick {
     pub(super) fn create(&self, stamp: ChangeStamp, step: &CreateStep) -> Result<(), Errno> {
         let (parent, gfid) = (required_gfid(step.parent)?, required_gfid(step.gfid)?);
         let mut state = InodeState::new(stamp.time, stamp.time, stamp.number, stamp.number);

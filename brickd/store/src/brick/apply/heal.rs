@@ -17,11 +17,11 @@ use crate::brick::digests::{Edit, File};
 use crate::brick::disk_format::{self, HandleName, clamp_time};
 use crate::brick::durable;
 use crate::brick::handle::Target;
-use crate::brick::inner::Inner;
 use crate::brick::inode_cache::{CachedInode, Dirty, InodeState};
+use crate::brick::open_brick::OpenBrick;
 use crate::brick::{SpaceClass, preallocation, xattr};
 
-impl Inner {
+impl OpenBrick {
     pub(super) fn heal_object(
         &self,
         stamp: ChangeStamp,

@@ -14,14 +14,14 @@ use rustix::io::Errno;
 
 use super::{ChangeStamp, Occupant, required_gfid};
 use crate::brick::disk_format::{EntryName, HandleName};
-use crate::brick::inner::{Inner, is_full};
 use crate::brick::inode_cache::{CachedInode, Dirty};
+use crate::brick::open_brick::{OpenBrick, is_full};
 
 /// Maximum attempts to move a directory. A failed attempt displaces the directory that blocks the
 /// move.
 const DISPLACE_TRIES_MAX: usize = 2;
 
-impl Inner {
+impl OpenBrick {
     pub(super) fn heal_entry(&self, _stamp: ChangeStamp, step: &HealNameStep) -> Result<(), Errno> {
         let parent = required_gfid(step.parent)?;
         let name = EntryName::new(parent, &step.name)?;

@@ -16,13 +16,13 @@ use super::{ChangeStamp, required_gfid};
 use crate::brick::ballast::BallastUse;
 use crate::brick::digests::Digest;
 use crate::brick::disk_format::{EntryName, HandleName, ObjectXattr, XATTR, XATTR_BYTES_MAX};
-use crate::brick::inner::Inner;
 use crate::brick::inode_cache::Touch;
+use crate::brick::open_brick::OpenBrick;
 use crate::brick::xattr::{self, XattrTarget};
 
 const PREFIX: &str = "keep ";
 
-impl Inner {
+impl OpenBrick {
     /// Makes older releases reject the brick, if `step` writes history that they would misread.
     pub(super) fn raise_format_for(&self, step: &Step) -> Result<(), Errno> {
         let of_healed = |step: &HealObjectStep| step.object.map(|it| (it.gfid, it.born));

@@ -8,10 +8,10 @@ use rustix::io::Errno;
 
 use super::{ChangeStamp, required_gfid};
 use crate::brick::disk_format::{EntryName, HandleName};
-use crate::brick::inner::Inner;
 use crate::brick::inode_cache::Touch;
+use crate::brick::open_brick::OpenBrick;
 
-impl Inner {
+impl OpenBrick {
     pub(super) fn link(&self, stamp: ChangeStamp, step: &LinkStep) -> Result<(), Errno> {
         let (parent, gfid) = (required_gfid(step.parent)?, required_gfid(step.gfid)?);
         let name = EntryName::new(parent, &step.name)?;

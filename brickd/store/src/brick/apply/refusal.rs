@@ -14,7 +14,7 @@ use rustix::io::Errno;
 
 use super::{Occupant, required_gfid};
 use crate::brick::disk_format::{EntryName, HandleName, ObjectXattr, XATTR, XATTR_BYTES_MAX};
-use crate::brick::inner::Inner;
+use crate::brick::open_brick::OpenBrick;
 use crate::brick::prepare::is_btrfs;
 use crate::brick::recover::names_in;
 use crate::brick::store::BrickError;
@@ -25,7 +25,7 @@ use crate::steps::{BLOCK_BYTES, Effect, StepKind, charged_objects, kind_of, step
 const ROOMY_BYTES: u64 = 64 << 20;
 const ROOMY_INODES: u64 = 16;
 
-impl Inner {
+impl OpenBrick {
     /// Returns whether `step` has failed with ENOSPC or EDQUOT although the brick has room. The cause is then a
     /// limit, such as that of a directory's size or the quota of one owner.
     pub(super) fn is_full_by_limit(&self, step: &Step, error: Errno) -> bool {

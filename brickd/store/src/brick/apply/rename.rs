@@ -18,8 +18,8 @@ use super::{ChangeStamp, Occupant, required_gfid};
 use crate::brick::digests::EntryChange;
 use crate::brick::disk_format::{EntryName, HandleName};
 use crate::brick::durable::{self, OPEN};
-use crate::brick::inner::Inner;
 use crate::brick::inode_cache::{CachedInode, Dirty, InodeState, Touch};
+use crate::brick::open_brick::OpenBrick;
 
 /// Name prefix of a pending change in `txn/`, which crash recovery completes. The entry is a
 /// symlink whose target is the hex-encoded change, or a file with that content if it is too long.
@@ -37,7 +37,7 @@ struct RenameEnd {
 }
 
 impl RenameEnd {
-    fn open(inner: &Inner, parent: Option<Gfid>, name: &[u8]) -> Result<Self, Errno> {
+    fn open(inner: &OpenBrick, parent: Option<Gfid>, name: &[u8]) -> Result<Self, Errno> {
         let parent = required_gfid(parent)?;
         let name = EntryName::new(parent, name)?;
         let (inode, dir) = inner.dir(parent)?;
@@ -53,12 +53,12 @@ impl RenameEnd {
         EntryChange::Remove(&self.parent_inode, &self.name)
     }
 
-    fn occupant(&self, inner: &Inner) -> Result<Occupant, Errno> {
+    fn occupant(&self, inner: &OpenBrick) -> Result<Occupant, Errno> {
         inner.occupant(self.dir.as_fd(), &self.name)
     }
 }
 
-impl Inner {
+impl OpenBrick {
     pub(super) fn rename(&self, stamp: ChangeStamp, step: &RenameStep) -> Result<(), Errno> {
         let from = RenameEnd::open(self, step.from_parent, &step.from_name)?;
         let to = RenameEnd::open(self, step.to_parent, &step.to_name)?;

@@ -14,9 +14,9 @@ use rustix::io::Errno;
 use crate::brick::disk_format::{EntryName, HandleName};
 use crate::brick::durable::OPEN_DIR;
 use crate::brick::handle::each_entry;
-use crate::brick::inner::Inner;
+use crate::brick::open_brick::OpenBrick;
 
-impl Inner {
+impl OpenBrick {
     /// Moves each orphan that has content to `.mortar/stray`, and returns their number. It can
     /// be repeated after a crash.
     pub(in crate::brick) fn set_aside_orphans(&self) -> Result<usize, Errno> {

@@ -11,11 +11,11 @@ use super::{ChangeStamp, required_gfid};
 use crate::brick::digests::{Edit, File};
 use crate::brick::disk_format::clamp_time;
 use crate::brick::handle::Target;
-use crate::brick::inner::Inner;
 use crate::brick::inode_cache::{CachedInode, Touch};
+use crate::brick::open_brick::OpenBrick;
 use crate::brick::xattr;
 
-impl Inner {
+impl OpenBrick {
     /// Writes the tag through: unlike a timestamp, a killed process could not reconstruct it.
     pub(super) fn set_project(&self, stamp: ChangeStamp, step: &SetAttrStep) -> Result<(), Errno> {
         let inode = self.cached_inode(required_gfid(step.gfid)?)?;

@@ -13,8 +13,8 @@ use crate::brick::digests::{EntryChange, SMALL_BYTES_MAX};
 use crate::brick::disk_format::{EntryName, HandleName};
 use crate::brick::durable::{OPEN, OPEN_DIR};
 use crate::brick::handle::each_entry;
-use crate::brick::inner::{Inner, is_full};
 use crate::brick::inode_cache::{Dirty, Touch};
+use crate::brick::open_brick::{OpenBrick, is_full};
 
 /// Largest file that is freed in one go ([`crate::brick::reclaim`]). Larger files are truncated
 /// incrementally.
@@ -42,7 +42,7 @@ impl OnLastUnlink {
     }
 }
 
-impl Inner {
+impl OpenBrick {
     pub(super) fn unlink(&self, stamp: ChangeStamp, step: &UnlinkStep) -> Result<(), Errno> {
         let (parent, gfid) = (required_gfid(step.parent)?, required_gfid(step.gfid)?);
         let name = EntryName::new(parent, &step.name)?;

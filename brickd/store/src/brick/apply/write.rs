@@ -10,9 +10,9 @@ use rustix::io::Errno;
 
 use super::{ChangeStamp, required_gfid};
 use crate::brick::digests::{Edit, File};
-use crate::brick::inner::{Inner, is_full};
 use crate::brick::inode_cache::{CachedInode, Touch};
 use crate::brick::lost_ranges::FileLosses;
+use crate::brick::open_brick::{OpenBrick, is_full};
 use crate::brick::prepare::is_xfs;
 use crate::brick::{SpaceClass, durable};
 use crate::steps::BLOCK_BYTES;
@@ -20,7 +20,7 @@ use crate::steps::BLOCK_BYTES;
 /// Buffer size for emulating fallocate and copy_file_range where the file system lacks them.
 const COPY_BYTES: usize = 256 * 1024;
 
-impl Inner {
+impl OpenBrick {
     pub(super) fn write(
         &self,
         stamp: ChangeStamp,

@@ -6,11 +6,11 @@ use rustix::fs::Mode;
 use rustix::io::Errno;
 
 use super::{ChangeStamp, required_gfid};
-use crate::brick::inner::Inner;
 use crate::brick::inode_cache::{CachedInode, Touch};
+use crate::brick::open_brick::OpenBrick;
 use crate::brick::xattr;
 
-impl Inner {
+impl OpenBrick {
     pub(super) fn set_xattr(&self, stamp: ChangeStamp, step: &SetXattrStep) -> Result<(), Errno> {
         let inode = self.cached_inode(required_gfid(step.gfid)?)?;
         let target = self.target(&inode)?;

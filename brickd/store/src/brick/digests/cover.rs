@@ -14,7 +14,7 @@ use super::arrays::Update;
 use super::sums::{SMALL_BYTES_MAX, sums_of};
 use super::table::{BlockSums, Extent};
 use crate::brick::ballast::BallastUse;
-use crate::brick::inner::Inner;
+use crate::brick::open_brick::OpenBrick;
 use crate::brick::read::read_into;
 use crate::brick::volume_file::VolumeFile;
 use crate::steps::BLOCK_BYTES;
@@ -43,7 +43,7 @@ impl Census {
     }
 }
 
-impl Inner {
+impl OpenBrick {
     pub(in crate::brick) fn is_fully_covered(&self) -> bool {
         *self.digests.census.lock() == Census::Complete
     }

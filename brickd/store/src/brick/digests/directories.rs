@@ -21,8 +21,8 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::brick::disk_format::EntryName;
 use crate::brick::durable;
 use crate::brick::handle::each_entry;
-use crate::brick::inner::Inner;
 use crate::brick::inode_cache::{CachedInode, Dirty};
+use crate::brick::open_brick::OpenBrick;
 use crate::brick::store::BrickError;
 
 /// Failed lookups verify a directory at most this often.
@@ -173,7 +173,7 @@ fn has_foreign_mtime(directory: &CachedInode, fd: &OwnedFd) -> Result<bool, Errn
     Ok(stat.st_mtime != state.mtime.secs || stat.st_mtime_nsec != u64::from(state.mtime.nanos))
 }
 
-impl Inner {
+impl OpenBrick {
     /// Runs `call`, the system call that makes `changes` in one or two directories, and updates their totals.
     pub(in crate::brick) fn change_entries<const N: usize>(
         &self,

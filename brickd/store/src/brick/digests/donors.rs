@@ -9,7 +9,7 @@ use rustix::io::Errno;
 use super::File;
 use super::sums::{SMALL_BYTES_MAX, blocks_of, bytes_of, sum_of};
 use super::table::Lookup;
-use crate::brick::inner::Inner;
+use crate::brick::open_brick::OpenBrick;
 
 /// Maximum number of bytes in one fetch.
 pub(super) const FETCH_BYTES_MAX: u64 = SMALL_BYTES_MAX;
@@ -49,7 +49,7 @@ pub trait Donors: Send + Sync {
     fn fetch(&self, gfid: Gfid, bytes: Range<u64>, least: Standing) -> Vec<Donation>;
 }
 
-impl Inner {
+impl OpenBrick {
     /// The caller holds the `changing` lock of `file`. In doubt, the sums may be as old as the bytes of a
     /// stale replica, so none is asked.
     pub(super) fn fetch(

@@ -18,8 +18,8 @@ use super::table::BlockSums;
 use super::verify::Source;
 use crate::brick::ballast::BallastUse;
 use crate::brick::disk_format::ObjectXattr;
-use crate::brick::inner::Inner;
 use crate::brick::inode_cache::{CachedInode, Dirty};
+use crate::brick::open_brick::OpenBrick;
 use crate::brick::store::{BrickError, DIRTY_SPANS_MAX, handle_bucket};
 use crate::brick::volume_file::VolumeFile;
 use crate::brick::{PageCacheId, Span};
@@ -146,7 +146,7 @@ impl DoubtState {
     }
 }
 
-impl Inner {
+impl OpenBrick {
     pub(in crate::brick) fn is_in_doubt(&self, gfid: Gfid) -> bool {
         self.digests.doubt.contains(handle_bucket(gfid))
     }
@@ -195,7 +195,7 @@ impl Inner {
         (BlockSums::of_digest(digest, doubt.is_some()), is_adopted)
     }
 
-    /// Queues the size that [`Inner::sums_from_disk`] has adopted for write-back. It is not durable before the
+    /// Queues the size that [`OpenBrick::sums_from_disk`] has adopted for write-back. It is not durable before the
     /// next sync, which its counter must show after another power loss.
     pub(in crate::brick) fn keep_adopted_size(&self, inode: &CachedInode) {
         let doubt = self.digests.doubt.doubt.read().as_ref().map(|it| it.synced);

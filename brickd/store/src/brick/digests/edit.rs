@@ -10,8 +10,8 @@ use super::File;
 use super::sums::{BLOCK, SMALL_BYTES_MAX, Sum, ZEROS, blocks_of, bytes_of, pieces, sum_of};
 use super::table::{Extent, Lookup, Wanted};
 use super::verify::Source;
-use crate::brick::inner::{Inner, is_full};
 use crate::brick::inode_cache::Dirty;
+use crate::brick::open_brick::{OpenBrick, is_full};
 use crate::steps::BLOCK_BYTES;
 
 /// Number of blocks that are read at a time to hash them.
@@ -125,7 +125,7 @@ impl Edit<'_> {
     }
 }
 
-impl Inner {
+impl OpenBrick {
     /// Runs `change`, which makes the `edit` on the disk. `number` is the file's new data counter, or 0.
     pub(in crate::brick) fn edit(
         &self,

@@ -21,8 +21,8 @@ use super::sums::{Sum, blocks_of, bytes_of, pieces, sum_of};
 use super::table::{Expected, Lookup, Wanted};
 use crate::brick::apply::punch;
 use crate::brick::durable;
-use crate::brick::inner::Inner;
 use crate::brick::inode_cache::Dirty;
+use crate::brick::open_brick::OpenBrick;
 use crate::brick::xattr::{self, XattrTarget};
 use crate::steps::BLOCK_BYTES;
 
@@ -112,7 +112,7 @@ impl Suspect {
     }
 }
 
-impl Inner {
+impl OpenBrick {
     /// Repairs or adopts each block in `range` that does not match its sum, or else records it as lost. The
     /// caller holds the file's `changing` lock.
     pub(super) fn repair(&self, file: File<'_>, range: Range<u64>) -> Result<(), Errno> {

@@ -10,7 +10,7 @@ use super::File;
 use super::donors::{Donation, Standing};
 use super::sums::{Condition, Sum, blocks_of, bytes_of, crc_of, sum_of};
 use super::table::SmallDigest;
-use crate::brick::inner::Inner;
+use crate::brick::open_brick::OpenBrick;
 
 /// Maximum number of mixtures of the replicas that are tried. Each matches by chance once in 2^32 times.
 const MIXTURES_MAX: usize = 1_024;
@@ -69,7 +69,7 @@ fn current_sums(donation: &Donation, size: u64) -> Option<Vec<Sum>> {
         .collect()
 }
 
-impl Inner {
+impl OpenBrick {
     /// Gives a small file its sums, or else marks it as damaged. The caller holds the file's `changing` lock.
     pub(super) fn load_small_file(&self, file: File<'_>) -> Result<(), Errno> {
         let Some(digest) = file.inode.sums.lock().unloaded() else {

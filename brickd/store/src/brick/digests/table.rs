@@ -12,8 +12,8 @@ use super::arrays::Update;
 use super::sums::{Condition, Digest, SMALL_BYTES_MAX, Sum, blocks_of, crc_of, sums_of};
 use crate::brick::ballast::BallastUse;
 use crate::brick::durable;
-use crate::brick::inner::{Inner, is_exhausted};
 use crate::brick::inode_cache::{CachedInode, Dirty};
+use crate::brick::open_brick::{OpenBrick, is_exhausted};
 use crate::steps::BLOCK_BYTES;
 
 /// A file with more unwritten sums is written back at once. The periodic syncs bound their total.
@@ -315,7 +315,7 @@ pub(super) enum Wanted {
     Nonzero,
 }
 
-impl Inner {
+impl OpenBrick {
     /// Returns the sums of those `blocks` that are covered. An array that the disk cannot read counts as zeros.
     pub(super) fn look_up(&self, inode: &CachedInode, blocks: Range<u64>) -> Result<Lookup, Errno> {
         let sums = inode.sums.lock();

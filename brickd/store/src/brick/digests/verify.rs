@@ -9,7 +9,7 @@ use rustix::io::Errno;
 use super::File;
 use super::sums::{blocks_of, bytes_of, crc_of, sums_of};
 use super::table::{Extent, Lookup, SmallDigest, Wanted};
-use crate::brick::inner::Inner;
+use crate::brick::open_brick::OpenBrick;
 use crate::brick::read::read_into;
 use crate::steps::BLOCK_BYTES;
 
@@ -21,7 +21,7 @@ pub(in crate::brick) enum Source {
     Disk,
 }
 
-impl Inner {
+impl OpenBrick {
     /// Appends the bytes in `range` to `into`, up to the end of the file. Repairs them first if necessary, and
     /// fails with EIO if that is impossible.
     pub(in crate::brick) fn read_verified(
@@ -37,14 +37,14 @@ impl Inner {
         }
         let _changing = (!is_planted("recheck-during-a-write")).then(|| file.inode.changing.lock());
         match self.repair(file, range.clone()) {
-            Err(error) if crate::brick::inner::is_exhausted(error) => Err(error),
+            Err(error) if crate::brick::open_brick::is_exhausted(error) => Err(error),
             Err(Errno::NOENT) => Err(Errno::NOENT),
             // The next attempt tells whether these bytes are affected.
             Ok(()) | Err(_) => self.try_read(file, range, source, into),
         }
     }
 
-    /// Like [`Inner::read_verified`], but any mismatch is EIO. A concurrent change can cause one.
+    /// Like [`OpenBrick::read_verified`], but any mismatch is EIO. A concurrent change can cause one.
     pub(super) fn try_read(
         &self,
         file: File<'_>,

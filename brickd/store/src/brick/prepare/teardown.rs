@@ -12,7 +12,7 @@ use rustix::io::Errno;
 
 use super::{PRIVATE_SUBDIRS, SetupError, lock_brick, refuse, setup_error};
 use crate::brick::durable::{self, OPEN_DIR};
-use crate::brick::inner::{Inner, disk_clock_ms};
+use crate::brick::open_brick::{OpenBrick, disk_clock_ms};
 use crate::brick::store::BrickError;
 use crate::brick::volume_file::VolumeFile;
 use crate::brick::xattr::{self, XattrTarget};
@@ -36,7 +36,7 @@ pub(in crate::brick) fn deinitialize(
     let private = match rustix::fs::openat(&root, PRIVATE_DIR, OPEN_DIR, Mode::empty()) {
         Ok(private) => private,
         // The brick directory was emptied externally, which leaves the root's xattr behind.
-        Err(Errno::NOENT) if Inner::is_root(&root) => {
+        Err(Errno::NOENT) if OpenBrick::is_root(&root) => {
             return xattr::remove(XattrTarget::Fd(root.as_fd()), disk_format::XATTR).map_err(
                 |error| setup_error(path, "cannot remove the xattr trusted.mortar", error),
             );

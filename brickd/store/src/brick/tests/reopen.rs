@@ -45,7 +45,7 @@ fn stored_state_and_heal_logs_persist() {
             }],
             primary: 77,
         }),
-        history: vec![epoch(2), epoch(3)],
+        ancestry: vec![epoch(2), epoch(3)],
         lost_epochs: vec![epoch(2)],
         entered: Some(epoch(3)),
         healed_in: 2,

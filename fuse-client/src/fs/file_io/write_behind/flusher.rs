@@ -102,7 +102,7 @@ impl Fs {
         let mut ops = vec![update];
         ops.extend(batch.sync.as_ref().map(|it| op::Op::Fsync(it.op)));
         let mut reply =
-            self.send_ops_fenced(needs, caller, ops, &batch.data, Idempotency::Overwrites)?;
+            self.send_ops_under_locks(needs, caller, ops, &batch.data, Idempotency::Overwrites)?;
         if let Some(sync) = batch.sync.filter(|_| reply.take(1).is_ok()) {
             sync.succeeded.get_or_init(|| ());
         }

@@ -67,11 +67,11 @@ impl Takeover<'_> {
         match self.guard {
             Guard::FileLock(kind) => Ok((app.clone(), Some(lock(app, &self.paths[0], kind)?))),
             Guard::Service => {
-                let claim = take_service_lock(
+                let service_lock = take_service_lock(
                     random.pick(self.world.pool.joined()),
                     self.world.next_service(),
                 );
-                Ok((app.fork_service(claim), None))
+                Ok((app.fork_service(service_lock), None))
             }
         }
     }

@@ -123,7 +123,7 @@ fn send_requests(cluster: &Cluster, generator: &mut Generator) -> usize {
         );
         if matches!(
             reply.status(),
-            ReplyStatus::ReplyUnknownSession | ReplyStatus::ReplyFenced
+            ReplyStatus::ReplyUnknownSession | ReplyStatus::ReplySessionEnded
         ) {
             client = RawClient::open(host, &volume);
         }

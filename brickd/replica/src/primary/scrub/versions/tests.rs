@@ -1,12 +1,12 @@
 //! Tests that a scrub saves the other replica's version of a file sparsely and atomically.
 
-#[path = "../../../../../repair/src/split/tests/test_replica.rs"]
+#[path = "../../../../../repair/src/split_brain/tests/test_replica.rs"]
 #[allow(dead_code, reason = "shared with the tests of the merge")]
 mod test_replica;
 
-use brickd_repair::split::survivor::{OpReply, Survivor};
+use brickd_repair::split_brain::survivor::{OpReply, Survivor};
 use brickd_store::brick::{Reserve, Store};
-use mortar_proto::data::SplitWork;
+use mortar_proto::data::SplitBrainWork;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_sys::Mutex;
 
@@ -38,7 +38,7 @@ impl FillingVolume {
         };
         save_backup_version(
             scrubber,
-            SurvivorOps::new(self, SplitWork::SplitResolve),
+            SurvivorOps::new(self, SplitBrainWork::Resolve),
             &differing,
             &Layout::even(1),
         )
@@ -60,7 +60,7 @@ impl FillingVolume {
 }
 
 impl Survivor for FillingVolume {
-    fn call(&self, work: SplitWork, op: OpKind, payload: &[u8]) -> Result<OpReply, FsError> {
+    fn call(&self, work: SplitBrainWork, op: OpKind, payload: &[u8]) -> Result<OpReply, FsError> {
         if matches!(op, OpKind::Write(_)) {
             let mut left = self.writes_left.lock();
             *left = left.checked_sub(1).ok_or(FsError::NoSpace)?;

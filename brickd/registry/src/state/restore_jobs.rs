@@ -1,0 +1,165 @@
+//! The commands that change a volume's list of restores and clones.
+
+use std::path::Path;
+
+use mortar_proto::registry::RestoreKind::{
+    RestoreBeside, RestoreClone, RestoreInPlace, RestoreUnknown,
+};
+use mortar_proto::registry::RestoreState::{
+    RestoreChecking, RestoreCopying, RestoreDone, RestoreEnding, RestoreUndoing,
+};
+use mortar_proto::registry::{AbortRestoreJob, RestoreJob, SwapRestoreJob, View, Volume};
+
+/// Maximum number of jobs that write to one volume. Their fences share one xattr.
+const RUNNING_MAX: usize = 8;
+/// Maximum number of jobs that are listed.
+const LISTED_MAX: usize = 16;
+
+pub(super) fn in_progress(job: &RestoreJob) -> String {
+    format!(
+        "{} is in progress: wait for its end, or abort it; see 'mortar snapshot jobs'",
+        job.title()
+    )
+}
+
+pub(super) fn begin(
+    view: &View,
+    all: &mut Vec<RestoreJob>,
+    new: &RestoreJob,
+) -> Result<(), String> {
+    if all.iter().any(|it| it.id == new.id) {
+        return Ok(());
+    }
+    if new.kind() != RestoreUnknown {
+        let conflicts = |it: &RestoreJob| {
+            Path::new(&it.path).starts_with(&new.path)
+                || Path::new(&new.path).starts_with(&it.path)
+                || [it.kind(), new.kind()] == [RestoreInPlace; 2]
+        };
+        if let Some((_, job)) = (1..)
+            .zip(all.iter().filter(|it| it.is_running()))
+            .find(|it| it.0 >= RUNNING_MAX || conflicts(it.1))
+        {
+            return Err(in_progress(job));
+        }
+        let mut sources = view
+            .volumes
+            .get(&new.source_volume)
+            .into_iter()
+            .flat_map(Volume::ready_snapshots);
+        sources
+            .find(|it| it.id == new.source_id)
+            .ok_or("the snapshot has just been deleted: choose another")?;
+    }
+    list(all, new);
+    Ok(())
+}
+
+/// Gives `new` the next number, and appends it.
+fn list(all: &mut Vec<RestoreJob>, new: &RestoreJob) {
+    let number = all
+        .iter()
+        .map(|it| it.number)
+        .fold(new.number, u32::max)
+        .saturating_add(1);
+    if let Some(oldest) = all
+        .iter()
+        .position(|it| !it.is_running())
+        .filter(|_| all.len() >= LISTED_MAX)
+    {
+        all.remove(oldest);
+    }
+    all.push(RestoreJob {
+        number,
+        ..new.clone()
+    });
+}
+
+/// Deletes `clone`, whose job `id` has given up, and lists that job with its source. Until a job has ended, no mount
+/// can use its volume.
+pub(super) fn discard_clone(view: &mut View, clone: &Volume, id: u64) -> Result<(), String> {
+    let job = clone
+        .restore_job(id)
+        .filter(|it| it.kind() == RestoreClone && it.state() == RestoreEnding && it.is_aborted)
+        .ok_or("the job has ended, so its volume may be in use")?;
+    let failed = RestoreJob {
+        state: RestoreDone.into(),
+        refusal: format!("{}; the volume {} was deleted", job.refusal, clone.name),
+        failure: String::new(),
+        // The CLI advises to delete the volume that lists an aborted clone.
+        is_aborted: false,
+        stops_volume: false,
+        number: 0,
+        ..job.clone()
+    };
+    super::delete_volume(view, &clone.name)?;
+    if let Some(source) = view.volumes.get_mut(&job.source_volume) {
+        let all = source.snapshots.get_or_insert_default();
+        list(&mut all.mirrors, &failed);
+        all.version = all.version.saturating_add(1);
+    }
+    Ok(())
+}
+
+pub(super) fn swap(all: &mut [RestoreJob], swap: &SwapRestoreJob) -> Result<(), String> {
+    let new = swap
+        .new
+        .as_ref()
+        .ok_or("malformed command: the job is missing")?;
+    let old = all
+        .iter_mut()
+        .find(|it| (it.id, it.state, it.run) == (new.id, swap.state, swap.run));
+    old.ok_or("the job was aborted, or another host has taken it over")?
+        .clone_from(new);
+    Ok(())
+}
+
+/// Returns the quotas of a directory, if `swap` records that its restore in place has made all changes.
+pub(super) fn restored_projects(swap: &SwapRestoreJob) -> Option<&[u32]> {
+    let job = swap.new.as_ref()?;
+    let has_copied = (swap.state(), job.state()) == (RestoreCopying, RestoreEnding);
+    (has_copied && job.kind() == RestoreInPlace && !job.projects.is_empty())
+        .then_some(&job.projects)
+}
+
+pub(super) fn abort(all: &mut [RestoreJob], order: AbortRestoreJob) -> Result<(), String> {
+    const TOO_LATE: &str =
+        "the job has made all its changes: see 'mortar snapshot jobs' for what it has kept";
+    let job = all
+        .iter_mut()
+        .find(|it| it.id == order.id)
+        .ok_or(TOO_LATE)?;
+    let next = match job.state() {
+        RestoreChecking | RestoreCopying | RestoreUndoing | RestoreEnding
+            if order.leaves_changes =>
+        {
+            RestoreEnding
+        }
+        RestoreEnding if job.kind() == RestoreBeside && !job.is_aborted => {
+            return Err(
+                "the job is replacing the files, and cannot be undone: wait for its end, or add \
+                 'force', which leaves a mix of old and restored files"
+                    .to_owned(),
+            );
+        }
+        RestoreEnding | RestoreDone => return Err(TOO_LATE.to_owned()),
+        RestoreChecking | RestoreCopying | RestoreUndoing if job.kind() == RestoreUnknown => {
+            return Err("an unknown job cannot be undone: add 'force'".to_owned());
+        }
+        RestoreChecking | RestoreCopying | RestoreUndoing => RestoreUndoing,
+    };
+    *job = RestoreJob {
+        state: next.into(),
+        run: job.run.saturating_add(1),
+        is_aborted: true,
+        // The undo reads only the safety snapshot, so the source may be deleted for its space.
+        source_id: if job.kind() == RestoreInPlace {
+            0
+        } else {
+            job.source_id
+        },
+        failure: String::new(),
+        ..job.clone()
+    };
+    Ok(())
+}

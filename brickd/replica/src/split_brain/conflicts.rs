@@ -1,0 +1,107 @@
+//! Tracks the files that clients must not access because of a split-brain: those in conflict, and
+//! those that a merge has not finished copying.
+
+use std::collections::HashSet;
+
+use brickd_repair::split_brain::version::{self, Version};
+use brickd_store::brick::{BrickError, Store};
+use brickd_store::steps::step_info;
+use mortar_common::Gfid;
+use mortar_proto::data::change::Step;
+use mortar_proto::data::{Change, ReadDir, ReadDirPage};
+use mortar_sys::Mutex;
+
+/// A cache of the `.split-brain` directory, which holds the fenced replica's version of each file in
+/// conflict. That directory is the only record of conflicts, and is replicated like any other.
+#[derive(Default)]
+pub struct Conflicts {
+    /// `None` if the directory has not been read since it last changed.
+    known: Mutex<Option<Listing>>,
+}
+
+struct Listing {
+    in_conflict: HashSet<Gfid>,
+    /// Files whose only link is a temporary name.
+    staged: HashSet<Gfid>,
+}
+
+impl Conflicts {
+    /// Invalidates the cache, so that the next query reloads it.
+    pub fn invalidate(&self) {
+        *self.known.lock() = None;
+    }
+
+    /// Invalidates the cache if the applied `change` modifies entries of the `.split-brain`
+    /// directory.
+    pub fn on_change_applied(&self, change: &Change) {
+        let in_split_brain_dir = |step: &Step| step_info(step).changes_entry_in(Gfid::SPLIT);
+        if change.step.as_ref().is_some_and(in_split_brain_dir) {
+            self.invalidate();
+        }
+    }
+
+    /// Returns whether file `gfid` has an unresolved conflict because both replicas of a
+    /// split-brain changed it. Reloads the cache from `store` if needed.
+    ///
+    /// # Errors
+    /// Fails on a disk error.
+    pub fn contains(&self, store: &dyn Store, gfid: Gfid) -> Result<bool, BrickError> {
+        self.query(store, |listing| listing.in_conflict.contains(&gfid))
+    }
+
+    /// Returns whether file `gfid` is a copy that a merge has not yet moved into place. It may be
+    /// incomplete, and the merge may overwrite or discard it. It keeps the gfid of its original, so
+    /// the descriptors of the fenced replica's clients refer to it.
+    ///
+    /// # Errors
+    /// Fails on a disk error.
+    pub fn is_staged(&self, store: &dyn Store, gfid: Gfid) -> Result<bool, BrickError> {
+        self.query(store, |listing| listing.staged.contains(&gfid))
+    }
+
+    fn query(
+        &self,
+        store: &dyn Store,
+        test: impl FnOnce(&Listing) -> bool,
+    ) -> Result<bool, BrickError> {
+        Ok(test(match &mut *self.known.lock() {
+            Some(listing) => listing,
+            unknown => unknown.insert(Listing::read(store)?),
+        }))
+    }
+}
+
+impl Listing {
+    fn read(store: &dyn Store) -> Result<Listing, BrickError> {
+        let mut staged = HashSet::new();
+        for gfid in version::list_temporary(|page| read_page(store, page))? {
+            match store.object(gfid) {
+                Ok(object) if object.nlink == 1 => drop(staged.insert(gfid)),
+                Ok(_) | Err(BrickError::Refused { .. }) => {}
+                Err(failure) => return Err(failure),
+            }
+        }
+        let in_conflict = versions(store)?.iter().map(|it| it.survivor).collect();
+        Ok(Listing {
+            in_conflict,
+            staged,
+        })
+    }
+}
+
+/// Lists the conflicting file versions in this brick's `.split-brain` directory; the list is empty
+/// if the directory does not exist.
+///
+/// # Errors
+/// Fails on a disk error.
+pub fn versions(store: &dyn Store) -> Result<Vec<Version>, BrickError> {
+    version::list(|page| read_page(store, page))
+}
+
+fn read_page(store: &dyn Store, page: &ReadDir) -> Result<Option<ReadDirPage>, BrickError> {
+    match store.read_dir(page) {
+        Ok(listed) => Ok(Some(listed)),
+        Err(BrickError::Refused { .. }) => Ok(None),
+        Err(failure) => Err(failure),
+    }
+}

@@ -322,8 +322,7 @@ fn serve_control(
         Arc::new(AdminPeers(registry.clone())),
         local,
     );
-    control.spawn(service.clone().run_quota_jobs(registry.subscribe()));
-    control.spawn(service.clone().run_snapshot_jobs(registry.subscribe()));
+    control.spawn(service.clone().run_jobs(registry.subscribe()));
     control.spawn(brickd_registry::samples::run(host.clone()));
     let admin = service.server();
     control.spawn(service.clone().finish_replacements());

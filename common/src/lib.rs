@@ -6,6 +6,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 
+mod backoff;
 pub mod busy_poll;
 pub mod cancellation;
 pub mod cpu_latency;
@@ -27,6 +28,7 @@ pub mod pointer;
 pub mod private;
 pub mod values;
 
+pub use backoff::Backoff;
 pub use cancellation::StillWanted;
 pub use cpu_latency::CpuLatency;
 pub use errors::FsError;

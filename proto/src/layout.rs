@@ -6,6 +6,14 @@ use crate::data::Time;
 use crate::registry::{self, Epoch, Limits, ReplicaSet, Volume};
 
 impl Volume {
+    /// Returns the peer that runs the volume's background jobs: the host of its first replica set's primary.
+    /// Returns `None` unless the volume is started.
+    pub fn job_peer(&self) -> Option<u64> {
+        let primary = self.sets.first()?.epoch.as_ref()?.primary;
+        let brick = self.bricks.iter().find(|it| it.id == primary)?;
+        (self.status() == crate::registry::VolumeStatus::VolumeStarted).then_some(brick.peer)
+    }
+
     /// Returns whether the volume has, or has had, several replica sets. Its bricks may then hold
     /// pointers.
     pub fn is_distributed(&self) -> bool {

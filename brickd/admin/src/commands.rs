@@ -18,6 +18,8 @@ mod force_start;
 pub mod geo;
 mod heal;
 pub mod health;
+mod job_retries;
+mod job_runner;
 mod lost_set;
 mod move_targets;
 pub mod overview;

@@ -3,7 +3,7 @@
 //! A command only records a quota in the registry. [`jobs`] then tags or deletes its tree.
 
 mod audit;
-mod deletion;
+pub(super) mod deletion;
 pub(super) mod jobs;
 
 use std::time::Duration;

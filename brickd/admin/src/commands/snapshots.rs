@@ -1,11 +1,11 @@
 //! The snapshot commands. The registry lists the snapshots, and each replica set has a folder for each.
 
 mod create;
-mod jobs;
 mod reconcile;
 mod restore;
 mod restore_job;
 pub mod schedule;
+pub(super) mod upkeep;
 
 use futures::future::join_all;
 use mortar_common::FsError;

@@ -1,4 +1,5 @@
-//! The secondary's work: a demotion, a round or a promotion. Any host can repeat each.
+//! One attempt at the work of a geo-replication secondary: a demotion, a round (the copy of one snapshot of
+//! the primary) or a promotion. Any host can repeat each.
 //!
 //! | rule | the failure that it prevents |
 //! |---|---|
@@ -30,7 +31,7 @@ use prost::Message;
 
 use super::expiry::is_unnamed;
 use super::link::{self, Link};
-use super::session::TICK;
+use crate::commands::job_retries::TICK;
 use crate::commands::snapshots::explain;
 use crate::commands::snapshots::schedule::now_secs;
 use crate::commands::{AdminService, Refusal};
@@ -60,7 +61,8 @@ fn superseded() -> Refusal {
 }
 
 impl Attempt<'_> {
-    /// Raises the fences, and does what the role requires. Records any failure.
+    /// Fences the volume `name` against other writers, and does what its role in the geo-replication session
+    /// `id` requires. Records any failure in the registry.
     pub async fn run(
         admin: &AdminService,
         name: &str,
@@ -199,7 +201,7 @@ impl Attempt<'_> {
         .await
     }
 
-    /// Fails if a command has changed the role meanwhile.
+    /// Gives this site the `role` in its session. Fails if a command has changed the role meanwhile.
     async fn enter(&self, role: GeoRole) -> Result<(), Refusal> {
         let session = self
             .update(&|it| {
@@ -223,7 +225,8 @@ impl Attempt<'_> {
             .await
     }
 
-    /// `copy_of` is the content of the other site's snapshot, and what the copy lacks of it.
+    /// Takes the snapshot that ends a round or a demotion. For a round, `copy_of` has the content id of the
+    /// primary's snapshot, and the damaged files that the copy lacks.
     async fn take_round(
         &self,
         copy_of: Option<(u64, Option<&Damage>)>,
@@ -242,7 +245,8 @@ impl Attempt<'_> {
             .await
     }
 
-    /// Gives `round` the name `name`, unless a snapshot has that.
+    /// Keeps the internal snapshot `round` as a regular one called `name`, unless that name is taken. `event`
+    /// goes into its description.
     async fn keep(
         &self,
         volume: &Volume,
@@ -286,7 +290,7 @@ impl Attempt<'_> {
         self.enter(GeoDemoted).await
     }
 
-    /// Undoes an incomplete round.
+    /// Prepares a promotion: returns the files to the last complete copy of the primary.
     async fn promote(&self, volume: &Volume) -> Result<(), Refusal> {
         let last = volume.shown_round().filter(|it| it.damaged_sets.is_empty());
         let last = last.ok_or_else(|| {
@@ -443,8 +447,8 @@ impl Attempt<'_> {
             .map_err(|it| link::explain(&self.session.host, &it))
     }
 
-    /// Deletes this volume's own rounds between their common `base` and its last state. The other site has
-    /// none of them, and they may keep files that were removed to make room.
+    /// Deletes the internal snapshots that this volume has taken as a primary since `base`, the last one that
+    /// both sites have. The other site has none of them, and they may keep files that were removed to make room.
     async fn delete_unused_rounds(&self, volume: &Volume, base: u64) -> Result<(), Refusal> {
         let newer = volume
             .rounds(self.session.id)

@@ -16,7 +16,8 @@ use mortar_proto::registry::{
 };
 
 use super::link::{endpoint, explain};
-use super::session::{TICK, adopt};
+use super::session::adopt;
+use crate::commands::job_retries::TICK;
 use crate::commands::snapshots::schedule::now_secs;
 use crate::commands::{AdminService, Refusal};
 use brickd_jobs::volume_tree::Node;

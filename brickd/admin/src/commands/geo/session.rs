@@ -1,4 +1,4 @@
-//! Runs one site's half of a session: watches the other site, and begins attempts when they are due.
+//! Runs one site's half of a geo-replication session: watches the other site, and begins attempts when they are due.
 
 use std::time::Duration;
 
@@ -6,20 +6,16 @@ use mortar_proto::control::GeoDescription;
 use mortar_proto::registry::GeoRole::{
     GeoDemoted, GeoDemoting, GeoOpening, GeoPrimary, GeoPromoting, GeoSecondary,
 };
-use mortar_proto::registry::{GeoSession, GeoState, Volume};
+use mortar_proto::registry::{GeoRole, GeoSession, GeoSettings, GeoState, Volume};
 use mortar_sys::now_ms;
 
 use super::attempt::Attempt;
-use crate::commands::quota::jobs::responsible_peer;
+use crate::commands::job_retries::{Retries, TICK, log_failure};
 use crate::commands::{AdminService, Refusal};
 
-pub(super) const TICK: Duration = Duration::from_millis(250);
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
-/// The pause after a failed attempt doubles between these bounds.
-const RETRY_MS_MIN: u64 = 500;
-const RETRY_MS_MAX: u64 = 20_000;
 
-/// Records in `session` what the other site has said.
+/// Records in `session` the other site's description of itself, or why that could not be fetched.
 pub(super) fn adopt(session: &mut GeoSession, other: &Result<GeoDescription, Refusal>) {
     let other = match other {
         Ok(other) => other,
@@ -27,11 +23,9 @@ pub(super) fn adopt(session: &mut GeoSession, other: &Result<GeoDescription, Ref
         Err(why) if why.0.split('(').next() == session.link_failure.split('(').next() => return,
         Err(why) => return session.link_failure.clone_from(&why.0),
     };
-    (
-        session.other_role,
-        session.other_final,
-        session.link_failure,
-    ) = (other.role, other.final_content, String::new());
+    session.other_role = other.role;
+    session.other_final = other.final_content;
+    session.link_failure.clear();
     session.token.clear();
     if let (Some(known), Some(site)) = (&mut session.site, &other.site)
         && known.security.is_some() == site.security.is_some()
@@ -48,7 +42,8 @@ pub(super) fn adopt(session: &mut GeoSession, other: &Result<GeoDescription, Ref
 
 /// Returns whether a secondary must begin a round, if the last one began `idle` ago.
 fn is_round_due(session: &GeoSession, idle: Duration) -> bool {
-    let (settings, report) = (session.settings(), session.report());
+    let settings = session.settings();
+    let report = session.report();
     session.link_failure.is_empty()
         && match (session.role(), session.other_role()) {
             (GeoDemoted | GeoSecondary, GeoPrimary) => {
@@ -65,8 +60,29 @@ fn is_round_due(session: &GeoSession, idle: Duration) -> bool {
         }
 }
 
+/// The state of a session on which its next attempt depends. A change ends the pause after a failure.
+#[derive(Clone, Copy, PartialEq)]
+struct Situation {
+    role: GeoRole,
+    other_role: GeoRole,
+    settings: Option<GeoSettings>,
+    layout_version: u64,
+}
+
+impl Situation {
+    fn of(volume: &Volume, session: &GeoSession) -> Self {
+        Situation {
+            role: session.role(),
+            other_role: session.other_role(),
+            settings: session.settings,
+            layout_version: volume.layout_version,
+        }
+    }
+}
+
 impl AdminService {
-    /// Reads the session, if this host is responsible for it.
+    /// Calls `read` with the volume `name` and its geo-replication session `id`. Returns `None` if the session
+    /// is gone, or another host is responsible for it.
     pub(super) fn with_own_session<T>(
         &self,
         name: &str,
@@ -77,20 +93,26 @@ impl AdminService {
         let volume = view
             .volumes
             .get(name)
-            .filter(|it| responsible_peer(it) == Some(self.registry.local().id))?;
+            .filter(|it| it.job_peer() == Some(self.registry.local().id))?;
         Some(read(volume, volume.geo_session(id)?))
     }
 
-    /// Runs until this host is no longer responsible.
-    pub(in crate::commands) async fn run_session(&self, name: &str, id: u64) {
+    /// Runs this site's half of the geo-replication session `id` in the volume `name`, until this host is no
+    /// longer responsible for it.
+    pub(in crate::commands) async fn run_session(
+        &self,
+        name: &str,
+        id: u64,
+        retries: &mut Retries,
+    ) {
         futures::future::select(
             Box::pin(self.watch_other_site(name, id)),
-            Box::pin(self.run_attempts(name, id)),
+            Box::pin(self.run_attempts(name, id, retries)),
         )
         .await;
     }
 
-    /// Never ends.
+    /// Polls the other site of the session `id`, and records its state in the registry. Never returns.
     async fn watch_other_site(&self, name: &str, id: u64) {
         let address = |it: &GeoSession| {
             (
@@ -128,43 +150,43 @@ impl AdminService {
         }
     }
 
-    async fn run_attempts(&self, name: &str, id: u64) {
-        let (mut began_ms, mut fenced, mut failed) = (None, None, None::<(_, u64, u64)>);
-        while let Some((situation, is_due)) = self.with_own_session(name, id, |volume, it| {
-            let idle = began_ms.map_or(Duration::MAX, |it: u64| {
-                Duration::from_millis(now_ms() - it)
+    /// Begins an attempt whenever the session `id` has work, until this host is no longer responsible for it.
+    async fn run_attempts(&self, name: &str, id: u64, retries: &mut Retries) {
+        let mut round_began_ms: Option<u64> = None;
+        let mut fenced_layout = None;
+        loop {
+            let idle = round_began_ms.map_or(Duration::MAX, |began_ms| {
+                Duration::from_millis(now_ms() - began_ms)
             });
-            (
-                (it.role(), it.other_role, it.settings, volume.layout_version),
-                is_round_due(it, idle),
-            )
-        }) {
-            // A command ends the pause after a failure.
-            failed.take_if(|it| it.0 != situation);
-            let has_work = match situation.0 {
+            let read = |volume: &Volume, session: &GeoSession| {
+                (Situation::of(volume, session), is_round_due(session, idle))
+            };
+            let Some((situation, is_due)) = self.with_own_session(name, id, read) else {
+                return;
+            };
+            let has_work = match situation.role {
                 GeoPrimary => false,
                 GeoDemoting | GeoPromoting | GeoOpening => true,
                 // An added replica set needs the fence, and a registry that was rolled back must find it lifted.
-                GeoDemoted | GeoSecondary => is_due || fenced != Some(situation.3),
+                GeoDemoted | GeoSecondary => {
+                    is_due || fenced_layout != Some(situation.layout_version)
+                }
             };
-            if has_work && failed.is_none_or(|it| now_ms() >= it.2) {
-                let now = now_ms();
-                match Attempt::run(self, name, id, is_due).await {
-                    Ok(()) => {
-                        (began_ms, fenced, failed) = (
-                            is_due
-                                .then_some(now)
-                                .or(began_ms.filter(|_| situation.0 == GeoSecondary)),
-                            Some(situation.3),
-                            None,
-                        )
-                    }
-                    Err(why) => {
-                        tracing::info!(volume = name, %why, "geo-replication was interrupted; will retry");
-                        let pause_ms = failed.map_or(RETRY_MS_MIN, |it| RETRY_MS_MAX.min(2 * it.1));
-                        (began_ms, failed) =
-                            (None, Some((situation, pause_ms, now_ms() + pause_ms)));
-                    }
+            if has_work {
+                let began_ms = now_ms();
+                if let Err(why) = Attempt::run(self, name, id, is_due).await {
+                    log_failure(name, "geo-replication", why);
+                    round_began_ms = None;
+                    let current = || self.with_own_session(name, id, Situation::of);
+                    retries.pause(|| current() == Some(situation)).await;
+                    continue;
+                }
+                retries.reset();
+                fenced_layout = Some(situation.layout_version);
+                if is_due {
+                    round_began_ms = Some(began_ms);
+                } else if situation.role != GeoSecondary {
+                    round_began_ms = None;
                 }
             }
             tokio::time::sleep(TICK).await;

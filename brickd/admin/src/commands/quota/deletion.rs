@@ -16,7 +16,7 @@ fn can_split(view: &View) -> bool {
 /// What a host knows about the replicas of a volume since it, the volume or the registry's generation
 /// has started. Each of these starts can bring back a replica and a registry that predate a cancellation.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Replicas {
+pub(in crate::commands) enum Replicas {
     SeenInSync,
     Unconfirmed,
 }

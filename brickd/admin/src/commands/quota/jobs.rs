@@ -1,30 +1,15 @@
-//! Runs the walks that the states of quotas call for. The host of a volume's first primary does so,
-//! and its successor resumes them.
+//! The background jobs of quotas: the walks that their states call for, and the patrols.
 
-use std::collections::HashSet;
-use std::mem::{Discriminant, discriminant};
-use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
 use mortar_proto::registry::{Quota, QuotaState, View, Volume, VolumeStatus};
-use tokio::sync::watch;
 
 use super::deletion::{Replicas, is_in_sync};
+use crate::commands::job_retries::log_failure;
 use crate::commands::{AdminService, Refusal};
 
-/// Maximum number of concurrent jobs of each kind on one host.
-const JOBS_MAX: usize = 8;
-const RETRY_DELAY: Duration = Duration::from_secs(3);
 const PATROL_INTERVAL: Duration = Duration::from_secs(30);
 const PATROL_INTERVAL_PER_QUOTA: Duration = Duration::from_millis(100);
-
-pub fn responsible_peer(volume: &Volume) -> Option<u64> {
-    let primary = volume.sets.first()?.epoch.as_ref()?.primary;
-    let brick = volume.bricks.iter().find(|it| it.id == primary)?;
-    (volume.status() == VolumeStatus::VolumeStarted).then_some(brick.peer)
-}
 
 /// Returns whether `peer` is responsible for `volume`, or would be after a failover.
 fn is_candidate(volume: &Volume, peer: u64) -> bool {
@@ -34,20 +19,22 @@ fn is_candidate(volume: &Volume, peer: u64) -> bool {
         && bricks.any(|it| it.peer == peer && first.contains(&it.id))
 }
 
+/// A background job for the quotas of one volume.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-enum Job {
+pub(in crate::commands) enum QuotaJob {
     /// Examines all quota directories once under these epochs. A restore or merge begins an epoch.
     Refresh(Vec<u64>),
     /// Does the same at intervals.
     Patrol,
     /// Waits until all replicas are in sync once in this generation of the registry. See [`Replicas`].
     ConfirmReplicas(u64),
+    /// Scans or deletes the directory of the quota with this id, as its state requires.
     Walk(u32, QuotaState),
 }
 
-impl Job {
-    /// Returns the jobs of the peer `me` for `volume`.
-    fn of(view: &View, volume: &Volume, me: u64) -> Vec<(String, Job)> {
+impl QuotaJob {
+    /// Returns the jobs that the peer `me` has in `volume`.
+    pub fn due(view: &View, volume: &Volume, me: u64) -> Vec<QuotaJob> {
         let Some(quotas) = volume.enabled_quotas().filter(|_| is_candidate(volume, me)) else {
             return Vec::new();
         };
@@ -59,92 +46,47 @@ impl Job {
             .projects
             .values()
             .filter(|it| it.needs_walk() && volume.restore_of(it).is_none())
-            .map(|it| Job::Walk(it.id, it.state()));
+            .map(|it| QuotaJob::Walk(it.id, it.state()));
         walks
-            .chain([Job::Refresh(epochs.collect()), Job::Patrol])
-            .filter(|_| responsible_peer(volume) == Some(me))
-            .chain([Job::ConfirmReplicas(view.generation)])
-            .map(|it| (volume.name.clone(), it))
+            .chain([QuotaJob::Refresh(epochs.collect()), QuotaJob::Patrol])
+            .filter(|_| volume.job_peer() == Some(me))
+            .chain([QuotaJob::ConfirmReplicas(view.generation)])
             .collect()
     }
 
-    /// A walk ends by changing its quota's state. The other jobs stay due.
-    fn walked_state(&self) -> Option<QuotaState> {
+    /// Returns whether one success suffices, although the job stays due.
+    pub fn runs_once(&self) -> bool {
         match self {
-            Job::Refresh(_) | Job::Patrol | Job::ConfirmReplicas(_) => None,
-            Job::Walk(_, state) => Some(*state),
+            QuotaJob::Refresh(_) | QuotaJob::ConfirmReplicas(_) => true,
+            QuotaJob::Patrol | QuotaJob::Walk(..) => false,
         }
     }
 
-    fn kind(&self) -> (Discriminant<Job>, Option<QuotaState>) {
-        (discriminant(self), self.walked_state())
+    /// Returns whether both jobs do the same kind of work. Scans and deletions are different kinds.
+    pub fn has_kind_of(&self, other: &QuotaJob) -> bool {
+        match (self, other) {
+            (QuotaJob::Walk(_, one), QuotaJob::Walk(_, other)) => one == other,
+            _ => std::mem::discriminant(self) == std::mem::discriminant(other),
+        }
     }
 }
 
 impl AdminService {
-    /// Runs until the registry stops.
-    pub async fn run_quota_jobs(self, mut views: watch::Receiver<Arc<View>>) {
-        let mut jobs = FuturesUnordered::new();
-        let (mut running, mut done) = (HashSet::<(String, Job)>::new(), HashSet::new());
-        loop {
-            let (view, me) = (
-                Arc::clone(&views.borrow_and_update()),
-                self.registry.local().id,
-            );
-            // The random order of a new set keeps failing jobs from starving the others.
-            let due: HashSet<_> = view
-                .volumes
-                .values()
-                .flat_map(|it| Job::of(&view, it, me))
-                .collect();
-            done.retain(|it| due.contains(it));
-            for job in due.difference(&done) {
-                if running
-                    .iter()
-                    .filter(|it| it.1.kind() == job.1.kind())
-                    .count()
-                    < JOBS_MAX
-                    && running.insert(job.clone())
-                {
-                    let confirmation = (job.0.clone(), Job::ConfirmReplicas(view.generation));
-                    let replicas = match done.contains(&confirmation) {
-                        true => Replicas::SeenInSync,
-                        false => Replicas::Unconfirmed,
-                    };
-                    jobs.push(self.attempt(job.clone(), replicas));
-                }
-            }
-            tokio::select! {
-                Some((job, outcome)) = jobs.next() => {
-                    running.remove(&job);
-                    if matches!(job.1, Job::Refresh(_) | Job::ConfirmReplicas(_)) && outcome.is_ok() {
-                        done.insert(job);
-                    }
-                }
-                changed = views.changed() => if changed.is_err() { return },
-            }
-        }
-    }
-
-    async fn attempt(
+    /// Makes one attempt at `job` in `volume`.
+    pub(in crate::commands) async fn run_quota_job(
         &self,
-        (volume, job): (String, Job),
+        volume: &str,
+        job: &QuotaJob,
         replicas: Replicas,
-    ) -> ((String, Job), Result<(), Refusal>) {
-        let outcome = match job {
-            Job::Refresh(_) => self.refresh_all(&volume).await.map(drop),
-            Job::Patrol => self.patrol(&volume).await,
-            Job::ConfirmReplicas(_) => self.confirm_replicas(&volume).await,
-            Job::Walk(id, state) => self.walk(&volume, id, state, replicas).await,
+    ) -> Result<(), Refusal> {
+        let outcome = match *job {
+            // These two fail while a brick is offline, which is reported elsewhere.
+            QuotaJob::Patrol => return self.patrol(volume).await,
+            QuotaJob::ConfirmReplicas(_) => return self.confirm_replicas(volume).await,
+            QuotaJob::Refresh(_) => self.refresh_all(volume).await.map(drop),
+            QuotaJob::Walk(id, state) => self.walk(volume, id, state, replicas).await,
         };
-        if let Err(why) = &outcome {
-            // An offline brick is reported elsewhere.
-            if !matches!(job, Job::Patrol | Job::ConfirmReplicas(_)) {
-                tracing::info!(volume, ?job, %why, "a quota job was interrupted; will retry");
-            }
-            tokio::time::sleep(RETRY_DELAY).await;
-        }
-        ((volume, job), outcome)
+        outcome.inspect_err(|why| log_failure(volume, "a quota job", why))
     }
 
     /// Notices removed directories, so that monitoring reports their limits as not enforced.
@@ -204,7 +146,8 @@ impl AdminService {
     }
 
     async fn confirm_replicas(&self, name: &str) -> Result<(), Refusal> {
-        let (view, volume) = (self.registry.view(), self.volume(name)?);
+        let view = self.registry.view();
+        let volume = self.volume(name)?;
         let states = Vec::from_iter(self.brick_states(&view, name).await.into_values());
         is_in_sync(&volume, &states)
             .then_some(())
@@ -231,7 +174,8 @@ impl AdminService {
         let Some(quota) = find(&volume) else {
             return Ok(());
         };
-        let (is_scan, rescans) = (state == QuotaState::QuotaScanning, quota.rescans);
+        let is_scan = state == QuotaState::QuotaScanning;
+        let rescans = quota.rescans;
         let kept_at = if is_scan {
             let path = quota.path.clone();
             let inner = self

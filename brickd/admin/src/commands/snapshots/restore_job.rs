@@ -36,8 +36,8 @@ use mortar_proto::registry::{
 use mortar_proto::wire::{LEVEL_DIGESTS, LEVEL_DIVIDED_FOLDERS};
 
 use super::{Replies, order};
+use crate::commands::job_retries::{Retries, TICK, log_failure};
 use crate::commands::provisioning::Provisioning;
-use crate::commands::quota::jobs::responsible_peer;
 use crate::commands::{AdminService, Refusal};
 use brickd_jobs::volume_tree::Tree;
 use brickd_jobs::volume_tree::damage::OnDamage;
@@ -45,9 +45,6 @@ use brickd_jobs::volume_tree::restore::Walk;
 use brickd_jobs::volume_tree::snapshot::SnapshotTree;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(3);
-const TICK: Duration = Duration::from_millis(250);
-/// The pause after a failure doubles up to this many ticks.
-const RETRY_TICKS_MAX: u32 = 120;
 /// Maximum wait for replaced files to lose their last name. One with a name outside the target never does.
 const REVOKE_TICKS_MAX: u32 = 120;
 /// A job that may give up does so after this many attempts in a row have met an obstacle.
@@ -80,11 +77,17 @@ FsError::TooBig => "too many files are open: stop the programs that use the dire
 
 impl AdminService {
     /// Works on the job `id` until it ends, or the peer `me` is no longer responsible.
-    pub(super) async fn run_restore(&self, name: &str, id: u64, me: u64) {
+    pub(in crate::commands) async fn run_restore(
+        &self,
+        name: &str,
+        id: u64,
+        me: u64,
+        retries: &mut Retries,
+    ) {
         let find = |volume: Volume| {
             let job = volume
                 .restore_job(id)
-                .filter(|it| it.is_running() && responsible_peer(&volume) == Some(me))?
+                .filter(|it| it.is_running() && volume.job_peer() == Some(me))?
                 .clone();
             Some(Attempt {
                 admin: self,
@@ -93,42 +96,30 @@ impl AdminService {
                 failed: None,
             })
         };
-        let (mut pause, mut obstacles) = (1, 0);
+        let mut obstacles = 0;
         while let Some(mut attempt) = self.volume(name).ok().and_then(find) {
             let Err(Refusal(why)) = attempt.advance().await else {
-                (pause, obstacles) = (1, 0);
+                retries.reset();
+                obstacles = 0;
                 continue;
             };
             match attempt.obstacle() {
                 Some(refusal) => {
                     obstacles += 1;
                     if obstacles >= OBSTACLES_MAX && attempt.give_up(refusal).await.is_ok() {
-                        (pause, obstacles) = (1, 0);
+                        retries.reset();
+                        obstacles = 0;
                         continue;
                     }
                 }
                 None => obstacles = 0,
             }
-            tracing::info!(
-                volume = name,
-                why,
-                "{} was interrupted; will retry",
-                attempt.job.title()
-            );
+            log_failure(name, attempt.job.title(), &why);
             // Without a quorum, or after an abort, there is nothing to report.
             let _ = attempt.update(|it| it.failure = why).await;
-            pause = RETRY_TICKS_MAX.min(2 * pause);
-            for _ in 0..pause {
-                tokio::time::sleep(TICK).await;
-                if self
-                    .volume(name)
-                    .ok()
-                    .and_then(find)
-                    .is_none_or(|it| it.job.run != attempt.job.run)
-                {
-                    break;
-                }
-            }
+            let current = || self.volume(name).ok().and_then(find);
+            let is_same_run = || current().is_some_and(|it| it.job.run == attempt.job.run);
+            retries.pause(is_same_run).await;
         }
     }
 

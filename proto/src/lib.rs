@@ -11,6 +11,7 @@ mod latency;
 pub mod layout;
 pub mod lease;
 mod listing;
+pub mod locator;
 mod op_class;
 mod op_target;
 pub mod quota;

@@ -1,16 +1,18 @@
-//! A volume's directory tree, as a client sees it through the primaries. Only this module of the control
-//! plane changes files. All calls block.
+//! A volume's directory tree, as a client sees it through the primaries. The control plane changes files
+//! only through this module. All calls block.
 
 pub mod changes;
 pub mod claims;
 pub mod damage;
 mod editing;
 mod patches;
+mod removal;
 pub mod restore;
 pub mod round;
 mod search;
 pub mod snapshot;
 mod tagging;
+mod workers;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,30 +25,33 @@ use mortar_common::placement::{Layout, SetIndex, Slot, name_slot};
 use mortar_common::{FsError, Gfid, VolumeId};
 use mortar_proto::data::op::Op;
 use mortar_proto::data::{self, Create, DirEntry, Object, ReadDir, result};
+use mortar_proto::locator::{Candidates, IfDown, Location, Locator, Passes, Reply};
 use mortar_proto::registry::{Quotas, View, Volume};
 use mortar_proto::{Client, SetCall};
 
-/// How long one operation may wait for a primary. That may wait 12 s for a frozen mount to count as silent.
+/// How long one operation may wait for a primary, which itself may wait 12 s for a frozen mount.
 const TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// Maximum number of components in a path that is reconstructed.
 const DEPTH_MAX: usize = 2_048;
-/// How many placements a new object tries.
+/// Maximum number of replica sets in which the creation of one object is attempted.
 const PLACEMENTS_MAX: usize = 8;
 
 /// An object, and the replica set that has last stored it.
 #[derive(Clone, Copy, Debug)]
 pub struct Node {
+    /// The id of the object.
     pub gfid: Gfid,
     home: Option<SetIndex>,
 }
 
 impl Node {
+    /// Returns the node of `gfid`, whose replica set is not known.
     pub fn new(gfid: Gfid) -> Self {
         Node { gfid, home: None }
     }
 
-    /// `home` is encoded as on the wire.
+    /// Returns the node of `gfid` in the replica set `home`, which is encoded as in `Object.home`.
     pub fn at(gfid: Gfid, home: u32) -> Self {
         Node {
             gfid,
@@ -54,6 +59,7 @@ impl Node {
         }
     }
 
+    /// Returns the node of the object that `entry` names.
     pub fn of_entry(entry: &DirEntry) -> Self {
         Node {
             gfid: entry.gfid.unwrap_or_default(),
@@ -80,9 +86,9 @@ pub trait PoolAccess: Send + Sync {
 /// The live files of one volume.
 #[derive(Clone)]
 pub struct Tree {
-    /// The token of the job for which it works.
+    /// The token with which requests pass the fence of a restore or of geo-replication.
     token: Option<u64>,
-    /// Counts the requests of all clones.
+    /// The number of requests that this tree and its clones have sent.
     operations: Arc<AtomicU64>,
     pool: Arc<dyn PoolAccess>,
     id: VolumeId,
@@ -101,7 +107,7 @@ impl Tree {
         }
     }
 
-    /// Makes its changes pass `fence`.
+    /// Returns a tree whose changes pass `fence`, which keeps other writers out while a job runs.
     pub fn behind(self, fence: &data::JobFence) -> Self {
         Tree {
             token: Some(fence.token()),
@@ -109,7 +115,7 @@ impl Tree {
         }
     }
 
-    /// Returns how many requests it and its clones have sent.
+    /// Returns how many requests this tree and its clones have sent.
     pub fn operations(&self) -> u64 {
         self.operations.load(Ordering::Relaxed)
     }
@@ -129,7 +135,7 @@ impl Tree {
         )
     }
 
-    /// Reads the volume's current definition.
+    /// Calls `read` with the volume's record in the registry. Fails with ENOTCONN if the volume was deleted.
     pub fn with_volume<T>(&self, read: impl FnOnce(&Volume) -> T) -> Result<T, FsError> {
         let view = self.pool.view();
         view.volumes
@@ -155,7 +161,8 @@ impl Tree {
 
     /// Returns the id of the nearest quota above the directory at `path`, or 0.
     pub fn quota_above(&self, path: &str) -> Result<u32, FsError> {
-        let (mut at, mut ancestors) = (Node::new(Gfid::ROOT), Vec::new());
+        let mut at = Node::new(Gfid::ROOT);
+        let mut ancestors = Vec::new();
         for name in components(path) {
             ancestors.push(at.gfid);
             at = self.subdirectory(at, name)?;
@@ -163,10 +170,12 @@ impl Tree {
         Ok(self.innermost_quota(&ancestors)?.unwrap_or(0))
     }
 
+    /// Returns the volume's current mapping of objects to replica sets.
     pub fn layout(&self) -> Result<Layout, FsError> {
         self.with_volume(Volume::layout)?.map_err(|_| FsError::Io)
     }
 
+    /// Sends `op` to the primary of `set`, and returns its result. Fails with ETIMEDOUT without a reply.
     pub fn call_set(&self, set: SetIndex, op: &Op) -> Result<data::Result, FsError> {
         Ok(self.exchange_with(set, op, &[])?.0)
     }
@@ -200,7 +209,8 @@ impl Tree {
         }
     }
 
-    /// Sends `op` to the set that stores `node`. Fails with ESTALE if no set does.
+    /// Sends `op` to the set that stores `node`. Fails with ESTALE if no set does, and with
+    /// ETIMEDOUT if that is unknown.
     pub fn call(&self, node: Node, op: &Op) -> Result<data::Result, FsError> {
         Ok(self.exchange(node, op, &[])?.0)
     }
@@ -213,25 +223,32 @@ impl Tree {
         payload: &[u8],
     ) -> Result<(data::Result, Bytes), FsError> {
         let layout = self.layout()?;
-        let others = Vec::from_iter(
-            layout
-                .sets()
-                .filter(|_| layout.has_migrated() || node.gfid.is_pointer()),
-        );
-        let mut error = FsError::Stale;
-        // The object may migrate to a set that was just asked.
-        for set in [node.home.unwrap_or(layout.home_of(node.gfid))]
-            .iter()
-            .chain(&others)
-            .chain(&others)
-        {
-            match self.exchange_with(*set, op, payload) {
-                Err(FsError::Stale) => {}
-                Err(FsError::TimedOut) if error == FsError::Stale => error = FsError::TimedOut,
-                outcome => return outcome,
-            }
+        let home = node.home.unwrap_or(layout.home_of(node.gfid));
+        let mut first_layout = Some(layout);
+        let candidates = || {
+            let layout = first_layout.take().map_or_else(|| self.layout(), Ok)?;
+            Ok(match layout.has_migrated() || node.gfid.is_pointer() {
+                true => all_sets(&layout),
+                false => Candidates {
+                    sets: vec![home],
+                    passes: Passes::One,
+                },
+            })
+        };
+        let ask = |set, _| match self.exchange_with(set, op, payload) {
+            Err(FsError::Stale) => Ok(Reply::Lacks),
+            Err(FsError::TimedOut) => Ok(Reply::Down),
+            outcome => outcome.map(Reply::Here),
+        };
+        let locator = Locator {
+            likely: Some(home),
+            if_down: IfDown::Skip,
+        };
+        match locator.search(candidates, ask)? {
+            Location::Found(_, reply) => Ok(reply),
+            Location::Absent => Err(FsError::Stale),
+            Location::Unknown => Err(FsError::TimedOut),
         }
-        Err(error)
     }
 
     /// Returns a client of the set that stores `node`.
@@ -239,10 +256,12 @@ impl Tree {
         move |op: Op| self.call(node, &op)
     }
 
+    /// Returns the attributes of `node`.
     pub fn attributes(&self, node: Node) -> Result<Object, FsError> {
         self.at(node).attributes(node.gfid)
     }
 
+    /// Makes `node` durable on all replicas that are in sync.
     pub fn fsync(&self, node: Node) -> Result<(), FsError> {
         self.at(node).fsync(node.gfid)
     }
@@ -309,11 +328,10 @@ impl Tree {
 
     /// Creates an object, if possible in the replica set of `slot`.
     fn create(&self, parent: Node, wanted: Create, slot: Option<Slot>) -> Result<Object, FsError> {
-        let (gfids, by_name) = (
-            GfidGenerator::default(),
-            name_slot(parent.gfid, &wanted.name),
-        );
-        let (mut slot, mut attempts) = (slot.unwrap_or(by_name), 1..PLACEMENTS_MAX);
+        let gfids = GfidGenerator::default();
+        let by_name = name_slot(parent.gfid, &wanted.name);
+        let mut slot = slot.unwrap_or(by_name);
+        let mut attempts = 1..PLACEMENTS_MAX;
         loop {
             let is_distributed = self.with_volume(Volume::is_distributed)?;
             let gfid = match is_distributed {
@@ -349,6 +367,7 @@ impl Tree {
             .try_for_each(|it| visit(&it?))
     }
 
+    /// Returns whether `directory` has no entries.
     pub fn is_empty(&self, directory: Node) -> Result<bool, FsError> {
         match self.each_entry(directory, |_| Err(FsError::NotEmpty)) {
             Err(FsError::NotEmpty) => Ok(false),
@@ -363,13 +382,15 @@ impl Tree {
             Ok(_) | Err(FsError::NotFound | FsError::NotDirectory | FsError::Stale) => {}
             Err(error) => return Err(error),
         }
-        let (mut at, mut path) = (Node::new(directory), String::new());
+        let mut at = Node::new(directory);
+        let mut path = String::new();
         if self.attributes(at) == Err(FsError::Stale) {
             return Ok(None);
         }
         for _ in 0..DEPTH_MAX {
             let (parent, name) = self.entry_of(at)?;
-            (at, path) = (parent, format!("/{}{path}", String::from_utf8_lossy(&name)));
+            path = format!("/{}{path}", String::from_utf8_lossy(&name));
+            at = parent;
             if at.gfid == Gfid::ROOT {
                 return Ok(Some(path));
             }
@@ -393,6 +414,17 @@ impl Tree {
         let name = self.at(parent).name_of(parent.gfid, directory.gfid)?;
         Ok((parent, name.ok_or(FsError::Again)?))
     }
+}
+
+/// Returns all replica sets of `layout` as the candidates of a search.
+fn all_sets(layout: &Layout) -> Candidates {
+    let sets = Vec::from_iter(layout.sets());
+    // This host may not know yet that the first migration has begun.
+    let passes = match sets.len() {
+        0 | 1 => Passes::One,
+        _ => Passes::Several,
+    };
+    Candidates { sets, passes }
 }
 
 /// Returns the names in an absolute path.

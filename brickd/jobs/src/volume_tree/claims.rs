@@ -1,4 +1,4 @@
-//! Deletes the directory of a claim.
+//! Deletes the directory of a Kubernetes claim.
 //!
 //! The administrator can cancel a deletion through the registry, or by renaming the directory. So the
 //! walk confirms its order at short intervals, and stops if it cannot.
@@ -6,15 +6,20 @@
 //! A rollback of the registry can revive a cancelled order. So the directory must also carry a mark,
 //! which is replicated with its files. A cancellation removes it from every replica, or fails.
 
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+
 use brickd_options::{Access, Options};
 use bytes::Bytes;
 use mortar_common::destruction::Site;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::op::Op;
-use mortar_proto::data::{RemoveXattr, RmDir, SetXattr, Unlink};
+use mortar_proto::data::{Object, RemoveXattr, SetXattr};
 use mortar_proto::registry::Quota;
 
+use super::removal::{Entry, Fate, Place};
 use super::tagging::unless_removed;
+use super::workers::Workers;
 use super::{Node, Tree};
 
 /// A deletion notices its cancellation within this many entries.
@@ -23,7 +28,8 @@ const ENTRIES_PER_CHECK: usize = 32;
 pub const CLAIM_XATTR: Bytes = Bytes::from_static(b"trusted.mortar-claim");
 
 impl Tree {
-    /// The scan of the new quota makes the mark durable.
+    /// Marks the directory `root` as one that may be deleted with its Kubernetes claim. The scan of its new
+    /// quota makes the mark durable.
     pub fn mark_claim(&self, root: Node) -> Result<(), FsError> {
         let mark = SetXattr {
             gfid: Some(root.gfid),
@@ -34,6 +40,7 @@ impl Tree {
         self.call(root, &Op::Setxattr(mark)).map(drop)
     }
 
+    /// Durably removes the mark that allows the deletion of the directory `root` with its Kubernetes claim.
     pub fn unmark_claim(&self, root: Node) -> Result<(), FsError> {
         let unmark = RemoveXattr {
             gfid: Some(root.gfid),
@@ -75,10 +82,15 @@ impl Tree {
         Ok(is_own)
     }
 
+    /// Deletes the directory of the Kubernetes claim `quota` with all its files. A directory that was renamed
+    /// or has lost its mark stays, and its path is returned.
+    ///
+    /// `update_view` must bring this host's registry state up to date. Fails with EINTR if the deletion has
+    /// been cancelled.
     pub fn delete(
         &self,
         quota: &Quota,
-        update_view: impl Fn() -> Result<(), FsError>,
+        update_view: impl Fn() -> Result<(), FsError> + Sync,
     ) -> Result<Option<String>, FsError> {
         let current_path = || self.path_of(quota.root(), &quota.path);
         let path = current_path()?;
@@ -101,43 +113,41 @@ impl Tree {
             .filter(|_| quota.root() != Gfid::ROOT)
             .ok_or(FsError::Invalid)?;
         let top = self.resolve(above)?;
-        let mut pending = vec![(top, Bytes::from(name.to_owned()), Node::new(quota.root()))];
-        let mut entries = 0;
-        while let Some((parent, name, directory)) = pending.last().cloned() {
-            confirm()?;
-            if self.has_other_quota(directory, quota)? {
-                return Ok(None);
-            }
-            Site::ClaimDirectory.record(directory.gfid);
-            let before = pending.len();
-            unless_removed(self.each_entry(directory, |entry| {
-                self.check_wanted(quota)?;
-                if entry.is_dir() {
-                    pending.push((directory, entry.name.clone(), Node::of_entry(entry)));
-                    return Ok(());
+        let root = Object {
+            gfid: Some(quota.root()),
+            mode: libc::S_IFDIR,
+            ..Object::default()
+        };
+        let has_met_other_quota = AtomicBool::new(false);
+        let examine = |entry: &Entry| {
+            let object = entry.listed.as_deref().copied().unwrap_or(root);
+            if object.is_dir() {
+                confirm()?;
+                if self.has_other_quota(Node::of(&object), quota)? {
+                    has_met_other_quota.store(true, Relaxed);
+                    return Err(FsError::Interrupted);
                 }
-                entries += 1;
-                if entries % ENTRIES_PER_CHECK == 0 {
-                    confirm()?;
-                }
-                let unlink = Unlink {
-                    parent: Some(directory.gfid),
-                    name: entry.name.clone(),
-                    gfid: entry.gfid,
-                };
-                unless_removed(self.call(directory, &Op::Unlink(unlink)).map(drop))
-            }))?;
-            if pending.len() == before {
-                let rmdir = RmDir {
-                    parent: Some(parent.gfid),
-                    name,
-                    gfid: Some(directory.gfid),
-                };
-                self.call(parent, &Op::Rmdir(rmdir))?;
-                pending.pop();
+                Site::ClaimDirectory.record(Node::of(&object).gfid);
             }
+            Ok(Some((Fate::Remove, object)))
+        };
+        let files = AtomicUsize::new(0);
+        let remove = |entry: &Entry, object: &Object| {
+            if object.is_dir() {
+                confirm()?;
+                return self.remove(entry.parent, &entry.name, object);
+            }
+            self.check_wanted(quota)?;
+            if (files.fetch_add(1, Relaxed) + 1).is_multiple_of(ENTRIES_PER_CHECK) {
+                confirm()?;
+            }
+            unless_removed(self.remove(entry.parent, &entry.name, object))
+        };
+        let places = vec![Place::at(top, name.to_owned().into())];
+        match self.remove_trees(places, Workers::One, examine, remove) {
+            Err(_) if has_met_other_quota.load(Relaxed) => Ok(None),
+            removed => removed.and_then(|()| self.fsync(top)).map(|()| None),
         }
-        self.fsync(top).map(|()| None)
     }
 
     /// Returns whether `directory` has a quota, other than a limit on a part of the claim `own`.

@@ -17,7 +17,6 @@ mod entries;
 mod misfits;
 mod space;
 mod sparing;
-mod workers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -29,70 +28,84 @@ use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::op::Op;
 use mortar_proto::data::{HealObjectStep, Object, SetProject, SnapshotAction, SnapshotOrder};
+use mortar_proto::locator::{IfDown, Location, Locator, Reply};
 use mortar_proto::registry::{Damage, GeoCost, Snapshot};
 use mortar_sys::Mutex;
 
 pub use self::content::PIECE_BYTES;
-use self::ending::Fate;
 use self::misfits::{Misfit, Place};
 pub use self::sparing::{Suspects, suspects_of};
-use self::workers::Tasks;
 use super::changes::{CHANGED_MAX, Changed};
 use super::claims::CLAIM_XATTR;
 use super::damage::OnDamage;
 use super::editing::is_user_xattr;
+use super::removal::Fate;
 use super::snapshot::{Header, READS_MAX, SnapshotTree};
-use super::{Node, Tree, is_internal};
+use super::workers::Tasks;
+use super::{Node, Tree, all_sets, is_internal};
 
 /// The number of changed objects in one task.
 const CHANGED_BATCH: usize = 16;
 
-/// What a round shares with its supervisor.
+/// The state of a running round that its job reads for the status, and through which it cancels the round.
 #[derive(Default)]
 pub struct Progress {
+    /// The requests, bytes and objects of the round so far.
     pub cost: Mutex<GeoCost>,
     /// Why the round has failed, if its error does not tell.
     pub failure: Mutex<Option<String>>,
-    /// Why it waits for the other site.
+    /// Why the round waits for the other site.
     pub delay: Mutex<Option<String>>,
+    /// Makes the round fail with EINTR at its next task.
     pub is_cancelled: AtomicBool,
     misfit: Mutex<Option<Misfit>>,
 }
 
 impl Progress {
+    /// Counts a request to the other site, which has transferred `bytes` and caused `operations` there.
     pub fn count_request(&self, bytes: usize, operations: u64) {
         let mut cost = self.cost.lock();
-        (cost.requests, cost.bytes, cost.operations) = (
-            cost.requests + 1,
-            cost.bytes + bytes as u64,
-            cost.operations.saturating_add(operations),
-        );
+        cost.requests += 1;
+        cost.bytes += bytes as u64;
+        cost.operations = cost.operations.saturating_add(operations);
     }
 }
 
-/// One side of the base, and what has changed there since.
+/// One site's copy of the last snapshot that both sites have in common.
 pub struct Base {
+    /// The files of that snapshot.
     pub tree: SnapshotTree,
+    /// The objects that the site has changed since.
     pub changed: Changed,
 }
 
+/// Why a round runs.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Purpose {
+    /// Copies a newer snapshot of the primary.
     Follow,
+    /// Returns the secondary to its last complete round, before a promotion.
     Undo,
     /// Takes back what a round has written to the files that are damaged in its source.
     Revert,
 }
 
+/// A transfer that makes a volume equal to a snapshot.
 #[derive(Clone)]
 pub struct Round {
+    /// Why the round runs.
     pub purpose: Purpose,
+    /// The snapshot to copy.
     pub source: SnapshotTree,
+    /// The volume to change.
     pub target: Tree,
     /// The target's newest snapshot.
     pub shown: Option<SnapshotTree>,
+    /// Whether a file that the source cannot read fails the round.
     pub on_damage: OnDamage,
+    /// The objects to compare although neither site has changed them, because one was damaged.
     pub suspects: Suspects,
+    /// The round's status.
     pub progress: Arc<Progress>,
 }
 
@@ -184,8 +197,10 @@ impl Pair {
 }
 
 impl Round {
-    /// `base` has the source's side of the base, and the target's snapshot of it. Without one, everything is compared.
-    /// Returns the damaged objects, in which the target still differs.
+    /// Makes the target equal to the source, and returns the damaged objects in which it still differs.
+    ///
+    /// `base` is the last common snapshot: the source's copy, and the target's. Without one, everything is
+    /// compared.
     pub fn run(&self, base: Option<(Base, Snapshot)>) -> Result<Option<Damage>, FsError> {
         self.run_passes(base).inspect_err(|error| {
             let is_explained = self.progress.failure.lock().is_some();
@@ -296,53 +311,54 @@ impl Pass<'_> {
         self.release(pair?)
     }
 
-    /// Returns whether the target's base lacks `object`.
+    /// Returns whether the target has created `object` since the last common snapshot.
     fn is_new(&self, object: &Object) -> bool {
         self.bases
             .as_ref()
             .is_none_or(|[_, own]| object.born >= own.tree.folder.number)
     }
 
-    /// Returns those of `gfids` that the target has.
+    /// Returns the attributes of those `gfids` that the target has. Fails if that is unknown for one.
     fn locate(&self, gfids: impl Iterator<Item = Gfid>) -> Result<BTreeMap<Gfid, Object>, FsError> {
-        let (mut left, mut found) = (BTreeSet::from_iter(gfids), BTreeMap::new());
+        let mut left = BTreeSet::from_iter(gfids);
+        let mut found = BTreeMap::new();
         if left.remove(&Gfid::ROOT) {
             found.insert(Gfid::ROOT, self.target.attributes(Node::new(Gfid::ROOT))?);
         }
-        // An object may migrate to a set that was just asked.
-        for _ in 0..self.target.layout()?.sets().count().min(2) {
-            for set in self.target.layout()?.sets() {
-                for batch in Vec::from_iter(left.iter().copied()).chunks(READS_MAX) {
-                    for object in self
-                        .target
-                        .order(
-                            set,
-                            SnapshotAction::SnapshotLocate,
-                            SnapshotOrder {
-                                gfids: batch.to_vec(),
-                                ..SnapshotOrder::default()
-                            },
-                        )?
-                        .objects
-                    {
-                        found.extend(left.take(&Node::of(&object).gfid).map(|it| {
-                            (
-                                it,
-                                Object {
-                                    home: SetIndex::to_home(Some(set)),
-                                    ..object
-                                },
-                            )
-                        }));
+        let ask = |set, _| {
+            for batch in Vec::from_iter(left.iter().copied()).chunks(READS_MAX) {
+                let order = SnapshotOrder {
+                    gfids: batch.to_vec(),
+                    ..SnapshotOrder::default()
+                };
+                let reply = self
+                    .target
+                    .order(set, SnapshotAction::SnapshotLocate, order)?;
+                for object in reply.objects {
+                    if let Some(gfid) = left.take(&Node::of(&object).gfid) {
+                        let home = SetIndex::to_home(Some(set));
+                        found.insert(gfid, Object { home, ..object });
                     }
                 }
             }
+            Ok(match left.is_empty() {
+                true => Reply::Here(()),
+                false => Reply::Lacks,
+            })
+        };
+        let locator = Locator {
+            likely: None,
+            if_down: IfDown::Skip,
+        };
+        match locator.search(|| self.target.layout().map(|it| all_sets(&it)), ask)? {
+            Location::Found(..) | Location::Absent => Ok(found),
+            Location::Unknown => Err(FsError::Again),
         }
-        Ok(found)
     }
 
     fn visit_changed(&self, nodes: &[Node], tasks: &Tasks<Task>) -> Result<(), FsError> {
-        let (mut found, mut pairs) = (self.locate(nodes.iter().map(|it| it.gfid))?, Vec::new());
+        let mut found = self.locate(nodes.iter().map(|it| it.gfid))?;
+        let mut pairs = Vec::new();
         let is_missing =
             |gfid: &Gfid| !found.contains_key(gfid) && self.history_home(*gfid).is_some();
         self.later
@@ -387,12 +403,14 @@ impl Pass<'_> {
         self.visit(pairs, tasks)
     }
 
-    /// Returns the target's replica set that has saved `gfid` since the base.
+    /// Returns the target's replica set that has the state of `gfid` in the last common snapshot, if the
+    /// object has changed since.
     fn history_home(&self, gfid: Gfid) -> Option<SetIndex> {
         SetIndex::from_home(*self.bases.as_ref()?[1].changed.get(&gfid)?)
     }
 
-    /// Returns whether an interrupted rmdir has left an entry that looks unchanged, but leads nowhere.
+    /// Returns whether the target may lack a directory that the source has. An interrupted rmdir leaves an
+    /// entry that looks unchanged but leads nowhere, which only a full comparison repairs.
     fn lacks_directory(&self) -> Result<bool, FsError> {
         let missing = std::mem::take(&mut self.later.lock().missing);
         let Some([_, own]) = &self.bases else {

@@ -11,32 +11,34 @@ use mortar_proto::data::op::Op;
 use mortar_proto::data::result::Ok as Answer;
 use mortar_proto::data::snapshot_read::What;
 use mortar_proto::data::{self, DirEntry, Extent, HealObjectStep, Seek, SnapshotRead};
+use mortar_proto::locator::{IfDown, Location, Locator, Reply};
 use mortar_proto::registry::{FolderId, Snapshot};
 use prost::Message;
 
-use super::{Node, Tree, components, patches};
-
-/// How often all replica sets are asked for an object, which may migrate meanwhile.
-const SEARCHES_MAX: usize = 3;
+use super::{Node, Tree, all_sets, components, patches};
 
 /// Maximum number of reads in one request to the other site.
 pub const READS_MAX: usize = 64;
 
 type Reader = dyn Fn(Vec<GeoRead>) -> Result<Vec<GeoAnswer>, FsError> + Send + Sync;
 
-/// Each call records in its node which replica set has answered.
+/// The files of one snapshot. A method that takes a mutable node records in it which replica set has answered.
 #[derive(Clone)]
 pub struct SnapshotTree {
     reader: Arc<Reader>,
+    /// The number and id under which the replica sets store the snapshot.
     pub folder: FolderId,
+    /// The top directory of the snapshot.
     pub root: Gfid,
 }
 
 /// What a snapshot says about an object.
 pub(super) enum Header {
-    /// Its node has the replica set that has answered.
+    /// The object's attributes and xattrs, with the replica set that has them.
     Found(Node, Box<HealObjectStep>),
+    /// The snapshot does not have the object.
     Absent,
+    /// The object is damaged on every replica.
     Unreadable,
 }
 
@@ -49,7 +51,8 @@ impl Header {
     }
 }
 
-/// `sums` are the checksums of the data that the caller has.
+/// Returns the request that reads `what` of `node`. `sums` are the checksums of the data that the caller
+/// already has, which the answer then omits.
 pub(super) fn read_of(node: Node, what: What, sums: Vec<u8>) -> GeoRead {
     GeoRead {
         read: Some(SnapshotRead {
@@ -68,60 +71,53 @@ pub(super) fn result_of(answer: &mut GeoAnswer, node: &mut Node) -> Result<data:
     answer.result.take().ok_or(FsError::Io)?.checked()
 }
 
-/// Answers ESTALE only if every set has the snapshot and lacks the object. Fails if a set is unavailable.
-fn search(
-    tree: &Tree,
-    FolderId { number, id }: FolderId,
-    request: GeoRead,
-) -> Result<GeoAnswer, FsError> {
-    let (read, layout) = (
-        SnapshotRead {
-            number,
-            id,
-            ..request.read.unwrap_or_default()
-        },
-        tree.layout()?,
-    );
-    let offset = if let Some(What::Data(extent)) = read.what {
-        extent.offset
-    } else {
-        0
+/// Sends `request` to the replica set that has its object in the snapshot `folder`. The answer is ESTALE only
+/// if every set has the snapshot and lacks the object. Fails if that is unknown.
+fn search(tree: &Tree, folder: FolderId, request: GeoRead) -> Result<GeoAnswer, FsError> {
+    let read = SnapshotRead {
+        number: folder.number,
+        id: folder.id,
+        ..request.read.unwrap_or_default()
     };
-    let likely =
-        SetIndex::from_home(request.home).unwrap_or(layout.home_of(read.gfid.unwrap_or_default()));
-    let searches = if layout.has_migrated() {
-        SEARCHES_MAX
-    } else {
-        1
+    let offset = match read.what {
+        Some(What::Data(extent)) => extent.offset,
+        _ => 0,
     };
-    let (read, mut error) = (Op::SnapshotRead(read), FsError::Stale);
-    for set in layout
-        .sets()
-        .filter(|it| *it == likely)
-        .chain((0..searches).flat_map(|_| layout.sets()))
-    {
-        match tree.exchange_with(set, &read, &[]) {
-            Ok((result, data)) => {
-                return Ok(GeoAnswer {
-                    result: Some(result),
-                    home: SetIndex::to_home(Some(set)),
-                    patches: patches::between(&request.sums, offset, &data),
-                });
+    let placed = tree.layout()?.home_of(read.gfid.unwrap_or_default());
+    let locator = Locator {
+        likely: SetIndex::from_home(request.home).or(Some(placed)),
+        if_down: IfDown::Skip,
+    };
+    let read = Op::SnapshotRead(read);
+    let mut if_absent = FsError::Stale;
+    let mut if_unknown = FsError::Again;
+    let ask = |set, _| {
+        Ok(match tree.exchange_with(set, &read, &[]) {
+            Err(FsError::Stale) => Reply::Lacks,
+            // The set's part of the snapshot is damaged, but another set may have the object.
+            Err(FsError::Io) => {
+                if_absent = FsError::Io;
+                Reply::Lacks
             }
-            Err(FsError::Stale) => {}
-            Err(FsError::Io) => error = FsError::Io,
             Err(down @ (FsError::TimedOut | FsError::SetDown | FsError::Again)) => {
-                return Err(down);
+                if_unknown = down;
+                Reply::Down
             }
-            Err(other) => {
-                error = other;
-                break;
-            }
+            outcome => Reply::Here(outcome),
+        })
+    };
+    let error = match locator.search(|| tree.layout().map(|it| all_sets(&it)), ask)? {
+        Location::Found(set, Ok((result, data))) => {
+            return Ok(GeoAnswer {
+                result: Some(result),
+                home: SetIndex::to_home(Some(set)),
+                patches: patches::between(&request.sums, offset, &data),
+            });
         }
-    }
-    if error == FsError::Stale && tree.layout()? != layout {
-        return Err(FsError::Again);
-    }
+        Location::Found(_, Err(error)) => error,
+        Location::Absent => if_absent,
+        Location::Unknown => return Err(if_unknown),
+    };
     Ok(GeoAnswer {
         result: Some(data::Result {
             errno: error.errno(),
@@ -132,6 +128,7 @@ fn search(
 }
 
 impl SnapshotTree {
+    /// Returns the files of `snapshot`, which belongs to the volume of `tree`.
     pub fn new(tree: Tree, snapshot: &Snapshot) -> Self {
         let folder = snapshot.folder();
         Self::through(
@@ -145,6 +142,7 @@ impl SnapshotTree {
         )
     }
 
+    /// Returns the files of `snapshot`, whose reads `reader` executes, for example at another site.
     pub fn through(reader: Arc<Reader>, snapshot: &Snapshot) -> Self {
         SnapshotTree {
             reader,
@@ -153,7 +151,8 @@ impl SnapshotTree {
         }
     }
 
-    /// Returns one answer for each read. Only an answer says EIO, so that no other failure passes for damage.
+    /// Executes `reads`, and returns one answer for each. The call itself never fails with EIO, so that only
+    /// an answer can report damage.
     pub fn ask_all(&self, reads: &[GeoRead]) -> Result<Vec<GeoAnswer>, FsError> {
         let mut answers = Vec::new();
         for batch in reads.chunks(READS_MAX) {

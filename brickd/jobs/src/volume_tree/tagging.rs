@@ -16,7 +16,8 @@ const PASSES_MAX: usize = 4;
 /// Maximum number of untagged objects that a verification reports.
 const UNTAGGED_MAX: usize = 20;
 
-/// Applications may remove an object during a walk.
+/// Returns `outcome`, or the default value if it says that its object is gone. Applications may remove an
+/// object during a walk.
 pub(super) fn unless_removed<T: Default>(outcome: Result<T, FsError>) -> Result<T, FsError> {
     match outcome {
         Err(FsError::Stale | FsError::NotFound) => Ok(T::default()),
@@ -25,7 +26,8 @@ pub(super) fn unless_removed<T: Default>(outcome: Result<T, FsError>) -> Result<
 }
 
 impl Tree {
-    /// Durably tags every object of the tree, down to the inner quotas. Returns their ids.
+    /// Durably stores the id of `quota`, its *tag*, in every object below its directory. Stops at the
+    /// directories of inner quotas, and returns the ids of those.
     ///
     /// A directory is tagged before it is listed, so later entries inherit the tag. The primaries keep
     /// untagged objects from moving behind the cursor.
@@ -58,7 +60,7 @@ impl Tree {
         Err(FsError::Again)
     }
 
-    /// Returns the paths of some objects that lack the tag.
+    /// Returns the paths of some objects below the directory of `quota` that do not count towards it.
     pub fn find_untagged(&self, quota: &Quota) -> Result<Vec<String>, FsError> {
         let mut paths = Vec::new();
         self.each_untagged(quota, |_, _, path| {

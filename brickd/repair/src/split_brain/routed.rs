@@ -9,6 +9,7 @@ use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{GetAttr, SplitBrainWork};
+use mortar_proto::locator::{Candidates, IfDown, Location, Locator, Passes, Reply};
 use mortar_proto::routing_target;
 
 use super::survivor::{OpReply, RemoteSurvivor, Survivor};
@@ -40,19 +41,39 @@ impl<'a> RoutedSurvivor<'a> {
     /// Sends `op` to the set that stores its object. Fails with ESTALE if no set does.
     fn send(&self, work: SplitBrainWork, op: &OpKind, payload: &[u8]) -> Result<OpReply, FsError> {
         let target = routing_target(op).unwrap_or(Gfid::ROOT);
-        let mut sets = vec![self.home_of(target)];
-        if !target.is_in_every_set() && self.router.layout().is_some_and(|it| it.has_migrated()) {
-            // The object may migrate to a set that was just asked.
-            sets.extend(self.router.sets().repeat(2));
-        }
-        for set in sets {
+        let home = self.home_of(target);
+        let candidates = || {
+            let has_migrated = self.router.layout().is_some_and(|it| it.has_migrated());
+            Ok(match has_migrated && !target.is_in_every_set() {
+                true => Candidates {
+                    sets: self.router.sets(),
+                    passes: Passes::Several,
+                },
+                false => Candidates {
+                    sets: vec![home],
+                    passes: Passes::One,
+                },
+            })
+        };
+        let ask = |set, _| {
             let session = RemoteSurvivor(self.router.session_with(set)?);
             match session.call(work, op.clone(), payload) {
-                Err(FsError::Stale) => {}
-                outcome => return outcome.inspect(|reply| self.remember_homes(reply)),
+                Err(FsError::Stale) => Ok(Reply::Lacks),
+                outcome => outcome.map(Reply::Here),
             }
+        };
+        let locator = Locator {
+            likely: Some(home),
+            if_down: IfDown::Wait,
+        };
+        match locator.search(candidates, ask)? {
+            Location::Found(_, reply) => {
+                self.remember_homes(&reply);
+                Ok(reply)
+            }
+            Location::Absent => Err(FsError::Stale),
+            Location::Unknown => Err(FsError::Again),
         }
-        Err(FsError::Stale)
     }
 
     fn remember_homes(&self, reply: &OpReply) {

@@ -7,6 +7,8 @@ use mortar_proto::data::Object;
 
 use super::{Walk, node_of};
 use crate::volume_tree::Node;
+use crate::volume_tree::removal::{Entry, Fate, Place};
+use crate::volume_tree::workers::Workers;
 
 impl Walk {
     /// Links a file, or moves a directory, to a free name. Returns `None` if it must be copied instead.
@@ -33,48 +35,42 @@ impl Walk {
     pub(super) fn remove_below(
         &self,
         top: Node,
-        selected: impl Fn(&Bytes) -> bool,
-        unwanted: impl Fn(&Object) -> bool,
+        selected: impl Fn(&Bytes) -> bool + Sync,
+        unwanted: impl Fn(&Object) -> bool + Sync,
     ) -> Result<(), FsError> {
-        enum Task {
-            Empty(Node),
-            Remove(Node, Bytes, Box<Object>),
-        }
-        let mut tasks = vec![Task::Empty(top)];
-        while let Some(task) = tasks.pop() {
-            self.count(|_| ())?;
-            match task {
-                Task::Empty(directory) => self.target.each_entry(directory, |entry| {
-                    if self.is_exempt(directory, &entry.name)
-                        || directory.gfid == top.gfid && !selected(&entry.name)
-                    {
-                        return Ok(());
-                    }
-                    match self.target.find(directory, &entry.name)? {
-                        Some(object) if object.is_dir() && self.must_keep_name(&object)? => Ok(()),
-                        Some(object) if self.owns(&object) => {
-                            tasks.extend(unwanted(&object).then(|| {
-                                Task::Remove(directory, entry.name.clone(), Box::new(object))
-                            }));
-                            tasks.extend(object.is_dir().then(|| Task::Empty(Node::of(&object))));
-                            Ok(())
-                        }
-                        Some(_) => self.count(|it| it.skipped += 1),
-                        None => Ok(()),
-                    }
-                })?,
-                Task::Remove(_, _, object) if self.must_keep_name(&object)? => {}
-                Task::Remove(parent, name, object) => {
-                    Site::RestoredEntry.record(Node::of(&object).gfid);
-                    match self.target.remove(parent, &name, &object) {
-                        Err(FsError::NotEmpty)
-                            if self.progress.lock().skipped > 0
-                                || self.findings.may_hide_names() => {}
-                        removed => removed?,
-                    }
-                }
+        let examine = |entry: &Entry| {
+            let Entry { parent, name, .. } = entry;
+            if self.is_exempt(*parent, name) || parent.gfid == top.gfid && !selected(name) {
+                return Ok(None);
             }
-        }
-        Ok(())
+            self.count(|_| ())?;
+            match self.target.find(*parent, name)? {
+                Some(object) if object.is_dir() && self.must_keep_name(&object)? => Ok(None),
+                Some(object) if !self.owns(&object) => {
+                    self.count(|it| it.skipped += 1).map(|()| None)
+                }
+                Some(object) if unwanted(&object) => Ok(Some((Fate::Remove, object))),
+                Some(object) => Ok(Some((Fate::Descend, object))),
+                None => Ok(None),
+            }
+        };
+        let remove = |entry: &Entry, object: &Object| {
+            self.count(|_| ())?;
+            if self.must_keep_name(object)? {
+                return Ok(());
+            }
+            Site::RestoredEntry.record(Node::of(object).gfid);
+            match self.target.remove(entry.parent, &entry.name, object) {
+                Err(FsError::NotEmpty)
+                    if self.progress.lock().skipped > 0 || self.findings.may_hide_names() =>
+                {
+                    Ok(())
+                }
+                removed => removed,
+            }
+        };
+        self.count(|_| ())?;
+        self.target
+            .remove_trees(vec![Place::Below(top)], Workers::One, examine, remove)
     }
 }

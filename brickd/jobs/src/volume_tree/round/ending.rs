@@ -7,26 +7,17 @@ use bytes::Bytes;
 use mortar_common::destruction::Site;
 use mortar_common::name::QUARANTINE_DIR;
 use mortar_common::{FsError, Gfid};
-use mortar_proto::Client;
-use mortar_proto::data::{Object, ReadDir, SnapshotAction, SnapshotOrder};
+use mortar_proto::data::{Object, SnapshotAction, SnapshotOrder};
 use mortar_sys::Mutex;
 
 use super::{Later, Pass, Tasks};
 use crate::volume_tree::Node;
+use crate::volume_tree::removal::{Entry, Fate, Place};
 use crate::volume_tree::tagging::unless_removed;
+use crate::volume_tree::workers::Workers;
 
 /// A directory with more ancestors is in a cycle.
 const DEPTH_MAX: usize = 1 << 20;
-
-/// What becomes of an entry that the source lacks.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fate {
-    Remove,
-    /// It stays, but the entries below it are examined.
-    Descend,
-    /// It stays with all below it, until a later round can read the source.
-    Keep,
-}
 
 impl Pass<'_> {
     pub(super) fn end(&self) -> Result<(), FsError> {
@@ -165,42 +156,32 @@ impl Pass<'_> {
         entries: Vec<(Node, Bytes)>,
         fate: impl Fn(&Object) -> Result<Fate, FsError> + Sync,
     ) -> Result<(), FsError> {
-        let remove = |parent, name: &Bytes, object: &Object| {
-            Site::ReplicatedEntry.record(Node::of(object).gfid);
-            unless_removed(self.target.remove(parent, name, object))
-        };
-        let (directories, has_kept) = (Mutex::new(Vec::new()), AtomicBool::new(false));
-        Tasks::run(entries, |(parent, name), tasks| {
-            let Some(object) = unless_removed(self.target.find(parent, &name))? else {
-                return Ok(());
+        let has_kept = AtomicBool::new(false);
+        let examine = |entry: &Entry| {
+            let Some(object) = unless_removed(self.target.find(entry.parent, &entry.name))? else {
+                return Ok(None);
             };
-            match fate(&object)? {
-                Fate::Keep => {
-                    has_kept.store(true, Relaxed);
-                    self.compare_again(parent.gfid);
+            let fate = fate(&object)?;
+            if fate == Fate::Keep {
+                has_kept.store(true, Relaxed);
+                self.compare_again(entry.parent.gfid);
+            }
+            Ok(Some((fate, object)))
+        };
+        let remove = |entry: &Entry, object: &Object| {
+            Site::ReplicatedEntry.record(Node::of(object).gfid);
+            match unless_removed(self.target.remove(entry.parent, &entry.name, object)) {
+                Err(FsError::NotEmpty) if has_kept.load(Relaxed) => {
+                    self.compare_again(entry.parent.gfid);
                     Ok(())
                 }
-                fate @ (Fate::Remove | Fate::Descend) if object.is_dir() => {
-                    let node = Node::of(&object);
-                    directories
-                        .lock()
-                        .extend((fate == Fate::Remove).then_some((parent, name, object)));
-                    self.target
-                        .at(node)
-                        .entries(ReadDir::first(node.gfid))
-                        .try_for_each(|it| it.map(|it| tasks.add((node, it.name))))
-                }
-                Fate::Remove => remove(parent, &name, &object),
-                Fate::Descend => Ok(()),
+                removed => removed,
             }
-        })?;
-        let directories = std::mem::take(&mut *directories.lock());
-        for (parent, name, object) in directories.iter().rev() {
-            match remove(*parent, name, object) {
-                Err(FsError::NotEmpty) if has_kept.load(Relaxed) => self.compare_again(parent.gfid),
-                removed => removed?,
-            }
-        }
-        Ok(())
+        };
+        let places = entries
+            .into_iter()
+            .map(|(parent, name)| Place::at(parent, name));
+        self.target
+            .remove_trees(places.collect(), Workers::Many, examine, remove)
     }
 }

@@ -15,10 +15,10 @@ use mortar_proto::registry::Damage;
 use mortar_proto::snapshots::{BLOCK_BYTES, SEARCH_BYTES};
 use mortar_sys::Mutex;
 
-use super::ending::Fate;
 use super::{Base, Known, Pair, Pass, Purpose, Round};
 use crate::volume_tree::Node;
 use crate::volume_tree::damage::{Findings, LISTED_MAX, Unreadable};
+use crate::volume_tree::removal::Fate;
 use crate::volume_tree::snapshot::{Header, SnapshotTree};
 use crate::volume_tree::tagging::unless_removed;
 

@@ -1,10 +1,19 @@
-//! Runs tasks that add further tasks on many threads, so that the latency of a link does not limit a round.
+//! Runs the tasks of a walk, each of which may add further ones.
 
 use mortar_common::FsError;
 use mortar_sys::{Mutex, Signal};
 
-/// Maximum number of requests in flight.
+/// Maximum number of threads, and so of requests in flight.
 const WORKERS: usize = 32;
+
+/// How many threads run the tasks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Workers {
+    /// Only the caller's.
+    One,
+    /// So many that the latency of a link between two sites does not limit the walk.
+    Many,
+}
 
 /// The newest task runs first. So a walk holds only the entries of the directories on its paths.
 pub(super) struct Tasks<T> {
@@ -19,12 +28,24 @@ struct State<T> {
 }
 
 impl<T: Send> Tasks<T> {
-    /// Runs `first` and all tasks that `work` adds, until one fails.
+    /// Like [`Tasks::run_on`], on many threads.
     pub fn run(
         first: Vec<T>,
         work: impl Fn(T, &Self) -> Result<(), FsError> + Sync,
     ) -> Result<(), FsError> {
-        let helpers = if first.is_empty() { 0 } else { WORKERS - 1 };
+        Self::run_on(Workers::Many, first, work)
+    }
+
+    /// Runs `first` and all tasks that `work` adds, until one fails.
+    pub fn run_on(
+        workers: Workers,
+        first: Vec<T>,
+        work: impl Fn(T, &Self) -> Result<(), FsError> + Sync,
+    ) -> Result<(), FsError> {
+        let helpers = match workers {
+            Workers::Many if !first.is_empty() => WORKERS - 1,
+            Workers::Many | Workers::One => 0,
+        };
         let tasks = Tasks {
             state: Mutex::new(State {
                 waiting: first,
@@ -50,6 +71,11 @@ impl<T: Send> Tasks<T> {
     pub fn add(&self, task: T) {
         self.state.lock().waiting.push(task);
         self.changed.notify_one();
+    }
+
+    /// Returns the number of tasks that have not started.
+    pub fn waiting(&self) -> usize {
+        self.state.lock().waiting.len()
     }
 
     fn take(&self) -> Option<T> {

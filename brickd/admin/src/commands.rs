@@ -15,6 +15,7 @@ mod doctor;
 mod drain;
 mod expand;
 mod force_start;
+mod generations;
 pub mod geo;
 mod heal;
 pub mod health;
@@ -40,6 +41,7 @@ mod state_reason;
 mod status;
 mod volume_options;
 mod volumes;
+pub mod wall_clock;
 
 use std::collections::BTreeSet;
 
@@ -82,6 +84,8 @@ const PEER_TIMEOUT: Duration = Duration::from_millis(2500);
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long `volume start` waits for the bricks to come online before it replies anyway.
 const START_WAIT_MAX: Duration = Duration::from_secs(3);
+/// Polling interval while waiting for bricks to start or stop.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of concurrent calls to this host's bricks, so that a hung disk cannot exhaust the
 /// thread pool.
 const LOCAL_CALLS_MAX: usize = 16;

@@ -1,6 +1,7 @@
 //! The HTTP endpoints of brickd, served on the same port as everything else: Prometheus metrics and
 //! a live status page of the pool.
 
+mod brick_metrics;
 mod charts;
 mod latencies;
 mod metrics;
@@ -23,8 +24,9 @@ use mortar_proto::registry::VolumeStatus;
 use tokio::sync::Mutex;
 
 use crate::commands::AdminService;
+use brick_metrics::BrickMetrics;
 use brickd_registry::{LocalBricks, Registry};
-use metrics::{BrickMetrics, HostMetrics};
+use metrics::HostMetrics;
 
 /// The OpenMetrics content type, which Prometheus requests and parses.
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use crate::format::{format_hms, table};
 use crate::grammar::{Enroll, Global, TokenCommand};
-use crate::security::{describe_rights, prepare_rights};
+use crate::rights::{describe_rights, prepare_rights};
 use crate::session::Session;
 use crate::{Failure, Report, report_outcome};
 

@@ -34,6 +34,7 @@ mod quota;
 mod rebalance;
 mod registry;
 mod remove_brick;
+mod rights;
 mod salvage;
 mod security;
 mod service_locks;

@@ -1,7 +1,8 @@
-//! Volume name validation and the status query that several commands share.
+//! The validation and lookup of a volume name, and the status query, that several commands share.
 
 use mortar_common::name::volume_name_error;
 use mortar_proto::control::{VolumeName, VolumeStatusReply};
+use mortar_proto::registry::{View, Volume};
 
 use super::Failure;
 use super::session::Session;
@@ -39,4 +40,11 @@ pub(super) async fn query_status(
         (Some(_), Some(problem)) => Err(Failure(problem.message.clone())),
         _ => Ok((replies, note)),
     }
+}
+
+/// Returns the volume `name` of `view`, or the error that it does not exist.
+pub(super) fn find_volume<'a>(view: &'a View, name: &str) -> Result<&'a Volume, Failure> {
+    view.volumes
+        .get(name)
+        .ok_or_else(|| Failure(format!("Volume {} does not exist", name.escape_debug())))
 }

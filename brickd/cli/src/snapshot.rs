@@ -4,7 +4,8 @@ mod config;
 mod jobs;
 mod listing;
 
-use brickd_admin::commands::snapshots::schedule::{now_secs, with_timestamp};
+use brickd_admin::commands::snapshots::schedule::with_timestamp;
+use brickd_admin::commands::wall_clock::now_secs;
 use mortar_proto::control::volume_snapshot_request::What;
 use mortar_proto::control::{SnapshotCloneRequest, VolumeSnapshotRequest};
 use mortar_proto::data::FolderList;

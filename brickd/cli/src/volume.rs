@@ -17,6 +17,7 @@ use super::gluster::{Dialect, schema};
 use super::grammar::VolumeCommand;
 use super::keywords::{self, Force};
 use super::query::check_name;
+use super::query::find_volume;
 use super::session::Session;
 use super::set_headings::SetHeadings;
 use super::{
@@ -166,7 +167,7 @@ async fn info(name: Option<String>, session: &Session<'_>) -> Result<Report, Fai
     let view = session.view().await?;
     let volumes = match name.as_deref() {
         None | Some("all") => sorted(&view),
-        Some(name) => vec![find(&view, name)?],
+        Some(name) => vec![find_volume(&view, name)?],
     };
     let text = if volumes.is_empty() {
         "No volumes present\n".to_owned()
@@ -182,12 +183,6 @@ async fn info(name: Option<String>, session: &Session<'_>) -> Result<Report, Fai
         .collect();
     let xml = schema::volume_info(&view, &volumes);
     Ok(Report::new(text, json!({ "volumes": json })).with_xml(xml))
-}
-
-pub(super) fn find<'a>(view: &'a View, name: &str) -> Result<&'a Volume, Failure> {
-    view.volumes
-        .get(name)
-        .ok_or_else(|| Failure(format!("Volume {} does not exist", name.escape_debug())))
 }
 
 fn info_text(view: &View, volume: &Volume) -> String {

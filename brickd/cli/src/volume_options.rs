@@ -10,8 +10,8 @@ use serde_json::{Map, Value, json};
 use super::gluster::xml::Element;
 use super::gluster::{Dialect, schema};
 use super::query::check_name;
+use super::query::find_volume;
 use super::session::Session;
-use super::volume::find;
 use super::{Failure, Report, keywords, print_status, report_outcome};
 
 /// Runs `volume set`.
@@ -140,7 +140,7 @@ pub async fn get(name: &str, key: &str, session: &Session<'_>) -> Result<Report,
     let wanted = (key != "all").then(|| brickd_options::stored_key(key));
     let wanted = wanted.transpose().map_err(|why| failed(why.0))?;
     let view = session.view().await?;
-    let volume = find(&view, name).map_err(|why| failed(why.0))?;
+    let volume = find_volume(&view, name).map_err(|why| failed(why.0))?;
     let is_foreign = |key: &&String| TABLE.iter().all(|spec| spec.key != **key);
     let mut foreign = Vec::from_iter(volume.options.keys().filter(is_foreign).map(String::as_str));
     foreign.sort_unstable();

@@ -9,9 +9,9 @@ use mortar_proto::registry::command::What;
 use mortar_proto::registry::{ChangeEpoch, Copy, Epoch, Peer, ReplicaSet, Volume, VolumeStatus};
 use mortar_proto::restore_marks::RestoreMark;
 
+use super::POLL_INTERVAL;
+use super::generations::mask_other_generations;
 use super::state_reason::reason_of;
-use super::status::mask_other_generations;
-use super::volumes::POLL_INTERVAL;
 use super::{AdminService, Refusal, START_WAIT_MAX};
 
 /// Maximum wait for running bricks to elect a primary. Replicas that started together take over one

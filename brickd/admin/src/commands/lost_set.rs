@@ -9,27 +9,15 @@ use std::time::Duration;
 use mortar_proto::control::{PrepareStep, VolumeReplaceBrickRequest};
 use mortar_proto::registry::{Brick, BrickStatus, Volume};
 
+use super::POLL_INTERVAL;
 use super::health::brick_name;
 use super::move_targets::choose_move_targets;
 use super::provisioning::Provisioning;
-use super::replace::OutgoingBrick;
-use super::volumes::POLL_INTERVAL;
+use super::replace::{OutgoingBrick, recreated_empty_message};
 use super::{AdminService, Refusal, bricks};
 
 /// Maximum wait for the first new brick of a set to start serving.
 const PRIMARY_WAIT_MAX: Duration = Duration::from_secs(20);
-
-/// Returns the message shown after a replica set that lost all its bricks has been recreated empty.
-/// `brick` identifies the set. The message explains how to list the lost files.
-pub(super) fn recreated_empty_message(volume: &Volume, brick: u64) -> String {
-    format!(
-        "replica set {} has been recreated empty. 'mortar volume check {}' lists the directory \
-         entries of the lost files; they return EIO and can be removed. Files in other sets whose \
-         parent directory was lost appear in /.mortar-quarantine-N on the mount within a minute",
-        volume.set_of(brick),
-        volume.name
-    )
-}
 
 /// Returns the instructions for replacing a replica set whose bricks are all permanently lost.
 pub(super) fn recovery_advice(volume: &str) -> String {

@@ -6,6 +6,7 @@ use mortar_proto::control::{PeerDetachRequest, PeerState, PeerStatusReply};
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{Peer, SetAdminAllow};
 
+use super::generations::other_generation_message;
 use super::{AdminService, ProbeOutcome, REGISTRY_TIMEOUT, Refusal};
 use brickd_registry::has_host_name;
 
@@ -157,15 +158,6 @@ impl AdminService {
         peers.sort_by(|one, other| host_of(one).cmp(host_of(other)));
         PeerStatusReply { peers }
     }
-}
-
-/// Returns the status message for a peer whose registry has been separate from this peer's since a
-/// forced `registry recover`.
-pub(super) fn other_generation_message(host: &str) -> String {
-    format!(
-        "{host} and this peer have had separate registries since 'registry recover': run 'mortar \
-         peer probe {host}' to reunite them"
-    )
 }
 
 fn host_of(state: &PeerState) -> &str {

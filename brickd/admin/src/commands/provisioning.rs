@@ -12,6 +12,7 @@ use mortar_proto::registry::{
 };
 
 use super::bricks::BrickSpec;
+use super::wall_clock::now_secs;
 use super::{AdminService, ProposeError, Refusal};
 
 /// A brick to be provisioned: its location and ids.
@@ -253,9 +254,4 @@ pub(super) fn new_sets(planned: &[PlannedBrick]) -> Vec<ReplicaSet> {
         }
     }
     sets
-}
-
-pub(super) fn now_secs() -> i64 {
-    let since = mortar_sys::wall_clock().duration_since(std::time::UNIX_EPOCH);
-    since.map_or(0, |since| since.as_secs() as i64)
 }

@@ -7,8 +7,8 @@ use mortar_proto::registry::command::What;
 use mortar_proto::registry::{Rebalance, RebalanceStatus, SetRebalance, VolumeStatus};
 
 use super::expand::check_client_releases;
-use super::provisioning::now_secs;
 use super::{AdminService, Refusal};
+use crate::commands::wall_clock::now_secs;
 
 impl AdminService {
     pub(super) async fn rebalance(

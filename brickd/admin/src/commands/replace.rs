@@ -22,11 +22,11 @@ use mortar_proto::registry::{
     Brick, BrickStatus, Limits, Peer, ReplaceBrick, ReplicaSet, View, Volume, VolumeStatus,
 };
 
+use super::POLL_INTERVAL;
 use super::bricks::{self, BrickSpec};
-use super::lost_set::recreated_empty_message;
 use super::provisioning::volume_id_of;
 use super::state_reason::reason_of;
-use super::volumes::{POLL_INTERVAL, find_brick, resolve_brick_hosts};
+use super::volumes::{find_brick, resolve_brick_hosts};
 use super::{AdminService, ProposeError, Refusal};
 
 /// Maximum wait for a stopped brick to flush its data and close its directory.
@@ -500,4 +500,16 @@ fn set_of<'a>(view: &'a View, outgoing: &OutgoingBrick) -> Option<&'a ReplicaSet
         .sets
         .iter()
         .find(|set| set.bricks.contains(&outgoing.brick.id))
+}
+
+/// Returns the message shown after a replica set that lost all its bricks has been recreated empty.
+/// `brick` identifies the set. The message explains how to list the lost files.
+pub(super) fn recreated_empty_message(volume: &Volume, brick: u64) -> String {
+    format!(
+        "replica set {} has been recreated empty. 'mortar volume check {}' lists the directory \
+         entries of the lost files; they return EIO and can be removed. Files in other sets whose \
+         parent directory was lost appear in /.mortar-quarantine-N on the mount within a minute",
+        volume.set_of(brick),
+        volume.name
+    )
 }

@@ -6,8 +6,8 @@
 use mortar_proto::control::BrickState;
 use mortar_proto::registry::{Brick, BrickStatus, Volume, VolumeStatus};
 
+use super::POLL_INTERVAL;
 use super::replace::BRICK_CLOSE_WAIT_MAX;
-use super::volumes::POLL_INTERVAL;
 use super::{AdminService, Refusal};
 
 impl AdminService {

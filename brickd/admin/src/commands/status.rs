@@ -1,7 +1,7 @@
 //! `volume status`: combines each brick's configured state in the registry with the runtime state
 //! that its host reports.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use mortar_proto::registry::{Brick, BrickStatus, View, Volume, VolumeStatus};
 
 use super::AdminService;
 use super::force_start::{Quorum, add_advice};
+use super::generations::mask_other_generations;
 use super::peer_rpc::unreachable_message;
-use super::peers::other_generation_message;
 
 /// How long a status report waits for an up-to-date registry view.
 const CURRENT_VIEW_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -73,27 +73,6 @@ impl AdminService {
         let note = format!("this volume status may be stale: {why}");
         (self.registry.view(), Some(note))
     }
-}
-
-/// Marks the bricks of the peers in `other_generation` as offline and evicted, and returns the
-/// updated `states`. Those peers have had a separate registry since a `registry recover`, so their
-/// own reports do not apply here.
-pub(super) fn mask_other_generations(
-    view: &View,
-    mut states: HashMap<u64, BrickState>,
-    other_generation: &BTreeSet<u64>,
-) -> HashMap<u64, BrickState> {
-    let bricks = view.volumes.values().flat_map(|volume| &volume.bricks);
-    for brick in bricks.filter(|brick| other_generation.contains(&brick.peer)) {
-        let Some(state) = states.get_mut(&brick.id) else {
-            continue;
-        };
-        let host = view.peers.get(&brick.peer).map_or("?", |peer| &peer.host);
-        state.online = false;
-        state.set_role(CopyRole::CopyOut);
-        state.detail = other_generation_message(host);
-    }
-    states
 }
 
 fn build_volume_status(

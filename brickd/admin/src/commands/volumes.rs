@@ -20,11 +20,9 @@ use super::bricks::{self, BrickSpec};
 use super::force_start::is_excluded_by_recovery;
 use super::provisioning::{PlannedBrick, Provisioning};
 use super::state_reason::reason_of;
-use super::{AdminService, Refusal, START_WAIT_MAX, access_summary};
+use super::{AdminService, POLL_INTERVAL, Refusal, START_WAIT_MAX, access_summary};
 use brickd_registry::has_host_name;
 
-/// Polling interval while waiting for bricks to start or stop.
-pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum wait for stopped bricks to shut down.
 const STOP_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Timeout for resolving a brick's host name.

@@ -11,7 +11,7 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeLabelSet, NoLabelSet}
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Unit;
 
-use super::metrics::BrickMetrics;
+use super::brick_metrics::BrickMetrics;
 
 #[derive(Clone, Debug, EncodeLabelSet)]
 struct BrickLabels {

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use mortar_proto::control::{BrickHeal, BrickState, CopyRole, Coverage};
+use mortar_proto::control::{CopyRole, Coverage};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::Counter;
@@ -11,6 +11,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Registry, Unit};
 
+use super::brick_metrics::BrickMetrics;
 use super::latencies;
 use crate::commands::health::brick_name;
 
@@ -32,22 +33,6 @@ pub struct HostMetrics {
     pub bricks: Vec<BrickMetrics>,
     pub quotas: super::quotas::QuotaMetrics,
     pub snapshots: super::snapshots::SnapshotMetrics,
-}
-
-/// The metric values of one brick.
-pub struct BrickMetrics {
-    /// The name of the brick's volume.
-    pub volume: String,
-    /// Whether that volume is started.
-    pub is_started: bool,
-    /// Index of its replica set.
-    pub set: u32,
-    /// The lowest index of the volume's replica sets. Mounts report their latencies to that set.
-    pub first_set: u32,
-    /// The state that `volume status` shows.
-    pub state: BrickState,
-    /// The report that `volume heal info` shows; `None` if the brick is not running.
-    pub heal: Option<BrickHeal>,
 }
 
 impl BrickMetrics {
@@ -356,6 +341,8 @@ fn restarts(
 
 #[cfg(test)]
 mod tests {
+    use mortar_proto::control::BrickState;
+
     use super::*;
     use mortar_proto::data::OperationTimes;
 

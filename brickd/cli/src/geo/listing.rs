@@ -1,7 +1,7 @@
 //! The output of `volume geo-replication status` and `config`.
 
 use brickd_admin::commands::geo::status::{age_secs, json_of, role_of, stall_of, status_of};
-use brickd_admin::commands::snapshots::schedule::format_time;
+use brickd_admin::commands::wall_clock::format_time;
 use mortar_proto::control::volume_snapshot_request::What;
 use mortar_proto::registry::{GeoCost, GeoSession, View, Volume};
 use serde_json::{Value, json};

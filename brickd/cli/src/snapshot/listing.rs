@@ -1,6 +1,6 @@
 //! The output of `snapshot list`, `info`, `status` and `schedule list`.
 
-use brickd_admin::commands::snapshots::schedule::format_time;
+use brickd_admin::commands::wall_clock::format_time;
 use mortar_proto::control::volume_snapshot_request::What;
 use mortar_proto::data::{FolderList, FolderState};
 use mortar_proto::registry::{Snapshot, View, Volume};

@@ -33,7 +33,7 @@ use super::expiry::is_unnamed;
 use super::link::{self, Link};
 use crate::commands::job_retries::TICK;
 use crate::commands::snapshots::explain;
-use crate::commands::snapshots::schedule::now_secs;
+use crate::commands::wall_clock::now_secs;
 use crate::commands::{AdminService, Refusal};
 use brickd_jobs::volume_tree::round::{Base, Progress, Purpose, Round, Suspects, suspects_of};
 use brickd_jobs::volume_tree::snapshot::SnapshotTree;

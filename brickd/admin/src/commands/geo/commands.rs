@@ -18,7 +18,7 @@ use mortar_proto::registry::{
 use super::link::{endpoint, explain};
 use super::session::adopt;
 use crate::commands::job_retries::TICK;
-use crate::commands::snapshots::schedule::now_secs;
+use crate::commands::wall_clock::now_secs;
 use crate::commands::{AdminService, Refusal};
 use brickd_jobs::volume_tree::Node;
 use brickd_registry::check_primary;

@@ -6,7 +6,7 @@ use mortar_proto::registry::GeoRole::{GeoDemoted, GeoPrimary, GeoSecondary};
 use mortar_proto::registry::{GeoState, Quota, QuotaState, Round, Snapshot};
 
 use super::expiry::is_unnamed;
-use crate::commands::snapshots::schedule::now_secs;
+use crate::commands::wall_clock::now_secs;
 use crate::commands::{AdminService, Refusal};
 use brickd_jobs::volume_tree::changes::CHANGED_MAX;
 

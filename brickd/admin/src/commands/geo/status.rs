@@ -6,7 +6,7 @@ use mortar_proto::registry::GeoRole::{
 use mortar_proto::registry::{Damage, GeoSession, GeoState, RestoreKind, Volume, VolumeStatus};
 use serde_json::{Value, json};
 
-use crate::commands::snapshots::schedule::now_secs;
+use crate::commands::wall_clock::now_secs;
 
 /// Returns the age of the secondary's data, unless that is not yet a copy of the primary's.
 pub fn age_secs(session: &GeoSession) -> Option<i64> {

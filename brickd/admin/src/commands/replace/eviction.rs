@@ -8,8 +8,8 @@ use mortar_proto::control::CopyReason;
 use mortar_proto::registry::{Brick, BrickStatus, Copy, View};
 
 use super::{OutgoingBrick, set_of};
+use crate::commands::POLL_INTERVAL;
 use crate::commands::state_reason::reason_of;
-use crate::commands::volumes::POLL_INTERVAL;
 use crate::commands::{AdminService, Refusal};
 
 /// Maximum wait, beyond the ping timeout, for a stopped brick to be evicted from its set's epoch.

@@ -16,7 +16,7 @@ use mortar_proto::wire::LEVEL_MIGRATIONS;
 
 use super::redundancy::{Damage, unhealthy_bricks};
 use super::{IncomingBrick, OutgoingBrick};
-use crate::commands::volumes::POLL_INTERVAL;
+use crate::commands::POLL_INTERVAL;
 use crate::commands::{AdminService, ProposeError, Refusal};
 
 /// How long the command waits for the new brick. The replacement then finishes in the background.

@@ -9,7 +9,7 @@ use mortar_proto::control::{BrickHeal, BrickState, CopyRole, HealAction, VolumeH
 use mortar_proto::registry::{BrickStatus, ReplicaSet, Volume};
 
 use super::OutgoingBrick;
-use crate::commands::volumes::POLL_INTERVAL;
+use crate::commands::POLL_INTERVAL;
 use crate::commands::{AdminService, Refusal};
 
 /// The status in the heal report of a running brick.

@@ -12,8 +12,8 @@ use mortar_proto::data::SnapshotAction::{
 use mortar_proto::registry::change_snapshots::What;
 use mortar_proto::registry::{QuotaState, Snapshot, SnapshotIds, SnapshotState, Volume};
 
-use super::schedule::now_secs;
 use super::{Replies, order};
+use crate::commands::wall_clock::now_secs;
 use crate::commands::{AdminService, ProposeError, Refusal};
 use brickd_jobs::volume_tree::components;
 

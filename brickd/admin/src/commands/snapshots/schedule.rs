@@ -10,26 +10,12 @@ use mortar_proto::registry::change_snapshots::What;
 use mortar_proto::registry::{Schedule, Snapshot, SwapSchedule};
 
 use super::create::{IS_FULL, check_name};
+use crate::commands::wall_clock::{format_time, now_secs};
 use crate::commands::{AdminService, Refusal};
 
 /// A due time that was missed for longer is skipped.
 const CATCH_UP_MINUTES: i64 = 24 * 60;
 const CRON_BYTES_MAX: usize = 255;
-
-/// Returns the wall clock.
-pub fn now_secs() -> i64 {
-    mortar_sys::wall_clock()
-        .duration_since(std::time::UNIX_EPOCH)
-        .map_or(0, |it| it.as_secs() as i64)
-}
-
-/// Formats a time in UTC, as strftime(3) does.
-pub fn format_time(secs: i64, format: &str) -> String {
-    DateTime::from_timestamp(secs, 0)
-        .unwrap_or_default()
-        .format(format)
-        .to_string()
-}
 
 /// Appends a time to a snapshot's name, as GlusterFS does.
 pub fn with_timestamp(name: &str, secs: i64) -> String {
@@ -40,7 +26,7 @@ fn name_at(schedule: &Schedule, volume: &str, secs: i64) -> String {
     with_timestamp(&format!("Scheduled-{}-{volume}", schedule.name), secs)
 }
 
-/// Returns the latest due time that has passed.
+/// Returns the latest time of `cron` that has passed, if it is within the last day.
 fn last_due(cron: &Cron) -> Option<i64> {
     let minute = now_secs() / 60;
     let is_due = |secs: &i64| {
@@ -52,7 +38,7 @@ fn last_due(cron: &Cron) -> Option<i64> {
         .find(is_due)
 }
 
-/// Returns the time for which `schedule` owes a snapshot.
+/// Returns the time for which `schedule` has yet to take a snapshot, if any.
 pub(super) fn owed(schedule: &Schedule) -> Option<i64> {
     last_due(&Cron::new(&schedule.cron).parse().ok()?).filter(|it| *it != schedule.done_secs)
 }
@@ -66,7 +52,16 @@ impl AdminService {
     ) -> Result<Schedule, Refusal> {
         check_name(&new.name).and(check_name(&name_at(&new, name, 0)))?;
         let now = DateTime::from_timestamp(now_secs(), 0).unwrap_or_default();
-        let cron = Cron::new(&new.cron).parse().ok().filter(|it| new.cron.len() <= CRON_BYTES_MAX && it.find_next_occurrence(&now, false).is_ok()).ok_or_else(|| Refusal(format!("'{}' is not a schedule: give the five fields of crontab(5) in quotes, for a time that occurs, such as '0 * * * *'", new.cron.escape_debug())))?;
+        let is_valid = |cron: &Cron| {
+            new.cron.len() <= CRON_BYTES_MAX && cron.find_next_occurrence(&now, false).is_ok()
+        };
+        let Some(cron) = Cron::new(&new.cron).parse().ok().filter(is_valid) else {
+            return Err(Refusal(format!(
+                "'{}' is not a schedule: give the five fields of crontab(5) in quotes, for a time \
+                 that occurs, such as '0 * * * *'",
+                new.cron.escape_debug()
+            )));
+        };
         let volume = self.current_volume(name).await?;
         self.snapshot_quota(&volume, &new.path).await?;
         let others = volume
@@ -95,7 +90,7 @@ impl AdminService {
         })
     }
 
-    /// Takes the snapshot that `schedule` owes for the time `due`, and records the outcome.
+    /// Takes the snapshot of `schedule` for the time `due`, deletes the expired ones, and records the outcome.
     pub(super) async fn run_schedule(
         &self,
         name: &str,
@@ -140,7 +135,8 @@ impl AdminService {
             ..Snapshot::default()
         };
         let volume = self.current_volume(name).await?;
-        let (keep, mut outcome) = (schedule.keep as usize, Ok(()));
+        let keep = schedule.keep as usize;
+        let mut outcome = Ok(());
         if volume.ready_snapshots().all(|it| it.name != wanted.name) {
             outcome = self.create_snapshot(name, &wanted).await.map(drop);
         }
@@ -155,7 +151,8 @@ impl AdminService {
         outcome
     }
 
-    /// Deletes the snapshots of `schedule` that have the scope of the one for the time `due`, except for the `keep` newest.
+    /// Deletes the snapshots of `schedule`, except for the `keep` newest. Only those count that cover the same
+    /// directory as its snapshot for the time `due`.
     async fn expire(
         &self,
         name: &str,

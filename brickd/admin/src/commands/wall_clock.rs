@@ -1,0 +1,18 @@
+//! The time of day, for names, reports and schedules. No decision about data depends on it.
+
+use chrono::DateTime;
+
+/// Returns the current time, in seconds since 1970.
+pub fn now_secs() -> i64 {
+    mortar_sys::wall_clock()
+        .duration_since(std::time::UNIX_EPOCH)
+        .map_or(0, |it| it.as_secs() as i64)
+}
+
+/// Formats a time in UTC, as strftime(3) does.
+pub fn format_time(secs: i64, format: &str) -> String {
+    DateTime::from_timestamp(secs, 0)
+        .unwrap_or_default()
+        .format(format)
+        .to_string()
+}

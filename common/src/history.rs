@@ -1,25 +1,29 @@
-//! The names and gfids in `.mortar-history`, where a replica set saves old states for its snapshots.
+//! The names and gfids in `.mortar-history`, where a replica set saves old states for its
+//! snapshots.
 //!
-//! That directory has one *folder* per snapshot, named by its number. A folder has up to two files per object.
-//! One directory holds only some millions of names. So a folder that grows is *divided*: further files go into its
-//! subdirectories, the *groups*, by a hash of their owner. A file is either in its folder or in its group.
+//! That directory has one *folder* per snapshot, named by its number. A folder has up to two files
+//! per object. One directory holds only some millions of names. So a folder that grows is
+//! *divided*: further files go into its subdirectories, the *groups*, by a hash of their owner. A
+//! file is either in its folder or in its group.
 
 use crate::Gfid;
 use crate::placement::name_hash;
 
 /// The name of [`Gfid::HISTORY`] in the root of a brick.
 pub const DIRECTORY: &str = ".mortar-history";
-/// Number of groups that a folder can have.
+/// Number of groups (hashed subdirectories) that a snapshot folder can have.
 pub const GROUPS: u8 = 64;
 const KEPT_SUFFIX: &str = ".kept";
-/// The gfid of a group is that of its folder, with its index plus one from this bit on.
+/// Bit offset of a group's index in its gfid. That gfid is the snapshot folder's, with the index
+/// plus one stored from this bit on.
 const GROUP_SHIFT: u32 = 34;
 
 impl Gfid {
-    /// The directory [`DIRECTORY`].
+    /// The gfid of [`DIRECTORY`], which holds all snapshot folders.
     pub const HISTORY: Gfid = Gfid::folder(0);
 
-    /// Returns the gfid of the folder of the snapshot `number`. It is the same in every replica set.
+    /// Returns the gfid of the snapshot folder `number`, the directory that holds what is saved for
+    /// that snapshot. The gfid is the same in every replica set.
     pub const fn folder(number: u32) -> Gfid {
         Gfid {
             hi: 3,
@@ -27,7 +31,7 @@ impl Gfid {
         }
     }
 
-    /// Returns the gfid of the group `index` in the folder `number`.
+    /// Returns the gfid of the subdirectory (group) `index` of the snapshot folder `number`.
     pub const fn folder_group(number: u32, index: u8) -> Gfid {
         let folder = Gfid::folder(number);
         Gfid {
@@ -36,60 +40,65 @@ impl Gfid {
         }
     }
 
-    /// Returns the number of this folder, or `None` if this is no folder.
+    /// Returns the snapshot number if this is the gfid of a snapshot folder, and otherwise `None`.
     pub fn folder_number(self) -> Option<u32> {
         Some((self.lo >> 2) as u32).filter(|it| *it != 0 && self == Gfid::folder(*it))
     }
 
-    /// Returns whether this is a group of a folder.
+    /// Returns whether this is the gfid of a group, a hashed subdirectory of a snapshot folder.
     pub fn is_folder_group(self) -> bool {
         let index = ((self.lo >> GROUP_SHIFT) as u8).wrapping_sub(1);
         index < GROUPS && self == Gfid::folder_group((self.lo >> 2) as u32, index)
     }
 
-    /// Returns whether this is [`Gfid::HISTORY`], a folder or a group.
+    /// Returns whether this is the gfid of a directory that stores snapshot data:
+    /// [`Gfid::HISTORY`], a snapshot folder, or a subdirectory of one.
     pub fn is_history_dir(self) -> bool {
         self == Gfid::HISTORY || self.folder_number().is_some() || self.is_folder_group()
     }
 }
 
-/// What a file in a folder holds.
+/// The kind of a file in a snapshot folder.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum FileKind {
-    /// Those parts of an object that have changed since the snapshot.
+    /// A version file: the old content of those parts of an object that have changed since the
+    /// snapshot.
     Version,
-    /// The inode of a regular file that has been removed.
+    /// A kept file: the inode of a regular file that has been removed, but that a snapshot may
+    /// contain.
     Kept,
 }
 
-/// The place of a file in the history.
+/// Identifies one file of saved snapshot data in [`DIRECTORY`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct HistoryName {
-    /// The object whose old state it holds.
+    /// The object whose old state the file holds.
     pub owner: Gfid,
-    /// The number of its folder.
+    /// The number of the snapshot folder that contains the file.
     pub number: u32,
-    /// What it holds.
+    /// Whether the file holds changed parts of `owner`, or its whole removed inode.
     pub kind: FileKind,
 }
 
 impl HistoryName {
-    /// Returns the folder that contains the file, directly or in its group.
+    /// Returns the gfid of the snapshot folder that contains the file, directly or in a
+    /// subdirectory.
     pub fn folder(self) -> Gfid {
         Gfid::folder(self.number)
     }
 
-    /// Returns the index of its group.
+    /// Returns the index of the subdirectory (group) to which the file's owner hashes.
     pub fn group_index(self) -> u8 {
         (name_hash(Gfid::HISTORY, &self.owner.to_bytes()) % u64::from(GROUPS)) as u8
     }
 
-    /// Returns its group, which may not exist.
+    /// Returns the gfid of the subdirectory (group) to which the file's owner hashes. That
+    /// directory may not exist.
     pub fn group(self) -> Gfid {
         Gfid::folder_group(self.number, self.group_index())
     }
 
-    /// Returns its name in the folder or group.
+    /// Returns the file's name in its snapshot folder or group.
     pub fn entry(self) -> String {
         match self.kind {
             FileKind::Version => self.owner.to_string(),
@@ -97,7 +106,8 @@ impl HistoryName {
         }
     }
 
-    /// Parses an entry of the folder `number`.
+    /// Parses a file name in the snapshot folder `number`. Returns `None` unless it is a result of
+    /// [`HistoryName::entry`].
     pub fn from_entry(number: u32, entry: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(entry).ok()?;
         let (owner, kind) = text
@@ -110,18 +120,20 @@ impl HistoryName {
         })
     }
 
-    /// Returns its name in the record of a migration.
+    /// Returns the name under which the file is linked in a migration record, while it migrates to
+    /// another replica set.
     pub fn link(self) -> String {
         format!("{} {}", self.entry(), self.number)
     }
 
-    /// Parses the result of [`HistoryName::link`].
+    /// Parses the result of [`HistoryName::link`]. Returns `None` for any other name.
     pub fn from_link(link: &[u8]) -> Option<Self> {
         let (entry, number) = std::str::from_utf8(link).ok()?.split_once(' ')?;
         Self::from_entry(number.parse().ok()?, entry.as_bytes())
     }
 
-    /// Returns the gfid of a file that is created here. It keeps that gfid when it moves to an older folder.
+    /// Returns the gfid for a new file of this name. The file keeps that gfid when it moves to the
+    /// folder of an older snapshot.
     pub fn new_gfid(self) -> Gfid {
         self.owner
             .pointer(name_hash(Gfid::HISTORY, self.link().as_bytes()))

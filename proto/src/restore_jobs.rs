@@ -1,11 +1,15 @@
 //! Queries on the jobs that restore and clone snapshots, and on their fences.
+//!
+//! A job's *fence* is a record on each replica set. While it is raised, the set accepts changes
+//! only from the job's latest attempt and, for most kinds of job, keeps mounts out of the target.
 
 use mortar_common::FsError;
 
 use crate::data::{JobFence, JobFences};
 use crate::registry::{Quota, RestoreJob, RestoreKind, RestoreState, Snapshot, View, Volume};
 
-/// How many lifted fences a replica set remembers. It refuses all older ones.
+/// Number of ended jobs whose fences a replica set remembers. It refuses to raise the fence of any
+/// older job.
 const LIFTED_MAX: usize = 64;
 
 impl RestoreJob {
@@ -14,17 +18,19 @@ impl RestoreJob {
         self.state() != RestoreState::RestoreDone
     }
 
-    /// Returns whether mounts are kept out of its target.
+    /// Returns whether mounts lose access to the job's target directory while it runs.
     pub fn excludes_clients(&self) -> bool {
         self.kind() != RestoreKind::RestoreBeside
     }
 
-    /// Returns the name of the snapshot, or the suffix of the directory, that keeps what a restore replaces.
+    /// Returns the name of the snapshot, or the suffix of the directory, that preserves the files
+    /// which this restore replaces.
     pub fn safety_name(&self) -> String {
         format!("before-restore-{:08x}", self.id as u32)
     }
 
-    /// Returns the fence of its current attempt.
+    /// Returns the fence for the job's current attempt. Once raised on a replica set, it rejects
+    /// the changes of earlier attempts, and may keep mounts out of the target.
     pub fn fence(&self) -> JobFence {
         JobFence {
             id: self.id,
@@ -53,22 +59,24 @@ impl RestoreJob {
 }
 
 impl Volume {
-    /// Returns the running jobs and the last finished ones, oldest first.
+    /// Returns the running restore and clone jobs and the last finished ones, oldest first.
     pub fn restore_jobs(&self) -> &[RestoreJob] {
         self.snapshots.as_ref().map_or(&[], |it| &it.mirrors)
     }
 
-    /// Returns the job `id`.
+    /// Returns the restore or clone job `id`, if it is still listed.
     pub fn restore_job(&self, id: u64) -> Option<&RestoreJob> {
         self.restore_jobs().iter().find(|it| it.id == id)
     }
 
-    /// Returns the jobs that have yet to end.
+    /// Returns the restore and clone jobs that have not ended.
     pub fn running_restores(&self) -> impl Iterator<Item = &RestoreJob> {
         self.restore_jobs().iter().filter(|it| it.is_running())
     }
 
-    /// Returns the restore whose fence depends on the tags of `quota`.
+    /// Returns the running in-place restore whose target is the directory of `quota`, contains it
+    /// or lies within it. Such a restore recognizes its files by their quota ids, so the quota must
+    /// not change meanwhile.
     pub fn restore_of(&self, quota: &Quota) -> Option<&RestoreJob> {
         self.running_restores().find(|it| {
             it.kind() == RestoreKind::RestoreInPlace
@@ -81,7 +89,8 @@ impl Volume {
 }
 
 impl View {
-    /// Returns a job that needs `snapshot`.
+    /// Returns a running restore or clone job that needs `snapshot`, as its source or to undo its
+    /// changes. The snapshot must not be deleted then.
     pub fn user_of(&self, snapshot: &Snapshot) -> Option<&RestoreJob> {
         let mut jobs = self.volumes.values().flat_map(Volume::running_restores);
         jobs.find(|it| {
@@ -92,26 +101,28 @@ impl View {
 }
 
 impl JobFence {
-    /// Returns what the requests of its attempt carry.
+    /// Returns the nonzero token that identifies this attempt of the job in its requests.
     pub fn token(&self) -> u64 {
         self.id.wrapping_add(self.run.into()).max(1)
     }
 
-    /// Returns whether it keeps mounts from the objects with the quota tag `project`.
+    /// Returns whether this fence denies mounts access to the objects in the quota `project`.
     pub fn excludes(&self, project: u32) -> bool {
         self.excludes_clients && (self.projects.is_empty() || self.projects.contains(&project))
     }
 }
 
 impl JobFences {
-    /// Returns whether the job of `fence` has ended here, or is too old to tell.
+    /// Returns whether the job that owns `fence` has ended in this replica set, or is too old to
+    /// tell.
     pub fn has_lifted(&self, fence: &JobFence) -> bool {
         let is_forgotten = self.lifted.len() >= LIFTED_MAX && fence.number <= self.lifted[0].number;
         self.raised.iter().all(|it| it.id != fence.id)
             && (is_forgotten || self.lifted.iter().any(|it| it.id == fence.id))
     }
 
-    /// Raises `fence`. Fails with EBUSY if its job has ended, or has a later attempt.
+    /// Puts `fence` in force, in place of that of an earlier attempt. Fails with EBUSY if its job
+    /// has ended, or has a later attempt.
     pub fn raise(&mut self, fence: &JobFence) -> Result<(), FsError> {
         if self.has_lifted(fence)
             || self
@@ -126,7 +137,8 @@ impl JobFences {
         Ok(())
     }
 
-    /// Lifts `fence` for good, even if it has not been raised yet.
+    /// Removes `fence` and records that its job has ended, so that it cannot be raised later. That
+    /// also works if it has not been raised yet.
     pub fn lift(&mut self, fence: &JobFence) {
         self.raised.retain(|it| it.id != fence.id);
         if !self.has_lifted(fence) {

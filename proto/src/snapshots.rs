@@ -8,15 +8,17 @@ use crate::registry::{
 
 /// Maximum number of snapshots of a whole volume, or of one directory.
 pub const PER_SCOPE_MAX: u32 = 256;
-/// The unit in which file data is saved.
+/// The size of the blocks in which old file data is saved for a snapshot.
 pub const BLOCK_BYTES: u64 = 64 << 10;
-/// The part of a file that one request searches for holes or for changed blocks.
+/// The length of the file range that one request searches for holes or for changed blocks.
 pub const SEARCH_BYTES: u64 = 4096 * BLOCK_BYTES;
-/// As in GlusterFS.
+/// The default of `snap-max-soft-limit`, as in GlusterFS.
 const DEFAULT_SOFT_PERCENT: u32 = 90;
 
 impl Snapshots {
-    /// Returns the era of the files that mounts open now. Each restore in place and each demotion begins one.
+    /// Returns the current era, a counter with which mounts tag the files that they open. Each
+    /// in-place restore and each demotion to a secondary increments it, which invalidates the
+    /// earlier opens that it affects.
     pub fn current_era(&self) -> u32 {
         self.project_eras
             .values()
@@ -26,27 +28,30 @@ impl Snapshots {
 }
 
 impl Snapshot {
-    /// Returns its top directory.
+    /// Returns the gfid of the snapshot's top directory.
     pub fn root(&self) -> mortar_common::Gfid {
         self.root.parse().unwrap_or(mortar_common::Gfid::ROOT)
     }
 
-    /// Returns whether its scope includes the objects with the quota tag `project`.
+    /// Returns whether the snapshot includes the objects in the quota `project`. A snapshot of the
+    /// whole volume includes all.
     pub fn contains(&self, project: u32) -> bool {
         self.projects.is_empty() || self.projects.contains(&project)
     }
 
-    /// Returns whether `other` is of the same directory, or both are of the volume.
+    /// Returns whether this and `other` are snapshots of the same directory, or both of the whole
+    /// volume.
     pub fn has_scope_of(&self, other: &Snapshot) -> bool {
         self.projects.first() == other.projects.first()
     }
 
-    /// Returns whether it is complete, and has not been deleted.
+    /// Returns whether the snapshot is complete, and has not been deleted.
     pub fn is_ready(&self) -> bool {
         self.state() == SnapshotState::SnapshotReady
     }
 
-    /// Returns the folder that has its content.
+    /// Returns the id of the snapshot folder that stores this snapshot's data. That is another
+    /// snapshot's folder if this is only a second name (alias) for that snapshot.
     pub fn folder(&self) -> FolderId {
         self.alias_of.unwrap_or(FolderId {
             number: self.number,
@@ -54,7 +59,7 @@ impl Snapshot {
         })
     }
 
-    /// Returns it without the text that only administrators need.
+    /// Returns a copy without the fields that only administrators need, such as the description.
     pub fn abridged(&self) -> Snapshot {
         Snapshot {
             path: String::new(),
@@ -79,7 +84,7 @@ impl Damage {
     }
 }
 
-/// Lists the first paths.
+/// Lists the paths of the first damaged objects, and counts the rest.
 impl std::fmt::Display for Damage {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let named = Vec::from_iter(self.objects.iter().take(NAMED_MAX).map(|it| &*it.path));
@@ -92,12 +97,12 @@ impl std::fmt::Display for Damage {
 }
 
 impl Folder {
-    /// Returns the number of its snapshot.
+    /// Returns the number of the snapshot whose data this folder stores, or 0 if that is unknown.
     pub fn number(&self) -> u32 {
         self.snapshot.as_ref().map_or(0, |it| it.number)
     }
 
-    /// Returns the id of its snapshot, or 0 if that is unknown.
+    /// Returns the id of the snapshot whose data this folder stores, or 0 if that is unknown.
     pub fn id(&self) -> u64 {
         self.snapshot.as_ref().map_or(0, |it| it.id)
     }
@@ -116,7 +121,8 @@ impl Volume {
             .filter(|it| it.is_ready() && it.round.is_none())
     }
 
-    /// Returns the ready snapshots that have folders, oldest first.
+    /// Returns the ready snapshots that have their own data on the bricks, oldest first. That
+    /// includes those of geo-replication, but no second names (aliases) of them.
     pub fn stored_snapshots(&self) -> impl DoubleEndedIterator<Item = &Snapshot> {
         self.all_snapshots()
             .iter()
@@ -148,12 +154,13 @@ impl SnapshotSettings {
         or_default(self.soft_percent, DEFAULT_SOFT_PERCENT)
     }
 
-    /// Returns the number of snapshots of one scope in `volume` at which new ones are refused.
+    /// Returns the maximum number of snapshots of `volume`, or of one directory in it.
     pub fn hard_limit_of(self, volume: &Volume) -> usize {
         self.pool_limit().min(volume.snapshot_limit()) as usize
     }
 
-    /// Returns the number above which `auto-delete` deletes the oldest.
+    /// Returns the number of snapshots of `volume`, or of one directory in it, above which
+    /// `auto-delete` deletes the oldest.
     pub fn soft_limit_of(self, volume: &Volume) -> usize {
         (self.hard_limit_of(volume) * self.percent() as usize / 100).max(1)
     }

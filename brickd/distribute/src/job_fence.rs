@@ -1,4 +1,5 @@
-//! Enforces the fences of restores, clones and secondaries.
+//! Enforces the fences of restores, clones and geo-replication secondaries. A *fence* reserves a
+//! volume, or some of its quotas, for the latest attempt of one job.
 //!
 //! | rule | the failure that it prevents |
 //! |---|---|
@@ -22,17 +23,20 @@ use crate::Distributor;
 const DRAIN_MS_MAX: u64 = 3_000;
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Counts the changes in flight, in two turns, so that new ones cannot starve a wait for the earlier ones.
+/// Counts the changes in flight, so that a job that has raised a fence can wait for those that
+/// missed it. Two counters alternate, so that new changes cannot starve that wait.
 #[derive(Default)]
 pub struct Gate {
     turn: AtomicUsize,
     running: [AtomicUsize; 2],
-    /// The volume runs only for a job, which may have no fence yet.
+    /// Whether all mounts are kept out, because the volume runs only for a restore. That job may
+    /// have no fence yet.
     pub is_closed: AtomicBool,
-    /// The volume is a secondary of geo-replication.
+    /// Whether the volume is a secondary of geo-replication.
     pub is_secondary: AtomicBool,
 }
 
+/// Counts one change as in flight, until it is dropped.
 pub struct Passage<'a>(&'a AtomicUsize);
 
 impl Drop for Passage<'_> {
@@ -42,7 +46,8 @@ impl Drop for Passage<'_> {
 }
 
 impl Gate {
-    /// Must precede the look at the fences.
+    /// Counts `operation` as in flight until the result is dropped. Returns `None` if it is no
+    /// change. Must be called before the operation is checked against the jobs' fences.
     pub fn enter(&self, operation: &Operation<'_>) -> Option<Passage<'_>> {
         operation
             .op
@@ -54,7 +59,8 @@ impl Gate {
         Some(Passage(count))
     }
 
-    /// Waits for the changes that have entered so far, or fails with EAGAIN.
+    /// Waits until the changes that are in flight now have finished. Fails with EAGAIN after a
+    /// timeout.
     pub fn drain(&self) -> Result<(), FsError> {
         let until_ms = now_ms() + DRAIN_MS_MAX;
         for (turn, count) in self.running.iter().enumerate() {
@@ -75,7 +81,9 @@ impl Distributor {
         self.gate.is_secondary.load(SeqCst)
     }
 
-    /// Returns the error with which a fence stops `operation`.
+    /// Returns the error with which `operation` must fail because a restore, a clone or
+    /// geo-replication has reserved its object, or because it comes from a superseded attempt of
+    /// such a job. Returns `None` if it may proceed.
     pub(super) fn fence_refusal(
         &self,
         operation: &Operation<'_>,
@@ -140,7 +148,8 @@ impl Distributor {
     }
 }
 
-/// A mount may always report a file that it already has open, so that the job learns of it.
+/// Returns whether `op` reads state that a restore may be changing. Reporting an unlinked file that
+/// is already open does not count, so that the job always learns of such a file.
 fn shows_content(op: &Op) -> bool {
     matches!(
         op,

@@ -1,4 +1,4 @@
-//! Serves the requests for snapshots, and empties the folders of deleted ones.
+//! Serves the requests for snapshots, and frees the saved data of deleted ones.
 
 mod copying;
 mod trimming;
@@ -26,20 +26,24 @@ use crate::core::recovery::{self, IntentKind};
 use crate::core::{list_entries, migration, other_sets};
 
 const TICK: Duration = Duration::from_millis(500);
-/// After a pass that has left files in a dead folder, the next one waits this long.
+/// The pause after a pass that could not free all files of a deleted snapshot.
 const RETRY_MS: u64 = 3_000;
-/// The folders are measured at this interval, or so rarely that it takes one part in this many of the time.
+/// The minimum interval between two measurements of the snapshots' space. It is longer where
+/// measuring would otherwise take more than one part in [`MEASURE_SHARE`] of the time.
 const MEASURE_INTERVAL_MS: u64 = 60_000;
 const MEASURE_SHARE: u64 = 100;
-/// What a new folder needs, with the directory of all folders and the version of the root.
+/// The space that a new snapshot needs: its folder, the directory of all folders, and the saved
+/// attributes of the root.
 const FOLDER_SPACE: DiskSpace = DiskSpace {
     bytes: 32 << 10,
     objects: 5,
 };
-/// How long a seal saves link counts. The rest is saved by the deferred unlinks themselves.
+/// How long the last phase of taking a snapshot may spend on saving link counts. The deferred
+/// unlinks save the rest themselves.
 const LINK_COUNTS_MS_MAX: u64 = 2_000;
 
-/// The background work for snapshots. It starts with the first one.
+/// The state of the background work that measures snapshots and frees their unneeded data. The work
+/// starts with the volume's first snapshot.
 #[derive(Default)]
 pub struct Reclaimer {
     timer: OnceLock<()>,
@@ -51,7 +55,7 @@ pub struct Reclaimer {
     trimmer: trimming::Trimmer,
 }
 
-/// Returns the part of the reserve that the folder of `snapshot` may use.
+/// Returns the share of the disk's reserve that taking `snapshot` may use.
 fn reserve_for(snapshot: &Snapshot) -> ReserveUse {
     match snapshot.round {
         Some(_) if mortar_sys::is_planted("no-reserve-for-rounds") => ReserveUse::Removal,
@@ -61,7 +65,8 @@ fn reserve_for(snapshot: &Snapshot) -> ReserveUse {
 }
 
 impl Distributor {
-    /// Adopts the snapshots that the registry has for `volume`.
+    /// Updates this replica set with the registry's state of the snapshots, restores and
+    /// geo-replication role of `volume`.
     pub fn set_snapshots(&self, volume: &Volume) {
         self.gate.is_closed.store(
             volume.running_restores().any(|it| it.stops_volume),
@@ -114,7 +119,9 @@ impl Distributor {
         self.reclaimer.timer.get().is_some()
     }
 
-    /// Executes `operation` if it concerns snapshots.
+    /// Executes `operation` if it is a snapshot read or command, and returns `None` for other
+    /// operations. It also refuses a mount's request to mark a range as lost, which only jobs may
+    /// send.
     pub(crate) fn serve_snapshots(
         &self,
         operation: &Operation<'_>,
@@ -181,6 +188,8 @@ impl Distributor {
         self.with_other_sets(|others| self.replica.edit_catalog(others, edit))
     }
 
+    /// Executes the snapshot command `order` in this replica set, and returns its reply, if it has
+    /// one. The results of a search for objects go into `objects`.
     fn obey(
         &self,
         order: &SnapshotOrder,
@@ -212,7 +221,7 @@ impl Distributor {
                 return Ok(Some(Answer::Readdir(read_folder(self.store(), page)?)));
             }
             SnapshotAction::SnapshotLocate => *objects = self.locate_objects(&order.gfids)?,
-            // Any change would count in a split-brain.
+            // On a standalone replica, any change would count as divergence in a split-brain.
             _ if self.is_standalone() => return Err(FsError::SetDown.into()),
             SnapshotAction::SnapshotFence => {
                 self.try_edit_catalog(|it| it.fences.raise(fence?))?;
@@ -280,7 +289,8 @@ impl Distributor {
         Ok(None)
     }
 
-    /// Returns whether renames between sets are incomplete, and has them completed.
+    /// Returns whether renames between replica sets are incomplete. If so, it asks the background
+    /// recovery to complete them.
     fn must_finish_renames(&self) -> Result<bool, HistoryFailure> {
         let has_intents =
             !list_entries(self, Gfid::RENAME_INTENTS, Gfid::RENAME_INTENTS)?.is_empty();
@@ -290,7 +300,9 @@ impl Distributor {
         Ok(has_intents)
     }
 
-    /// Mortar's own entries in the root change its times, and save nothing.
+    /// Saves the root directory's attributes for the new `snapshot`, if this replica set stores the
+    /// root. That cannot wait for a change: Mortar's own entries in the root change its times
+    /// without a save.
     fn save_root(&self, snapshot: &Snapshot) -> Result<(), HistoryFailure> {
         if self
             .layout()
@@ -301,7 +313,8 @@ impl Distributor {
         self.save_header(Gfid::ROOT, reserve_for(snapshot))
     }
 
-    /// Saves the link counts that mounts saw at the cut of `snapshot`, where the brick has further links.
+    /// Saves the link counts that mounts saw when `snapshot` was taken, for the files that have
+    /// further links on the brick because of deferred unlinks.
     fn save_link_counts(&self, snapshot: &Snapshot) {
         let until_ms = now_ms() + LINK_COUNTS_MS_MAX;
         let cache = self.replica.history_cache();
@@ -312,8 +325,8 @@ impl Distributor {
             .for_each(|it| self.save_link_count(it));
     }
 
-    /// Saves the link count of `file` for the newest snapshot, if it has several links. The deferred unlink
-    /// saves it too, but that may come after the next snapshot.
+    /// Saves the link count of `file` for the newest snapshot, if it has several links. The
+    /// deferred unlink saves it too, but that may come after the next snapshot.
     pub(crate) fn save_link_count(&self, file: Gfid) {
         if self.knows_snapshots()
             && self.store().object(file).is_ok_and(|it| it.nlink > 1)
@@ -331,12 +344,15 @@ impl Distributor {
         })
     }
 
-    /// Returns whether background work may change the history. It would make a side of a split-brain count as changed.
+    /// Returns whether background work may change saved snapshot data: the replica set is neither
+    /// standalone nor behind. Otherwise the work would make a side of a split-brain count as
+    /// changed.
     fn may_change_history(&self) -> bool {
         !self.is_standalone() && !self.is_behind()
     }
 
-    /// Fails with EAGAIN if background work must leave the history of `owner` alone for now.
+    /// Fails with EAGAIN if background work must not change the saved snapshot files of `owner`
+    /// now, as while they are being migrated.
     fn check_history_is_idle(&self, owner: Gfid) -> Result<(), FsError> {
         let is_idle = self.may_change_history()
             && self.migrations.is_loaded(self.epoch())
@@ -372,6 +388,8 @@ impl Distributor {
         });
     }
 
+    /// Runs one background pass: measures the snapshots if that is due, and empties and removes the
+    /// folders of deleted ones.
     fn reclaim(&self) -> Result<(), HistoryFailure> {
         if now_ms() >= self.reclaimer.measure_at_ms.load(Ordering::Relaxed)
             && let Err(failure) = self.measure()

@@ -1,7 +1,9 @@
-//! The saved data of a regular file.
+//! The saved data blocks of a regular file, and the table in its version file that says which are
+//! saved.
 //!
-//! A block holds the old bytes below the size in its version's header. A change beyond that size needs no
-//! save, and a truncation saves what it cuts off. So a later source always has at least these bytes.
+//! A block holds the old bytes below the size in its version's header. A change beyond that size
+//! needs no save, and a truncation saves what it cuts off. So a later source always has at least
+//! these bytes.
 
 use std::ops::Range;
 
@@ -14,11 +16,12 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::version::{PAGE_BYTES, Version, Writer};
 use crate::{History, HistoryError, Reader, Result, Unchecked};
 
-/// Maximum number of table entries that are read or written at a time.
+/// Maximum number of block table entries that are read or written at a time.
 pub(crate) const WINDOW_BLOCKS: u64 = 1 << 16;
 pub(crate) const ENTRY_BYTES: u64 = 8;
 
-/// An entry of the table, stored as 0, 1, 2 or the checksum.
+/// The state of one block in a version file's block table. It is stored as 0 (unsaved), 1 (hole), 2
+/// (lost) or the checksum of the saved data.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Entry {
     Unsaved,
@@ -31,11 +34,12 @@ pub(crate) enum Entry {
 pub(crate) enum Content {
     Hole,
     Lost,
-    /// These bytes, which are at this offset of this file.
+    /// The block's bytes, and the file and the offset at which they were read.
     Data(Vec<u8>, Gfid, u64),
 }
 
 impl Entry {
+    /// Returns the table entry for a saved block with the content `bytes`.
     pub fn of(bytes: &[u8]) -> Entry {
         Entry::Data(xxh3_64(bytes).max(3))
     }
@@ -59,7 +63,7 @@ impl Entry {
     }
 }
 
-/// Returns the blocks that have a byte of `range` in a file of `size`.
+/// Returns the indexes of the blocks that overlap the byte `range` in a file of `size` bytes.
 pub(crate) fn blocks_of(range: &Range<u64>, size: u64) -> Range<u64> {
     match range.start < range.end.min(size) {
         true => range.start / BLOCK_BYTES..range.end.min(size).div_ceil(BLOCK_BYTES),
@@ -67,12 +71,12 @@ pub(crate) fn blocks_of(range: &Range<u64>, size: u64) -> Range<u64> {
     }
 }
 
-/// Returns the bytes of `block` in a file of `size`.
+/// Returns the byte range of the block with the index `block` in a file of `size` bytes.
 pub(crate) fn bytes_of(block: u64, size: u64) -> Range<u64> {
     block * BLOCK_BYTES..size.clamp(block * BLOCK_BYTES, (block + 1) * BLOCK_BYTES)
 }
 
-/// Returns as many of `blocks` as are handled at a time.
+/// Returns the first [`WINDOW_BLOCKS`] of `blocks`, or all if there are fewer.
 pub(crate) fn window_of(blocks: &Range<u64>) -> Range<u64> {
     blocks.start..blocks.end.clamp(blocks.start, blocks.start + WINDOW_BLOCKS)
 }
@@ -86,6 +90,7 @@ impl Version {
         self.records.start.next_multiple_of(ENTRY_BYTES) + block * ENTRY_BYTES
     }
 
+    /// Returns the offset at which the version file stores the data of `block`.
     pub fn data_offset(&self, block: u64) -> u64 {
         self.entry_offset(self.block_count())
             .next_multiple_of(PAGE_BYTES)
@@ -94,7 +99,8 @@ impl Version {
 }
 
 impl Unchecked {
-    /// Adds the table entry of `block` in `version`. The blocks of one version must come in ascending order.
+    /// Records that the block table entry of `block` in `version` must be compared with the other
+    /// replicas. The blocks of one version must be added in ascending order.
     pub(crate) fn add(&mut self, version: &Version, block: u64) {
         let entry = version.entry_offset(block)..version.entry_offset(block + 1);
         match self.ranges.iter_mut().find(|it| it.0 == version.gfid) {
@@ -105,7 +111,7 @@ impl Unchecked {
 }
 
 impl Writer {
-    /// Clears the table entries of `blocks`, which are in ascending order.
+    /// Plans to mark `blocks` as unsaved in the block table. They must be in ascending order.
     pub fn mark_unsaved(&mut self, blocks: &[u64]) {
         for run in blocks.chunk_by(|one, next| one + 1 == *next) {
             let zeros = Entry::Unsaved.encode().repeat(run.len());
@@ -115,7 +121,8 @@ impl Writer {
 }
 
 impl Reader<'_> {
-    /// Reads the table entries of the blocks in `window`.
+    /// Reads the block table entries of `version` for the blocks in `window`. Blocks beyond the
+    /// saved file size count as unsaved.
     pub(crate) fn entries(&self, version: &Version, window: &Range<u64>) -> Result<Vec<Entry>> {
         let [start, end] = [window.start, window.end]
             .map(|it| version.entry_offset(it.min(version.block_count())));
@@ -127,7 +134,8 @@ impl Reader<'_> {
         Ok(entries)
     }
 
-    /// Reads and verifies a block of `version`, whose table has `entry`.
+    /// Reads a saved block of `version`, and verifies it against `entry`, its entry in the block
+    /// table. Returns `None` if this version has not saved the block.
     pub(crate) fn saved_block(
         &self,
         version: &Version,
@@ -160,7 +168,8 @@ impl Reader<'_> {
         }))
     }
 
-    /// Returns a test for whether a range of `file` is a hole. It must be asked in ascending order.
+    /// Returns a function that tests whether a byte range of `file` is entirely a hole. It must be
+    /// called with ranges in ascending order.
     pub(crate) fn holes_of(&self, file: Gfid) -> impl FnMut(&Range<u64>) -> Result<bool> {
         let mut next_data = None;
         move |range| {
@@ -176,8 +185,10 @@ impl Reader<'_> {
 }
 
 impl History<'_> {
-    /// Saves those blocks from `first` on that `entries` lack and that `source` has, with up to `bytes_max` of
-    /// data. Returns the first block that it has not examined.
+    /// Plans to copy blocks from `source` into the version file of `writer`, until `bytes_max` are
+    /// reached. `entries` is that file's block table from the block `first` on; blocks that are
+    /// saved already, or for which `source` returns `None`, are skipped. Returns the first block
+    /// that was not examined.
     pub(crate) fn copy_blocks(
         &self,
         writer: &mut Writer,

@@ -1,4 +1,5 @@
-//! What a primary remembers of the history. It ends with the tenure.
+//! A primary's in-memory state for snapshots. It is dropped when the replica stops being the
+//! primary.
 
 use std::sync::Arc;
 
@@ -8,23 +9,27 @@ use mortar_sys::{HashMap, Mutex};
 use crate::listing::Names;
 use crate::{CutNotes, TrimQueue};
 
-/// Each part is emptied before it would exceed this many entries.
+/// Maximum number of entries in each of the cache's maps. A map is emptied before it would exceed
+/// this.
 const ENTRIES_MAX: usize = 1 << 18;
 
-/// Saves repeated reads of the brick, and holds what is not worth storing there.
+/// A primary's in-memory state for snapshots: cached reads of the brick, and notes that are not
+/// worth storing there.
 #[derive(Default)]
 pub struct Cache {
-    /// The files that snapshots do not show as the brick has them.
+    /// The files whose link counts on the brick differ from those that the snapshots must show.
     pub notes: CutNotes,
-    /// The kept files that may be larger than necessary.
+    /// The removed files that are kept for snapshots, and that may have blocks to free.
     pub trims: TrimQueue,
     listings: Mutex<Listings>,
-    /// For a live object, a snapshot since which it has no version, and its attribute counter. A change or
-    /// a migration raises that counter.
+    /// The live objects that are known to be unchanged since a snapshot, each with that snapshot's
+    /// number and its own attribute counter. A change or a migration raises the counter, which
+    /// invalidates the entry.
     unchanged: Mutex<HashMap<Gfid, (u32, u64)>>,
 }
 
-/// The parsed versions of directories, by gfid and content counter.
+/// The parsed entries of saved directories, by the gfid and the content counter of the version
+/// file.
 #[derive(Default)]
 struct Listings {
     versions: HashMap<(Gfid, u64), Arc<Names>>,
@@ -58,7 +63,8 @@ impl Cache {
         all.insert(owner, since);
     }
 
-    /// Must be called under the exclusive key of `owner`, before it gets a version.
+    /// Forgets that `owner` is unchanged since a snapshot. Must be called under the exclusive
+    /// conflict key of `owner`, before its old state is saved.
     pub(crate) fn mark_saved(&self, owner: Gfid) {
         self.unchanged.lock().remove(&owner);
     }

@@ -1,4 +1,4 @@
-//! The folders of one replica set, and the changes of their states.
+//! The catalog of one replica set's snapshot folders, and the changes of their states.
 
 use std::collections::BTreeMap;
 use std::ops::RangeBounds;
@@ -21,23 +21,28 @@ use prost::Message;
 
 use crate::{files_in, if_exists};
 
-/// Holds a [`Folder`] or, on [`Gfid::HISTORY`], the highest number in decimal.
+/// The xattr that holds an encoded [`Folder`] on a snapshot folder, and the highest snapshot number
+/// in decimal on [`Gfid::HISTORY`].
 const XATTR: &[u8] = b"trusted.mortar-snapshot";
-/// Holds the [`JobFences`], on [`Gfid::HISTORY`].
+/// The xattr of [`Gfid::HISTORY`] that holds the encoded [`JobFences`].
 const JOB_FENCES_XATTR: &[u8] = b"trusted.mortar-fences";
-/// More would not fit into the xattr.
+/// Maximum number of further quotas that a snapshot folder lists. More would not fit into its
+/// xattr.
 const OTHER_PROJECTS_MAX: usize = 128;
 
-/// The folders by number.
+/// The snapshots of one replica set: the state of each one's folder on the brick, by snapshot
+/// number.
 #[derive(Clone, Default, PartialEq, Debug)]
 pub struct Catalog {
-    /// The highest number that this replica set has heard of. No object was born after a higher one.
+    /// The highest snapshot number that this replica set has heard of. No object was created after
+    /// a snapshot with a higher one.
     highest: u32,
     folders: BTreeMap<u32, Folder>,
-    /// The restores and clones that write to this replica set.
+    /// The fences of the restore, clone and geo-replication jobs that write to this replica set.
     pub fences: JobFences,
 }
 
+/// Returns whether changes must save old state for the snapshot of `folder`.
 fn is_saving(folder: &Folder) -> bool {
     match folder.state() {
         FolderCut | FolderReady => true,
@@ -45,6 +50,7 @@ fn is_saving(folder: &Folder) -> bool {
     }
 }
 
+/// Returns whether `folder` saves the objects in the quota `project`.
 fn covers(folder: &Folder, project: u32) -> bool {
     folder.saves_all
         || folder.other_projects.contains(&project)
@@ -54,6 +60,7 @@ fn covers(folder: &Folder, project: u32) -> bool {
             .is_some_and(|it| it.contains(project))
 }
 
+/// Makes `folder` also save the objects in the quota `project`.
 fn extend(folder: &mut Folder, project: u32) {
     if covers(folder, project) {
         return;
@@ -71,6 +78,7 @@ fn has_taken_part(folder: &Folder, set: u32) -> bool {
         .is_some_and(|it| it.sets.contains(&set))
 }
 
+/// Returns a folder whose snapshot is unknown, except for its `number`.
 fn anonymous(number: u32, state: FolderState) -> Folder {
     Folder {
         snapshot: Some(Snapshot {
@@ -101,7 +109,7 @@ impl Catalog {
                 continue;
             };
             let mut folder = match if_exists(store.get_xattr(Gfid::folder(number), XATTR))? {
-                // Its creation was interrupted.
+                // The folder's creation was interrupted.
                 None if store
                     .read_dir(&ReadDir::first(Gfid::folder(number)))?
                     .entries
@@ -121,7 +129,7 @@ impl Catalog {
         Ok(catalog)
     }
 
-    /// Returns the steps that durably turn the catalog `old` into this one.
+    /// Returns the steps that durably replace the catalog `old` on the brick with this one.
     pub fn steps_from(&self, old: &Catalog, context: &Context<'_>) -> Result<Vec<Step>, PlanError> {
         if self == old {
             return Ok(Vec::new());
@@ -206,7 +214,7 @@ impl Catalog {
         Ok(steps)
     }
 
-    /// Returns the catalog as the replica set `set` reports it.
+    /// Returns the catalog in its wire form, as the replica set `set` reports it.
     pub fn list(&self, set: u32) -> FolderList {
         FolderList {
             set,
@@ -217,12 +225,12 @@ impl Catalog {
         }
     }
 
-    /// Returns the numbers of the folders in `range`, whatever their states.
+    /// Returns the numbers of the snapshot folders in `range`, whatever their states.
     pub fn numbers(&self, range: impl RangeBounds<u32>) -> impl DoubleEndedIterator<Item = u32> {
         self.folders.range(range).map(|it| *it.0)
     }
 
-    /// Returns the numbers of the deleted folders.
+    /// Returns the numbers of the deleted snapshots whose folders still exist.
     pub fn dead(&self) -> impl Iterator<Item = u32> {
         self.folders
             .iter()
@@ -230,7 +238,8 @@ impl Catalog {
             .map(|it| *it.0)
     }
 
-    /// Returns the newest folder in `range` for which changes are saved.
+    /// Returns the highest number in `range` of a snapshot for which changes must save old state,
+    /// if there is one.
     pub fn newest(&self, range: impl RangeBounds<u32>) -> Option<u32> {
         self.folders
             .range(range)
@@ -238,7 +247,8 @@ impl Catalog {
             .map(|it| *it.0)
     }
 
-    /// Returns the newest folder in `range` whose snapshot may contain `object`.
+    /// Returns the highest number in `range` of a snapshot that may contain `object`, if there is
+    /// one. The object's old state is saved in that snapshot's folder.
     pub(crate) fn target(&self, object: &Object, range: impl RangeBounds<u32>) -> Option<u32> {
         let mut older = self
             .folders
@@ -250,13 +260,15 @@ impl Catalog {
             .map(|it| *it.0)
     }
 
-    /// Returns whether a snapshot has raised the pool level, so that every peer can read divided folders.
+    /// Returns whether large snapshot folders may be divided into subdirectories. That needs a
+    /// snapshot that has raised the pool level, so that every peer can read them.
     pub(crate) fn may_divide(&self) -> bool {
         let mut snapshots = self.folders.values().flat_map(|it| &it.snapshot);
         snapshots.any(|it| it.divides_folders) && !mortar_sys::is_planted("flat-folders")
     }
 
-    /// Returns the snapshot, if it can be read here.
+    /// Returns the snapshot with this `number` and `id`, or `None` unless it is ready and undamaged
+    /// in this replica set.
     pub(crate) fn readable(&self, number: u32, id: u64) -> Option<&Snapshot> {
         self.folders
             .get(&number)
@@ -265,7 +277,8 @@ impl Catalog {
             .as_ref()
     }
 
-    /// Adds the pending folder of `snapshot`. Fails with EBUSY if its number is not the highest.
+    /// Adds a folder for the new `snapshot`, in the pending state. Idempotent. Fails with EBUSY
+    /// unless its number is higher than all earlier ones.
     pub fn prepare(&mut self, snapshot: &Snapshot) -> Result<(), FsError> {
         match self.folders.get(&snapshot.number) {
             Some(folder) if folder.id() == snapshot.id => {}
@@ -284,13 +297,15 @@ impl Catalog {
         Ok(())
     }
 
-    /// Returns whether the snapshot `number` is the one that may be cut next.
+    /// Returns whether the snapshot `number` is the newest and still pending, so that its point in
+    /// time (the cut) may be fixed now.
     pub fn awaits_cut(&self, number: u32) -> bool {
         let folder = self.folders.get(&number);
         number == self.highest && folder.is_some_and(|it| it.state() == FolderPending)
     }
 
-    /// Takes the folder of `snapshot` from one state to the next. Fails with EBUSY if it is in neither.
+    /// Changes the state of the folder of `snapshot` from `from` to `to`. Fails with EBUSY if it is
+    /// in neither state, or if a snapshot other than the newest is to be cut.
     pub fn advance(
         &mut self,
         snapshot: &Snapshot,
@@ -307,7 +322,8 @@ impl Catalog {
         folder.map(|it| it.set_state(to)).ok_or(FsError::Busy)
     }
 
-    /// Marks the folder of `snapshot` dead, if it is in one of `states`.
+    /// Marks the folder of `snapshot` as deleted (dead), if it is in one of `states`. Its files are
+    /// reclaimed later.
     pub fn delete(&mut self, snapshot: &Snapshot, states: &[FolderState]) {
         let folder = self
             .folders
@@ -316,21 +332,23 @@ impl Catalog {
         folder.into_iter().for_each(|it| it.set_state(FolderDead));
     }
 
-    /// Adds a dead folder for history that has migrated here, unless there is one of that number.
+    /// Makes sure that the snapshot folder `number` exists, for saved files that have migrated
+    /// here. A missing one is added as deleted.
     pub fn ensure(&mut self, number: u32) {
         self.folders
             .entry(number)
             .or_insert_with(|| anonymous(number, FolderDead));
     }
 
-    /// Removes the dead folders that are empty.
+    /// Removes the folders of deleted snapshots from the catalog, if they are empty.
     pub fn remove_empty(&mut self, store: &dyn Store) {
         self.folders.retain(|number, it| {
             it.state() != FolderDead || !store.is_empty_dir(Gfid::folder(*number)).unwrap_or(false)
         });
     }
 
-    /// Records that the folders may have missed saves.
+    /// Marks all snapshots as damaged, because changes may have been applied without saving the old
+    /// state.
     pub fn damage(&mut self) {
         self.folders
             .iter_mut()
@@ -338,7 +356,8 @@ impl Catalog {
             .for_each(|it| it.1.set_state(FolderDamaged));
     }
 
-    /// Returns the newest file that `is_wanted`. Files only move to older folders, so this needs no keys.
+    /// Searches the snapshot folders, newest first, for a file whose kind and gfid satisfy
+    /// `is_wanted`. Files only move to older folders, so this needs no conflict keys.
     pub fn find(
         &self,
         store: &dyn Store,
@@ -355,14 +374,16 @@ impl Catalog {
         Ok(None)
     }
 
-    /// Returns whether a folder saves the objects of one of the two projects, but not those of the other.
+    /// Returns whether some snapshot saves the objects of one of the two quotas, but not those of
+    /// the other.
     pub(crate) fn separates(&self, [one, other]: [u32; 2]) -> bool {
         self.folders
             .values()
             .any(|it| is_saving(it) && covers(it, one) != covers(it, other))
     }
 
-    /// Lets objects change between the two `projects` without leaving a folder's cover.
+    /// Makes each snapshot that saves the objects of one of the two quotas `projects` save those of
+    /// both. An object that moves between them is then still saved.
     pub fn join(&mut self, projects: [u32; 2]) {
         for folder in self
             .folders
@@ -373,8 +394,8 @@ impl Catalog {
         }
     }
 
-    /// Gives the replica set `this` the folders from before it was added. That happens only once, so
-    /// that a folder which has been deleted here does not return.
+    /// Copies from `known` the snapshots that were taken before the replica set `this` was added.
+    /// That happens only once, so that a snapshot which has been deleted here does not return.
     pub fn adopt(&mut self, known: &FolderList, this: u32) {
         if self.highest == 0 {
             for folder in known
@@ -394,10 +415,13 @@ impl Catalog {
         self.highest = self.highest.max(known.highest);
     }
 
-    /// Prepares for frozen objects from the replica set that has the folders `source`. They may have changed
-    /// unsaved since a snapshot that it has deleted or lost, so this set stops serving that snapshot.
+    /// Prepares the replica set `this` for objects that migrate from the set with the catalog
+    /// `source`. A snapshot that the source has deleted or lost is marked as damaged here, because
+    /// those objects may have changed unsaved since. Fails with EBUSY if a restore or a clone keeps
+    /// mounts out of either set, or if `source` is outdated.
     pub fn admit(&mut self, source: &FolderList, this: u32) -> Result<(), FsError> {
-        // An object must not leave a fence behind, or take its opens past the job's search for them.
+        // An object must not leave a fence behind, or take its opens past the job's search for
+        // them.
         if source
             .fences
             .iter()

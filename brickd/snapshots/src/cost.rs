@@ -1,4 +1,5 @@
-//! Computes the space that saving a range of a file takes, before any of it is copied.
+//! Computes the space that saving a range of a file for a snapshot takes, before any of it is
+//! copied.
 
 use std::ops::Range;
 
@@ -13,13 +14,14 @@ use crate::{History, Result};
 
 /// Number of blocks that are examined at a time.
 const WINDOW_BLOCKS: u64 = 1024;
-/// A piece takes this part of the space that it may use, because the last pieces may not be freed yet.
+/// One piece of a piecewise truncation or hole punch uses the available space divided by this,
+/// because the previous pieces may not be freed yet.
 const PIECE_SHARE: u64 = 8;
 const PIECE_BYTES_MIN: u64 = 1 << 20;
 
 impl History<'_> {
-    /// Returns `None` if `range` of the file `gfid` can be saved in `budget` bytes. Otherwise returns the offset
-    /// from which on it can.
+    /// Returns the offset from which the rest of `range` in the file `gfid` can be saved for
+    /// snapshots within `budget` bytes, or `None` if the whole range can.
     pub(crate) fn affordable_from(
         &self,
         gfid: Gfid,
@@ -64,8 +66,9 @@ impl History<'_> {
         Ok(None)
     }
 
-    /// Fails with ENOSPC unless `range` of the file `gfid` can be saved and freed piece by piece. The copy is larger
-    /// than the original by its table, and by the holes within its blocks.
+    /// Fails with ENOSPC unless `range` of the file `gfid` can be saved for snapshots and freed
+    /// piece by piece. That needs room for the growth: the copy is larger than the original by its
+    /// block table, and by the holes within its blocks.
     pub fn check_movable(&self, gfid: Gfid, range: &Range<u64>) -> Result<()> {
         self.lock(gfid, Mode::Use)?;
         let size = self.live(gfid)?.ok_or(FsError::Stale)?.size;
@@ -93,7 +96,8 @@ impl History<'_> {
         Ok(self.context.check_reserve(ReserveUse::Removal, needed)?)
     }
 
-    /// Returns the offset at which the last piece of `range` begins, or `None` if one piece covers all that is left.
+    /// Returns the start of the last piece of `range` in the file `gfid` that is small enough to be
+    /// saved for snapshots on a nearly full disk. Returns `None` if the whole range is.
     pub fn last_piece(&self, gfid: Gfid, range: &Range<u64>) -> Result<Option<u64>> {
         self.lock(gfid, Mode::Use)?;
         let budget = self.context.space_for(ReserveUse::Move)?.bytes / PIECE_SHARE;

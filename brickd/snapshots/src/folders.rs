@@ -1,7 +1,8 @@
-//! Finds, places and lists the files of a folder, which may be divided into groups.
+//! Finds, places and lists the files of a snapshot folder, which may be divided into hashed
+//! subdirectories (*groups*).
 //!
-//! The first files go into the folder itself, so that a small snapshot takes one directory. How full a directory is
-//! shows in its size, which is what ext4 limits, and which takes no listing.
+//! The first files go into the folder itself, so that a small snapshot takes one directory. How
+//! full a directory is shows in its size, which is what ext4 limits, and which takes no listing.
 
 use brickd_namespace::plan::{INTERNAL_DIR_MODE, ReserveUse};
 use brickd_store::brick::{BrickError, Store};
@@ -15,9 +16,10 @@ use mortar_proto::data::{
 
 use crate::{History, HistoryError, Reader, Result, Round, if_exists};
 
-/// A folder is divided once it is larger than this. It then has about 70 files.
+/// The directory size above which a snapshot folder puts new files into subdirectories. It then has
+/// about 70 files.
 const UNDIVIDED_BYTES_MAX: u64 = 4096;
-/// What a new group needs.
+/// The space that a new subdirectory of a snapshot folder needs.
 const GROUP_SPACE: DiskSpace = DiskSpace {
     bytes: 16 << 10,
     objects: 3,
@@ -25,21 +27,23 @@ const GROUP_SPACE: DiskSpace = DiskSpace {
 /// The range of block sizes for which the capacity of a directory is computed.
 const BLOCK_BYTES_MIN: u64 = 1024;
 const BLOCK_BYTES_MAX: u64 = 4096;
-/// A page of a listing takes the entries of further groups until it has this many.
+/// Number of entries at which a page of a snapshot folder's listing ends. Below that, it goes on
+/// with the next subdirectory.
 const PAGE_ENTRIES_MIN: usize = 512;
 
-/// Where a new file of the history goes.
+/// The directory in which a new file of saved snapshot data is to be created.
 pub struct Place {
-    /// The folder, or one of its groups.
+    /// The snapshot folder, or one of its subdirectories.
     pub directory: Gfid,
-    /// The steps that create the group.
+    /// The steps that create `directory`; none if it exists.
     pub steps: Vec<Step>,
-    /// The number of the folder, if the directory has reached its limit.
+    /// The number of the snapshot folder, if `directory` has reached its size limit.
     full_folder: Option<u32>,
 }
 
 impl Place {
-    /// Fails if the directory has reached its limit. That leaves room for the files that cannot be refused.
+    /// Returns `self`, or fails with `FolderFull` if the directory has reached its size limit. The
+    /// limit leaves room for the files that cannot be refused, and that skip this check.
     pub(crate) fn checked(self) -> Result<Place> {
         match self.full_folder {
             Some(number) => Err(HistoryError::FolderFull(number)),
@@ -48,8 +52,9 @@ impl Place {
     }
 }
 
-/// Returns the size at which a directory takes no more names: half of what the index of ext4 reaches at worst.
-/// That index has two levels with 8 bytes per entry, and the blocks of its lower level may be half empty.
+/// Returns the size at which a directory takes no more names: half of what the index of ext4
+/// reaches at worst. That index has two levels with 8 bytes per entry, and the blocks of its lower
+/// level may be half empty.
 const fn directory_bytes_max(block_bytes: u64) -> u64 {
     let entries = block_bytes / 8;
     entries * (entries / 2) * block_bytes / 2
@@ -59,15 +64,17 @@ fn group_name(index: u8) -> String {
     format!("{index:02}")
 }
 
-/// Returns the folder `number` and all groups that it may have, in the order of a listing.
+/// Returns the gfids of the snapshot folder `number` and of all subdirectories that it may have, in
+/// the order of a listing.
 fn directories(number: u32) -> impl Iterator<Item = Gfid> {
     let groups = (0..GROUPS).filter(|_| !mortar_sys::is_planted("overlook-groups"));
     let groups = groups.map(move |it| Gfid::folder_group(number, it));
     std::iter::once(Gfid::folder(number)).chain(groups)
 }
 
-/// Like [`Store::read_dir`], but lists a folder as if it were not divided. The other site of a geo-replication
-/// session may run a release that knows no groups.
+/// Like [`Store::read_dir`], but lists the files in a snapshot folder's subdirectories as entries
+/// of the folder itself. The other site of a geo-replication session may run a release that knows
+/// no such subdirectories.
 pub fn read_folder(
     store: &dyn Store,
     page: &ReadDir,
@@ -108,7 +115,8 @@ pub fn read_folder(
     Ok(ReadDirPage { entries, end: true })
 }
 
-/// Lists the files of the folder `number`, with their attributes. A folder that is removed meanwhile has no more.
+/// Lists the files of the snapshot folder `number`, with their attributes. The listing ends early
+/// if the folder is removed meanwhile.
 pub fn files_in(
     store: &dyn Store,
     number: u32,
@@ -120,7 +128,7 @@ pub fn files_in(
         .filter_map(move |it| it.map(file_of).transpose())
 }
 
-/// Returns a value that changes whenever a file enters or leaves the folder `number`.
+/// Returns a value that changes whenever a file enters or leaves the snapshot folder `number`.
 pub fn folder_counter(store: &dyn Store, number: u32) -> std::result::Result<u64, BrickError> {
     let mut counter = store.object(Gfid::folder(number))?.data_counter;
     for group in directories(number).skip(1) {
@@ -132,10 +140,11 @@ pub fn folder_counter(store: &dyn Store, number: u32) -> std::result::Result<u64
 }
 
 impl Reader<'_> {
-    /// Returns the directory that contains the file `name`, and the file's attributes.
+    /// Looks up the saved file `name`. Returns the directory that contains it and the file's
+    /// attributes, or `None` if it does not exist.
     pub fn find(&self, name: HistoryName) -> Result<Option<(Gfid, Object)>> {
         let entry = name.entry();
-        // The brick remembers that a group is missing.
+        // The brick caches that a group is missing, so that lookup is cheap.
         for directory in [name.group(), name.folder()] {
             if let Some(file) = if_exists(self.store.lookup(directory, entry.as_bytes()))? {
                 return Ok(Some((directory, file)));
@@ -146,7 +155,8 @@ impl Reader<'_> {
 }
 
 impl History<'_> {
-    /// Chooses the directory for the new file `name`.
+    /// Chooses the directory for the new saved file `name`: its snapshot folder or, if that is
+    /// large, a subdirectory of it.
     pub fn place(&self, name: HistoryName) -> Result<Place> {
         let place = |directory, is_full: bool| Place {
             directory,
@@ -185,7 +195,8 @@ impl History<'_> {
         Ok(directory.size >= directory_bytes_max(block_bytes.max(BLOCK_BYTES_MIN)))
     }
 
-    /// Fails if a folder is full and cannot be divided, so that no history may migrate here.
+    /// Fails with `FolderFull` if a snapshot folder is full and cannot be divided into
+    /// subdirectories. No saved files may migrate to this replica set then.
     pub fn check_folders(&self) -> Result<()> {
         for number in self.catalog.numbers(..) {
             if !self.catalog.may_divide()
@@ -198,7 +209,8 @@ impl History<'_> {
         Ok(())
     }
 
-    /// Plans the removal of the next empty group of the dead folder `number`. `cursor` is 0, or the last [`Round::next`].
+    /// Plans the removal of the next empty subdirectory from the folder of the deleted snapshot
+    /// `number`. `cursor` is 0, or the last [`Round::next`].
     pub fn remove_group(&self, number: u32, cursor: u64) -> Result<Round> {
         let mut round = Round::default();
         for index in (0..GROUPS).filter(|it| u64::from(*it) >= cursor) {
@@ -217,7 +229,7 @@ impl History<'_> {
     }
 }
 
-/// Returns the steps that durably create the group of `name`.
+/// Returns the steps that durably create the subdirectory (group) for the saved file `name`.
 fn create_group(name: HistoryName) -> Vec<Step> {
     let gfid = Some(name.group());
     vec![

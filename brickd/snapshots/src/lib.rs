@@ -1,9 +1,10 @@
 //! Snapshots on plain disks: decides what one replica set saves, and reads it back.
 //!
-//! Before an object first changes after a snapshot, the primary saves its old state in a *version*, a file
-//! in that snapshot's *folder* ([`mortar_common::history`]). Replication, heal and scrub treat these as
-//! ordinary files. A read takes each part from the first version in the folders from its snapshot on, and
-//! otherwise from the object itself. So a snapshot depends on the newer folders, even on deleted ones.
+//! Before an object first changes after a snapshot, the primary saves its old state in a *version*,
+//! a file in that snapshot's *folder* ([`mortar_common::history`]). Replication, heal and scrub
+//! treat these as ordinary files. A read takes each part from the first version in the folders from
+//! its snapshot on, and otherwise from the object itself. So a snapshot depends on the newer
+//! folders, even on deleted ones.
 //!
 //! | rule | the failure that it prevents |
 //! |---|---|
@@ -12,7 +13,8 @@
 //! | History is read and changed only under the conflict key of its object. | A write lands between the test for a version and the read. |
 //! | History migrates with its object. | The new replica set saves a block again, with newer bytes. |
 //!
-//! This crate reads the brick and returns steps. No decision depends on a clock, and it changes nothing itself.
+//! This crate reads the brick and returns steps. No decision depends on a clock, and it changes
+//! nothing itself.
 
 mod blocks;
 mod cache;
@@ -50,30 +52,32 @@ pub use offline::Offline;
 pub use save::{Need, Part};
 pub use trim_queue::TrimQueue;
 
-/// Why the history could not be read, or a step could not be planned.
+/// Why saved snapshot data could not be read, or a change of it could not be planned.
 #[derive(Debug, thiserror::Error)]
 pub enum HistoryError {
-    /// As for any operation.
+    /// An error that any operation may meet, such as a full disk or a migrating object.
     #[error(transparent)]
     Plan(#[from] PlanError),
-    /// The caller must acquire these keys too, and call again.
+    /// The caller must also acquire these conflict keys, and call again.
     #[error("more conflict keys are needed")]
     MoreKeys(Keys),
-    /// The caller must repair this range or add it to [`Reader::lost`], and call again.
+    /// This range of this file is unreadable. The caller must repair it or add it to
+    /// [`Reader::lost`], and call again.
     #[error("cannot read the bytes {1:?} of {0}")]
     Unreadable(Gfid, Range<u64>),
-    /// These ranges of a version fail their checksum. The caller must repair them or add the last to
-    /// [`Reader::lost`], and call again.
+    /// These ranges of a version file fail their checksum. The caller must repair them or add the
+    /// last to [`Reader::lost`], and call again.
     #[error("the bytes {2:?} of the saved state of {owner} in snapshot folder {number} fail their checksum", owner = .0.owner, number = .0.number)]
     Mismatch(HistoryName, Gfid, Vec<Range<u64>>),
-    /// Nobody can tell what this version has saved. Before its object may change, the caller must
-    /// [give it up](History::give_up).
+    /// This version file is corrupt beyond repair, so it is unknown what it has saved. Before its
+    /// object may change, the caller must [mark it as lost](History::give_up).
     #[error("the saved state of {} in snapshot folder {} is corrupt", .0.owner, .0.number)]
     Corrupt(HistoryName),
-    /// This version has been given up, so the snapshots that need it cannot show its object.
+    /// This version file has been marked as lost, so the snapshots that need it cannot show its
+    /// object.
     #[error("the saved state of {} in snapshot folder {} is lost", .0.owner, .0.number)]
     GivenUp(HistoryName),
-    /// The directory for a new file in this folder has reached its limit.
+    /// The snapshot folder with this number has no room for another directory entry.
     #[error("snapshot folder {0} cannot take more files")]
     FolderFull(u32),
 }
@@ -90,10 +94,11 @@ impl From<FsError> for HistoryError {
     }
 }
 
-/// The result of a decision.
+/// The result of reading saved snapshot data, or of planning a change of it.
 pub type Result<T> = std::result::Result<T, HistoryError>;
 
-/// The inputs for one decision.
+/// Reads the saved snapshot data of a running replica set, and plans changes of it. It is created
+/// for one decision, under that decision's conflict keys.
 pub struct History<'a> {
     /// The brick, its free space, the migrations and the conflict keys that are held.
     pub context: &'a Context<'a>,
@@ -101,7 +106,8 @@ pub struct History<'a> {
 }
 
 impl<'a> History<'a> {
-    /// The other arguments are the fields of [`Reader`].
+    /// Combines `context` with a [`Reader`] of its brick. The other arguments become the reader's
+    /// fields.
     pub fn new(
         context: &'a Context<'a>,
         catalog: &'a Catalog,
@@ -126,35 +132,38 @@ impl<'a> std::ops::Deref for History<'a> {
     }
 }
 
-/// What a read needs. A stopped brick has that too.
+/// Reads saved snapshot data from a brick. It needs no running replica, so it also works on a
+/// stopped brick.
 pub struct Reader<'a> {
     store: &'a dyn Objects,
-    /// The folders. It must have been fetched under the conflict keys.
+    /// The replica set's snapshots. The catalog must have been fetched under the conflict keys.
     pub catalog: &'a Catalog,
-    /// What has been read before.
+    /// The results of earlier reads.
     pub cache: &'a Cache,
-    /// The ranges that no replica can read.
+    /// The file ranges that no replica can read.
     pub lost: &'a [(Gfid, Range<u64>)],
 }
 
-/// A bounded piece of work. Each step must be applied on all replicas before the next is ordered.
+/// One bounded batch of steps that change saved snapshot data; it is unrelated to a round of
+/// geo-replication. Each step must be applied on all replicas before the next is ordered.
 #[derive(Default)]
 pub struct Round {
     /// The steps, each with its payload.
     pub steps: Vec<(Step, Bytes)>,
-    /// The block at which another round must continue, if the work is not complete.
+    /// The cursor with which the next batch must be planned, or `None` if the work is complete.
     pub next: Option<u64>,
-    /// What must be compared with the other replicas before the steps are ordered.
+    /// The data that must be compared with the other replicas before the steps are ordered.
     pub unchecked: Unchecked,
 }
 
-/// The table entries on which a round relies although they have no checksum. One flipped bit turns an unsaved
-/// block into a hole, and the steps would make that error permanent on all replicas.
+/// The block table entries on which a batch of steps relies although they have no checksum. They
+/// must be compared between the replicas: one flipped bit turns an unsaved block into a hole, and
+/// the steps would make that error permanent on all of them.
 #[derive(Default)]
 pub struct Unchecked {
-    /// Ranges of versions. All in-sync replicas must agree on them.
+    /// The byte ranges of those entries, by version file. All in-sync replicas must agree on them.
     pub ranges: Vec<(Gfid, Range<u64>)>,
-    /// Whether the round must wait while the other replicas are all out of sync.
+    /// Whether the steps must wait while the other replicas are all out of sync.
     pub needs_second_replica: bool,
 }
 
@@ -174,7 +183,7 @@ impl Round {
         self.steps.push((step, Bytes::new()));
     }
 
-    /// Frees `range` of `file`.
+    /// Adds a step that punches a hole at `range` of `file`, or extends the last one.
     fn punch(&mut self, file: Gfid, range: Range<u64>) {
         let len = range.end - range.start;
         match self.steps.last_mut() {
@@ -205,15 +214,18 @@ impl<'a> Reader<'a> {
         }
     }
 
+    /// Returns the current attributes of `gfid`, or `None` if the brick lacks it.
     fn live(&self, gfid: Gfid) -> Result<Option<Object>> {
         Ok(if_exists(self.store.object(gfid))?)
     }
 
+    /// Returns the attributes of the saved file `name`, or `None` if it does not exist.
     fn file(&self, name: HistoryName) -> Result<Option<Object>> {
         Ok(self.find(name)?.map(|it| it.1))
     }
 
-    /// Reads up to the end of the file. Returns `None` if the range is lost.
+    /// Reads `range` of the file `gfid`, or less at the end of the file. Returns `None` if the
+    /// range is listed in [`Reader::lost`].
     fn bytes(&self, gfid: Gfid, range: Range<u64>) -> Result<Option<Vec<u8>>> {
         if self.lost.contains(&(gfid, range.clone())) {
             return Ok(None);
@@ -232,7 +244,7 @@ impl<'a> Reader<'a> {
 }
 
 impl History<'_> {
-    /// Fails unless the caller holds `keys`.
+    /// Fails with `MoreKeys` unless the caller holds the conflict keys `keys`.
     pub fn require(&self, keys: Keys) -> Result<()> {
         match self.context.held_keys.covers(&keys) {
             true => Ok(()),
@@ -240,7 +252,8 @@ impl History<'_> {
         }
     }
 
-    /// Fails unless the history of `owner` is all in this replica set's folders, and its key is held in `mode`.
+    /// Fails unless the caller holds the conflict key of `owner` in `mode`, and `owner` is not
+    /// migrating. All of its saved files are then in this replica set's snapshot folders.
     fn lock(&self, owner: Gfid, mode: Mode) -> Result<()> {
         let mut keys = Keys::none();
         keys.add(Key::Object(owner), mode);
@@ -248,7 +261,8 @@ impl History<'_> {
         Ok(self.context.check_not_migrating(owner)?)
     }
 
-    /// Returns all files of `owner` in the folders.
+    /// Returns all files that the snapshot folders hold for the object `owner`, with their
+    /// attributes.
     pub fn files_of(&self, owner: Gfid) -> Result<Vec<(HistoryName, Object)>> {
         let names = self.catalog.numbers(..).flat_map(|number| {
             [FileKind::Version, FileKind::Kept].map(|kind| HistoryName {

@@ -1,8 +1,9 @@
 //! The saved entries of a directory.
 //!
-//! A directory is saved as clients see it, with its pointers resolved, so a migration changes nothing.
-//! A small one is saved whole at its first change, so that `rm -r` needs no sync per name. A large one saves
-//! single names at first, so that a mail spool does not stall after each snapshot.
+//! A directory is saved as clients see it, with its pointers resolved, so a migration changes
+//! nothing. A small one is saved whole at its first change, so that `rm -r` needs no sync per name.
+//! A large one saves single names at first, so that a mail spool does not stall after each
+//! snapshot.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,17 +18,20 @@ use mortar_proto::data::{DirEntry, ReadDir, ReadDirPage};
 use crate::version::{Version, Writer};
 use crate::{History, Reader, Result, if_exists};
 
-/// A directory with up to this many entries is saved whole.
+/// A directory with up to this many entries is saved whole at its first change.
 const SMALL_ENTRIES: usize = 1024;
-/// So is one with at most this many entries for each name that has been saved.
+/// A larger directory is saved whole once it has at most this many entries for each name that has
+/// been saved singly.
 const ENTRIES_PER_SAVED_NAME: usize = 64;
-/// Maximum number of entries in a record, and from one version in a page.
+/// Maximum number of directory entries in one record of a version file, and that one page of a
+/// listing takes from one version file.
 const PAGE_ENTRIES: usize = 256;
 /// The approximate size of the names that a page takes from the live directory.
 const LIVE_PAGE_BYTES: u32 = 16 << 10;
 
 /// The hash and the name of an entry, by which listings are sorted.
 pub(crate) type Position = (u64, Bytes);
+/// The saved entries of a directory, in the order of a listing. An entry without a gfid was absent.
 pub(crate) type Names = BTreeMap<Position, DirEntry>;
 
 pub(crate) fn position(directory: Gfid, name: &Bytes) -> Position {
@@ -44,6 +48,7 @@ pub(crate) fn is_included(gfid: Gfid) -> bool {
 }
 
 impl Writer {
+    /// Plans to append the directory `entries` to the version file.
     pub fn append_names(&mut self, entries: &[DirEntry]) {
         // An empty record still makes the commit mark change.
         for part in entries
@@ -59,6 +64,7 @@ impl Writer {
 }
 
 impl Reader<'_> {
+    /// Returns the directory entries that `version` has saved.
     pub(crate) fn names(&self, version: &Version) -> Result<Arc<Names>> {
         let (key, mut records, mut names) = (
             (version.gfid, version.counter),
@@ -81,7 +87,8 @@ impl Reader<'_> {
         Ok(self.cache.add_listing(key, names))
     }
 
-    /// Returns the entry `name` of the live `directory`. It has no gfid if there is none.
+    /// Returns the current entry `name` of `directory`, with a pointer resolved to its target. If
+    /// the name does not exist, the result has no gfid.
     pub(crate) fn live_entry(&self, directory: Gfid, name: &Bytes) -> Result<DirEntry> {
         let find = |parent| if_exists(self.store.lookup(parent, name));
         let entry = DirEntry {
@@ -120,8 +127,9 @@ impl Reader<'_> {
         })
     }
 
-    /// Appends the next entries `after` a position to `into`. Each name is taken from the first of `saved`
-    /// that has it, or else from the `live` directory. Returns where to continue, unless that was all.
+    /// Appends to `into` the next page of a directory's entries in a snapshot, from the position
+    /// `after` on. Each name is taken from the first of `saved` that has it, or else from the
+    /// `live` directory. Returns where to continue, or `None` at the end.
     pub(crate) fn page(
         &self,
         saved: &[Arc<Names>],
@@ -186,7 +194,8 @@ impl Reader<'_> {
 }
 
 impl History<'_> {
-    /// Saves the entry `name` of the live directory or, with `None`, all of them.
+    /// Plans to save the current entry `name` of a directory in the version file of `writer`. All
+    /// entries are saved if `name` is `None`, or if the directory is small enough.
     pub(crate) fn save_names(&self, writer: &mut Writer, name: Option<&Bytes>) -> Result<()> {
         let (directory, saved) = (
             writer.version.name.owner,

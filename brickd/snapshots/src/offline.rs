@@ -1,4 +1,4 @@
-//! Reads the history of a stopped brick, for `mortar salvage --snapshot`.
+//! Reads the snapshots of a stopped brick, for `mortar salvage --snapshot`.
 
 use brickd_store::brick::{BrickError, Objects};
 use brickd_store::salvage::OfflineHistory;
@@ -9,7 +9,7 @@ use mortar_proto::registry::Snapshot;
 
 use crate::{Cache, Catalog, HistoryError, Reader};
 
-/// The folders of a stopped brick.
+/// Read access to the snapshots of a stopped brick.
 pub struct Offline {
     catalog: Catalog,
     cache: Cache,

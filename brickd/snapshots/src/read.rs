@@ -19,12 +19,15 @@ use crate::listing::{is_included, position};
 use crate::version::{PAGE_BYTES, Version};
 use crate::{History, Reader, Result};
 
-/// A client lists from a rounded hash, and skips up to 16 entries that it has had.
+/// Minimum number of entries in a page of a listing, except the last. A client lists from a rounded
+/// hash, and skips up to 16 entries that it already has.
 const PAGE_ENTRIES_MIN: usize = 32;
-/// More would not fit into a reply.
+/// Maximum number of changed names that are reported for a directory. More would not fit into a
+/// reply.
 const CHANGED_NAMES_MAX: usize = 2048;
 
-/// The sources of one object in one snapshot.
+/// The files from which one object is read as it was in the snapshot `number`: its version files
+/// from that snapshot on, and then the live or removed object itself.
 struct Chain<'a> {
     history: &'a Reader<'a>,
     owner: Gfid,
@@ -33,7 +36,9 @@ struct Chain<'a> {
 }
 
 impl History<'_> {
-    /// Returns the live or kept file on which `request` relies, if any, and the range that it reads or skips as a hole.
+    /// Returns the live or removed file from which the snapshot read `request` takes unsaved
+    /// content, and the range that it reads or skips as a hole. Returns `None` if it takes nothing
+    /// from a regular file.
     pub fn base_of(&self, request: &SnapshotRead) -> Result<Option<(Gfid, Range<u64>)>> {
         let owner = request.gfid.ok_or(FsError::Invalid)?;
         self.lock(owner, Mode::Use)?;
@@ -64,7 +69,8 @@ impl History<'_> {
         Ok(base.gfid.filter(|_| !unsaved.is_empty()).zip(Some(range)))
     }
 
-    /// Returns the live object `gfid`, if this replica set is its home.
+    /// Returns the current attributes of `gfid`, or `None` unless this replica set stores that
+    /// object.
     pub fn locate(&self, gfid: Gfid) -> Result<Option<Object>> {
         match self.lock(gfid, Mode::Use) {
             Err(crate::HistoryError::Plan(brickd_namespace::plan::PlanError::Refused(
@@ -74,15 +80,15 @@ impl History<'_> {
         }
     }
 
-    /// Executes `request`, and appends any file data to `output`.
+    /// Reads from an object as it was in a snapshot, and appends any file data to `output`.
     pub fn read(&self, request: &SnapshotRead, output: &mut Vec<u8>) -> Result<Answer> {
         let (owner, what) = request
             .gfid
             .filter(|it| is_included(*it))
             .zip(request.what.as_ref())
             .ok_or(FsError::Invalid)?;
-        // Changes of entries hold their directory's key shared, but first save under the exclusive key.
-        // A detach or a collapse saves nothing, so the entries need the exclusive key.
+        // Changes of entries hold their directory's key shared, but first save under the exclusive
+        // key. A detach or a collapse saves nothing, so the entries need the exclusive key.
         self.lock(
             owner,
             if matches!(what, What::Name(_) | What::List(_)) {
@@ -110,6 +116,8 @@ impl History<'_> {
 }
 
 impl Reader<'_> {
+    /// Executes the snapshot read `request`, and appends any file data to `output`. Fails with
+    /// EACCES if the object's quota is outside the snapshot, or `is_allowed` rejects it.
     pub(crate) fn answer(
         &self,
         request: &SnapshotRead,
@@ -193,9 +201,10 @@ impl Reader<'_> {
     }
 }
 
-/// Hides the attributes that change without a save: in a rename, a last unlink or a migration.
+/// Returns the attributes that a snapshot shows for `object`. It normalizes those that a rename, a
+/// last unlink or a migration changes without saving them.
 fn presented(object: Object, owner: Gfid, created_secs: i64) -> Object {
-    // The snapshot's time is taken before its cut.
+    // `created_secs` is read shortly before the snapshot's actual point in time.
     let limit = Time {
         secs: created_secs
             .max(object.mtime.unwrap_or_default().secs)
@@ -220,7 +229,8 @@ fn presented(object: Object, owner: Gfid, created_secs: i64) -> Object {
 }
 
 impl Chain<'_> {
-    /// A gfid can be created again after its removal. Such a later object is ignored.
+    /// Returns whether `object` was created before the snapshot. A gfid can be created again after
+    /// its removal, and such a later object must be ignored.
     fn has_existed(&self, object: &Object) -> bool {
         object.born < self.number
     }
@@ -238,7 +248,8 @@ impl Chain<'_> {
             .flat_map(|it| self.versions_from(it.name.number))
     }
 
-    /// Returns the live object, or its kept file.
+    /// Returns the object that supplies all unsaved parts: the live one, or else its removed inode
+    /// that a snapshot folder keeps. Returns `None` if neither exists.
     fn base(&self) -> Result<Option<Object>> {
         let kept = self.history.catalog.numbers(self.number..).map(|number| {
             self.history.file(HistoryName {
@@ -284,6 +295,8 @@ impl Chain<'_> {
         })
     }
 
+    /// Returns the directory's entries that have changed since the snapshot. The page lacks `end`
+    /// if any may have.
     fn changed_names(&self) -> Result<ReadDirPage> {
         let mut entries = Vec::new();
         for version in self.versions() {
@@ -319,7 +332,8 @@ impl Chain<'_> {
         })
     }
 
-    /// Calls `found` for each block of `window` with the first version that has it. Returns the other blocks.
+    /// Calls `found` for each saved block of `window`, with the oldest version file that has it.
+    /// Returns the blocks that no version file has.
     fn each_saved(
         &self,
         window: Range<u64>,

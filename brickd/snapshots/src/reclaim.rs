@@ -1,5 +1,5 @@
-//! Empties a dead folder. Each file is removed, moved to the next older snapshot that may contain its
-//! object, or merged into the version before it.
+//! Empties the folder of a deleted snapshot. Each file is removed, moved to the next older snapshot
+//! that may contain its object, or merged into the version file before it.
 
 use brickd_namespace::keys::Mode;
 use brickd_namespace::plan::{ReserveUse, unseen_rename};
@@ -13,10 +13,11 @@ use crate::blocks::{Entry, WINDOW_BLOCKS, window_of};
 use crate::version::Version;
 use crate::{History, HistoryError, Result, Round};
 
-/// The most that a merge copies before it frees the source. It may have only the reserve.
+/// The most that a merge of two version files copies before it frees the source's blocks. It may
+/// have only the disk's reserve to work with.
 const ROUND_BYTES: u64 = 1 << 20;
 
-/// What a file of a dead folder holds.
+/// The kind and state of a file in the folder of a deleted snapshot.
 enum Reclaimed {
     Kept,
     Version(Box<Version>),
@@ -34,7 +35,9 @@ fn unlink(name: HistoryName, (directory, file): (Gfid, Object)) -> Step {
 }
 
 impl History<'_> {
-    /// Plans one round of taking the file `name` out of its dead folder. `cursor` is 0, or the last [`Round::next`].
+    /// Plans the next batch of steps that take the file `name` out of a deleted snapshot's folder.
+    /// The file is removed, or passed on to an older snapshot that needs it. `cursor` is 0, or the
+    /// last [`Round::next`].
     pub fn reclaim(&self, name: HistoryName, cursor: u64) -> Result<Round> {
         let (
             HistoryName {
@@ -49,7 +52,7 @@ impl History<'_> {
         };
         Site::DeletedSnapshot.confirm(self.catalog.dead().any(|it| it == number), owner)?;
         if self.catalog.newest(..number).is_none() {
-            // No reader comes here, but a migration may be listing the files.
+            // No older snapshot reads this folder, but a migration may be listing the files.
             match self.lock(owner, Mode::Change) {
                 Err(crate::HistoryError::Plan(error))
                     if error.fs_error() == mortar_common::FsError::Stale => {}
@@ -82,7 +85,7 @@ impl History<'_> {
         let older = match kind {
             FileKind::Kept => None,
             FileKind::Version => match self.versions(owner, target..number).next_back() {
-                // No reader gets past that one.
+                // The older version is lost, so no reader gets past it to this one.
                 Some(Err(HistoryError::GivenUp(_))) => {
                     round.push(unlink(name, found));
                     return Ok(round);
@@ -133,7 +136,8 @@ impl History<'_> {
         Ok(round)
     }
 
-    /// Adds to `older` what only `newer` has.
+    /// Plans the next batch of steps that copy into the version file `older` what only `newer` has
+    /// saved.
     fn merge(&self, newer: &Version, older: Version, cursor: u64) -> Result<Round> {
         let (object, mut writer) = (older.object(), self.extend(older)?);
         if object.is_dir() && !writer.version.is_complete {
@@ -169,7 +173,8 @@ impl History<'_> {
                 next: Some(end),
                 ..writer.commit()
             };
-            // Waiting for a second replica would keep a degraded set from freeing deleted snapshots.
+            // Waiting for a second replica would keep a degraded set from freeing deleted
+            // snapshots.
             for (block, _) in (start..end).zip(&from).filter(|it| *it.1 == Entry::Hole) {
                 round.unchecked.add(newer, block);
             }

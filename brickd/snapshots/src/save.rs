@@ -16,10 +16,12 @@ use crate::listing::{is_included, position};
 use crate::version::Version;
 use crate::{History, HistoryError, Place, Result, Round};
 
-/// The conflict keys are released after copying this much.
+/// The most file data that one batch of steps saves. The conflict keys are released between
+/// batches.
 const ROUND_BYTES: u64 = 8 << 20;
 
-/// A part of an object's state. Each includes the header.
+/// A part of an object's state that is saved for a snapshot before it changes. Saving any part also
+/// saves the header.
 #[derive(Clone, Debug)]
 pub enum Part {
     /// Attributes, xattrs and symlink target.
@@ -37,7 +39,8 @@ pub enum Part {
 }
 
 impl Part {
-    /// Returns the part of the reserve that its save may use, unless the caller knows better.
+    /// Returns the share of the disk's reserve that saving this part may use by default, or `None`
+    /// if it must fit into the ordinary free space.
     pub fn reserve(&self) -> Option<ReserveUse> {
         match self {
             Part::Bytes(_) | Part::Freed(_) => None,
@@ -48,17 +51,19 @@ impl Part {
     }
 }
 
-/// What must happen before a change.
+/// A preparation that snapshots need before a change may be applied.
 #[derive(Debug)]
 pub enum Need {
-    /// [`History::save`] this part of this object.
+    /// This part of this object must be saved, with [`History::save`].
     Save(Gfid, Part),
-    /// [`crate::Catalog::join`] these projects.
+    /// An object moves between these quotas, so snapshots must cover both: see
+    /// [`crate::Catalog::join`].
     Join([u32; 2]),
 }
 
 impl History<'_> {
-    /// Returns the first thing that `step` needs, if any.
+    /// Returns the next preparation that snapshots need before `step` may be applied, or `None` if
+    /// it may be applied now.
     pub fn need_of(&self, step: &Step) -> Result<Option<Need>> {
         if let Step::Setattr(tag) = step
             && tag.project != 0
@@ -145,7 +150,9 @@ impl History<'_> {
         Ok(None)
     }
 
-    /// Returns the directory in which clients see the entries of `parent`.
+    /// Returns the directory in which clients see the entries of `parent`. That is `parent` itself,
+    /// unless it is the hidden directory that holds another one's pointers; `None` if that other
+    /// one is gone.
     fn shown_directory(&self, parent: Gfid) -> Result<Option<Gfid>> {
         if !parent.is_pointer() {
             return Ok(Some(parent));
@@ -163,7 +170,8 @@ impl History<'_> {
         Ok(found.next().transpose()?.and_then(|it| it.gfid))
     }
 
-    /// Returns the attributes of `gfid` and the folder for which it is saved, if there is one.
+    /// Returns the current attributes of `gfid`, and the number of the newest snapshot that may
+    /// contain it. Returns `None` if the object is missing, or in no snapshot.
     pub(crate) fn covered(&self, gfid: Gfid) -> Result<Option<(Object, u32)>> {
         let object = if is_included(gfid) {
             self.live(gfid)?
@@ -192,6 +200,7 @@ impl History<'_> {
         }
     }
 
+    /// Returns whether `version` has saved all of `part`.
     fn has(&self, version: &Version, part: &Part) -> Result<bool> {
         Ok(match part {
             Part::Header => true,
@@ -217,8 +226,9 @@ impl History<'_> {
         })
     }
 
-    /// Plans one round of saving `part` of the object `gfid`, which may use the `reserve`. `cursor` is 0, or the
-    /// last [`Round::next`].
+    /// Plans the next batch of steps that save `part` of the object `gfid` for the snapshots.
+    /// `reserve` is the share of the disk's reserve that they may use. `cursor` is 0, or the last
+    /// [`Round::next`].
     pub fn save(
         &self,
         gfid: Gfid,
@@ -281,8 +291,8 @@ impl History<'_> {
         Ok(round)
     }
 
-    /// Returns the steps that must take the place of freeing the orphan `file`. There are none unless a snapshot
-    /// may contain it.
+    /// Returns the steps that move the unlinked `file` into a snapshot folder, instead of freeing
+    /// it. There are none unless a snapshot may contain it.
     pub fn keep(&self, file: Gfid) -> Result<Vec<Step>> {
         // The limit of the directory was checked when the file lost its name.
         self.place_to_keep(file)?
@@ -316,7 +326,8 @@ impl History<'_> {
         Ok(steps)
     }
 
-    /// Makes `steps` orphan the files that they would free although a snapshot may contain them. Returns the steps that must follow.
+    /// Changes the unlinks and renames in `steps` so that they free no file that a snapshot may
+    /// contain. Returns the steps that must follow, which move those files into snapshot folders.
     pub fn keep_freed(&self, steps: &mut [&mut Step]) -> Result<Vec<Step>> {
         let linked = Vec::from_iter(steps.iter().filter_map(|it| {
             if let Step::Link(link) = it {
@@ -358,7 +369,8 @@ fn frees_its_range(step: &Step) -> bool {
         || matches!(step, Step::Fallocate(it) if it.mode & punch_hole != 0 && !it.lose)
 }
 
-/// Returns whether removing a name of `object` leads to [`History::keep`], which preserves all of it.
+/// Returns whether `object` is a regular file with at most one link. Removing that leads to
+/// [`History::keep`], which preserves the whole file, so nothing must be saved first.
 fn has_last_link(object: &Object) -> bool {
     object.is_file() && object.nlink <= 1
 }

@@ -1,9 +1,10 @@
-//! Frees the blocks of a kept file that no snapshot shows: those that were added or rewritten after the
-//! snapshots, and the preallocated ones.
+//! Frees the blocks that no snapshot shows in a *kept file*, a removed file that is kept for
+//! snapshots: those that were added or rewritten after the snapshots, and the preallocated ones.
 //!
-//! A snapshot shows a block of the kept file if the block is below its size, and none of its versions has it.
-//! That takes only durable versions, so a crash between any two steps is harmless. A saved block is verified by its
-//! checksum. A saved hole has none, so another replica must confirm it.
+//! A snapshot shows a block of the kept file if the block is below its size, and none of its
+//! versions has it. That takes only durable versions, so a crash between any two steps is harmless.
+//! A saved block is verified by its checksum. A saved hole has none, so another replica must
+//! confirm it.
 
 use std::ops::Range;
 
@@ -20,20 +21,24 @@ use crate::blocks::{BLOCK_BYTES, Content, Entry, bytes_of};
 use crate::version::{PAGE_BYTES, Version};
 use crate::{History, HistoryError, Result, Round, Unchecked};
 
-/// Number of blocks that one round examines.
+/// Number of blocks that one batch of steps examines.
 const WINDOW_BLOCKS: u64 = 4096;
-/// The conflict key is released after freeing this many blocks, whose saved copies are verified first.
+/// Maximum number of blocks that one batch frees, after verifying their saved copies. The conflict
+/// key is released between batches.
 const ROUND_BLOCKS: u64 = 128;
-/// About the most that one truncation frees, so that a busy replica is not mistaken for a stalled one.
+/// About the most that one truncation frees, so that a busy replica is not mistaken for a stalled
+/// one.
 const TRUNCATION_BYTES: u64 = 1 << 30;
 
-/// A kept file, and what the snapshots read before it.
+/// A removed file that is kept for snapshots, with the version files that take precedence over its
+/// content.
 struct Kept {
     gfid: Gfid,
     object: Object,
-    /// Oldest first.
+    /// The file's version files, oldest first.
     versions: Vec<Version>,
-    /// For each snapshot that may contain the file, the index of its first version. Ascending, without duplicates.
+    /// For each snapshot that may contain the file, the index in `versions` at which its reads
+    /// start. Ascending, without duplicates.
     firsts: Vec<usize>,
     preallocated: Vec<Range<u64>>,
 }
@@ -50,12 +55,13 @@ impl Kept {
 }
 
 impl History<'_> {
-    /// Plans one round of trimming the kept file `name` on `brick`. `cursor` is 0, or the last [`Round::next`].
+    /// Plans the next batch of steps that free the blocks which no snapshot shows in `name`, a
+    /// removed file that is kept for snapshots. `cursor` is 0, or the last [`Round::next`].
     pub fn trim(&self, name: HistoryName, brick: &dyn HealSource, cursor: u64) -> Result<Round> {
         match self.plan_trim(name, brick, cursor) {
             // Another replica may have an intact version, so the file stays as it is.
             Err(HistoryError::Corrupt(_) | HistoryError::GivenUp(_)) => Ok(Round::default()),
-            // It has migrated, or its folder has been emptied.
+            // The file has migrated, or its folder has been emptied.
             Err(HistoryError::Plan(_)) if self.file(name)?.is_none() => Ok(Round::default()),
             planned => planned,
         }
@@ -77,7 +83,8 @@ impl History<'_> {
         let mut versions = self
             .versions(name.owner, *oldest..)
             .collect::<Result<Vec<_>>>()?;
-        // A restore can create the gfid again. No snapshot of this file reads the versions of that object.
+        // A restore can create the gfid again. No snapshot of this file reads the versions of that
+        // object.
         versions.retain(|it| it.object().born < name.number);
         if versions.iter().any(|it| it.object().born != object.born) {
             return Ok(Round::default());
@@ -114,8 +121,9 @@ impl History<'_> {
         Ok(round)
     }
 
-    /// The newest snapshot shows the kept file as it is. Freeing its preallocated blocks would change its times
-    /// and drop its capabilities, so it first needs a version.
+    /// Plans a version file with the attributes of `kept`, if that has preallocated blocks worth
+    /// freeing. The newest snapshot shows the file as it is, and freeing them would change its
+    /// times and drop its capabilities.
     fn save_attributes(&self, name: HistoryName, kept: &Kept) -> Result<Round> {
         let mut is_worthwhile = false;
         for range in &kept.preallocated {
@@ -138,7 +146,8 @@ impl History<'_> {
         })
     }
 
-    /// Plans cutting off what lies beyond the largest size that a snapshot shows, if there is any.
+    /// Plans to truncate the removed file `kept` towards the largest size that a snapshot shows.
+    /// Returns `None` if nothing beyond that size can be freed.
     fn truncation(&self, kept: &Kept) -> Result<Option<Round>> {
         let (size, allocated) = (kept.object.size, kept.object.blocks * 512);
         let shown = kept.firsts.iter().map(|it| kept.size_at(*it)).max();
@@ -169,7 +178,8 @@ impl History<'_> {
         Ok(Some(round))
     }
 
-    /// Plans freeing the blocks from `cursor` on that no snapshot shows.
+    /// Plans to punch holes into the removed file `kept` where no snapshot shows its data, from the
+    /// block `cursor` on.
     fn punch_unseen(&self, kept: &Kept, cursor: u64) -> Result<Round> {
         let (from, size) = (cursor * BLOCK_BYTES, kept.object.size);
         let data = match self.store.seek(kept.gfid, from, false) {
@@ -218,8 +228,10 @@ impl History<'_> {
         Ok(round)
     }
 
-    /// Returns the offset up to which a snapshot shows `block` of the kept file. `entries` has one for each version.
-    /// Adds those on which the result relies to `unchecked`, unless they are verified.
+    /// Returns the offset up to which some snapshot reads `block` from the removed file `kept`
+    /// itself, and not from a saved copy. `entries` has the block's table entry in each version
+    /// file. Those on which the result relies are added to `unchecked`, unless a checksum verifies
+    /// them.
     fn shown_end(
         &self,
         kept: &Kept,

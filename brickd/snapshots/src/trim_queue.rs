@@ -1,4 +1,5 @@
-//! The kept files that may have blocks that no snapshot shows.
+//! Queues the removed files that are kept for snapshots, and that may have blocks which no snapshot
+//! shows.
 
 use std::collections::BTreeSet;
 
@@ -8,21 +9,24 @@ use mortar_sys::Mutex;
 
 use crate::version::PAGE_BYTES;
 
-/// With more files waiting, the folders are searched instead.
+/// Maximum number of queued files. Further ones are dropped, and found later by a search of the
+/// snapshot folders.
 const FILES_MAX: usize = 1 << 16;
 
-/// The files that wait for [`crate::History::trim`]. It is in memory only, so a new primary searches the folders.
+/// The files that wait for [`crate::History::trim`] to free their unneeded blocks. The queue is in
+/// memory only, so a new primary searches the snapshot folders.
 #[derive(Default)]
 pub struct TrimQueue(Mutex<State>);
 
 #[derive(Default)]
 struct State {
     waiting: BTreeSet<HistoryName>,
-    /// Their last attempt has failed.
+    /// The files whose last trim has failed.
     postponed: BTreeSet<HistoryName>,
-    /// The last file that was taken is being trimmed.
+    /// Whether the last file that was taken is still being trimmed.
     is_running: bool,
-    /// The folders have been searched, and no file has been dropped since.
+    /// Whether the snapshot folders have been searched, and no file has been dropped from the queue
+    /// since.
     is_complete: bool,
 }
 
@@ -35,7 +39,8 @@ impl State {
 }
 
 impl TrimQueue {
-    /// Adds `name`, if it is a kept `file` that could become smaller.
+    /// Queues `name` if it is a removed file that is kept for snapshots, and its attributes `file`
+    /// show more than one allocated page.
     pub fn add(&self, name: HistoryName, file: &Object) {
         if name.kind == FileKind::Kept && file.blocks * 512 > PAGE_BYTES {
             let mut state = self.0.lock();
@@ -45,7 +50,8 @@ impl TrimQueue {
         }
     }
 
-    /// Takes the next file. The previous one is done, or has been postponed.
+    /// Removes and returns the next file to trim, if any. The caller must have finished or
+    /// postponed the previous one.
     pub fn take(&self) -> Option<HistoryName> {
         let mut state = self.0.lock();
         let next = state.waiting.pop_first();
@@ -53,7 +59,7 @@ impl TrimQueue {
         next
     }
 
-    /// Keeps `name` until [`TrimQueue::retry`].
+    /// Sets aside `name`, whose trim has failed, until [`TrimQueue::retry`].
     pub fn postpone(&self, name: HistoryName) {
         let mut state = self.0.lock();
         if state.has_room() {
@@ -61,14 +67,16 @@ impl TrimQueue {
         }
     }
 
-    /// Lets the postponed files be taken again. Returns whether the caller must search the folders for more.
+    /// Queues the postponed files again. Returns whether the queue may lack files, so that the
+    /// caller must search the snapshot folders.
     pub fn retry(&self) -> bool {
         let state = &mut *self.0.lock();
         state.waiting.append(&mut state.postponed);
         !std::mem::replace(&mut state.is_complete, true)
     }
 
-    /// Records that a search of the folders has failed.
+    /// Records that a search of the snapshot folders has failed, so that [`TrimQueue::retry`]
+    /// requests another.
     pub fn search_again(&self) {
         self.0.lock().is_complete = false;
     }

@@ -1,7 +1,8 @@
-//! Takes back the copies that were made for a change that has then been refused.
+//! Frees the blocks that were saved for snapshots before a change that has then been refused.
 //!
-//! Other changes may have relied on a copy meanwhile. So it is dropped only if the file still has the same bytes, and
-//! only from the newest version. Every snapshot that read the copy then reads the file instead.
+//! Other changes may have relied on a copy meanwhile. So it is dropped only if the file still has
+//! the same bytes, and only from the newest version. Every snapshot that read the copy then reads
+//! the file instead.
 
 use std::ops::Range;
 
@@ -14,12 +15,13 @@ use mortar_proto::data::change::Step;
 use crate::blocks::{Entry, blocks_of, bytes_of, window_of};
 use crate::{History, Result, Round};
 
-/// The conflict keys are released after comparing this many blocks.
+/// Maximum number of blocks that one batch of steps compares. The conflict keys are released
+/// between batches.
 const ROUND_BLOCKS: usize = 128;
 
 impl History<'_> {
-    /// Plans one round of dropping the needless copies of `range` of the file `gfid`. `cursor` is 0, or the last
-    /// [`Round::next`].
+    /// Plans the next batch of steps that free the saved copies of blocks in `range` of the file
+    /// `gfid`, where the file still has the same bytes. `cursor` is 0, or the last [`Round::next`].
     pub fn unsave(&self, gfid: Gfid, range: &Range<u64>, cursor: u64) -> Result<Round> {
         self.lock(gfid, Mode::Change)?;
         let newest = (self.covered(gfid)?)

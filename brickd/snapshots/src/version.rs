@@ -1,4 +1,5 @@
-//! The format of a version. All numbers are little-endian.
+//! The format of a *version*, the file that holds the saved parts of one object for one snapshot.
+//! All numbers are little-endian.
 //!
 //! | part | content |
 //! |---|---|
@@ -10,8 +11,8 @@
 //!
 //! A record has its length (4 bytes), its xxh3 (8 bytes) and a message.
 //!
-//! Once the mark is durable, the file is *sealed*: its mode changes from 0600 to 0700. The mode is not in the
-//! data blocks, so it tells a file that has lost its content from an interrupted save.
+//! Once the mark is durable, the file is *sealed*: its mode changes from 0600 to 0700. The mode is
+//! not in the data blocks, so it tells a file that has lost its content from an interrupted save.
 
 use std::ops::{Range, RangeBounds};
 
@@ -34,33 +35,35 @@ use crate::{History, HistoryError, Reader, Result, Round};
 pub(crate) const PAGE_BYTES: u64 = 4096;
 const MARK_BYTES: u64 = 16;
 const FRAME_BYTES: u64 = 12;
-/// One read of this size gets the commit mark and most headers. It stays within the mark's disk block.
+/// The size of the first read of a version file. It gets the commit mark and most headers, and
+/// stays within the mark's disk block.
 const HEAD_BYTES: u64 = 512;
 const COMPLETE: u64 = 1 << 63;
 const GIVEN_UP: u64 = 0;
 const UNSEALED_MODE: u32 = 0o600;
 const SEAL_BIT: u32 = 0o100;
 
-/// An opened version.
+/// An opened version file, which holds the saved parts of one object for one snapshot.
 pub(crate) struct Version {
     pub name: HistoryName,
     pub gfid: Gfid,
-    /// Changes with the file's content.
+    /// The version file's content counter, which changes with each write.
     pub counter: u64,
     pub header: HealObjectStep,
-    /// The records after the header.
+    /// The byte range of the records after the header.
     pub records: Range<u64>,
-    /// Whether the names that they lack were absent.
+    /// Whether the records hold a directory's whole listing, so that any other name was absent.
     pub is_complete: bool,
     is_sealed: bool,
 }
 
-/// Plans additions to a version.
+/// Plans additions to a version file.
 pub(crate) struct Writer {
     pub version: Version,
     /// The steps that write content.
     pub round: Round,
-    /// The writes that make the content count, each with its offset.
+    /// The writes that commit the content, each with its offset. They follow once the content is
+    /// durable.
     pub marks: Vec<(u64, Vec<u8>)>,
     committed: u64,
 }
@@ -84,7 +87,8 @@ fn mark_of(word: u64) -> Vec<u8> {
 }
 
 impl Reader<'_> {
-    /// Opens the version of `owner` in the folder `number`, if it has been committed.
+    /// Opens the version file of the object `owner` in the snapshot folder `number`. Returns `None`
+    /// if there is none, or if it was never committed.
     pub(crate) fn version(&self, owner: Gfid, number: u32) -> Result<Option<Version>> {
         let name = HistoryName {
             owner,
@@ -94,7 +98,8 @@ impl Reader<'_> {
         self.file(name)?.map_or(Ok(None), |it| self.open(name, it))
     }
 
-    /// Returns the error for a `range` of a version's mark or records that is not valid.
+    /// Returns the error for an invalid `range` in the commit mark or the records of a version
+    /// file: `Corrupt` if a repair has failed already, and otherwise `Mismatch`.
     fn invalid(&self, name: HistoryName, file: Gfid, range: Range<u64>) -> HistoryError {
         match self.lost.contains(&(file, range.clone())) {
             true => HistoryError::Corrupt(name),
@@ -102,6 +107,8 @@ impl Reader<'_> {
         }
     }
 
+    /// Reads the commit mark and the header of the version file `name`. Returns `None` if it was
+    /// never committed.
     pub(crate) fn open(&self, name: HistoryName, file: Object) -> Result<Option<Version>> {
         let gfid = file.gfid.unwrap_or_default();
         let corrupt = || self.invalid(name, gfid, 0..HEAD_BYTES);
@@ -132,7 +139,8 @@ impl Reader<'_> {
         }))
     }
 
-    /// Opens the versions of `owner` in the folders of `range`, oldest first.
+    /// Opens the version files of the object `owner` in the snapshot folders with numbers in
+    /// `range`, oldest first.
     pub(crate) fn versions(
         &self,
         owner: Gfid,
@@ -143,7 +151,8 @@ impl Reader<'_> {
             .filter_map(move |it| self.version(owner, it).transpose())
     }
 
-    /// Takes the first record off `records`. `head` is the start of `file`, as far as it has been read.
+    /// Verifies and decodes the first record in the byte range `records` of a version file, and
+    /// advances the range past it. `head` is the start of `file`, as far as it has been read.
     pub(crate) fn next_record<M: Message + Default>(
         &self,
         (name, file, head): (HistoryName, Gfid, &[u8]),
@@ -171,7 +180,8 @@ impl Reader<'_> {
             .ok_or_else(corrupt)
     }
 
-    /// Reads the header that a version of `object` would have now.
+    /// Reads the current attributes, xattrs and symlink target of `object`, in the form of a
+    /// version file's header.
     pub(crate) fn header_of(&self, object: Object) -> Result<HealObjectStep> {
         let (store, gfid) = (self.store, object.gfid.unwrap_or_default());
         let mut header = HealObjectStep {
@@ -197,6 +207,8 @@ impl Reader<'_> {
 }
 
 impl History<'_> {
+    /// Returns a writer that adds to `version`. Fails with `MoreKeys` unless the caller holds that
+    /// file's conflict keys.
     pub(crate) fn extend(&self, version: Version) -> Result<Writer> {
         let mut keys = Keys::for_entry(version.name.folder(), version.name.entry().as_bytes());
         keys.add(Key::Object(version.gfid), Mode::Change);
@@ -209,8 +221,9 @@ impl History<'_> {
         })
     }
 
-    /// Plans to durably replace the version `name` with a mark that makes its readers fail. Its object then needs no
-    /// more saves. Without the mark, a repair could revive a version that has missed some.
+    /// Plans to durably mark the corrupt version file `name` as lost, so that its readers fail. Its
+    /// object then needs no more saves. Without the mark, a repair could revive a version that has
+    /// missed some.
     pub fn give_up(&self, name: HistoryName) -> Result<Round> {
         self.lock(name.owner, Mode::Change)?;
         let mut round = Round::default();
@@ -239,8 +252,9 @@ impl History<'_> {
         Ok(round)
     }
 
-    /// Begins a version of `owner` in the folder `number`, which has no committed one. `object` is the owner
-    /// or its kept file.
+    /// Returns a writer that creates the version file of `owner` in the snapshot folder `number`,
+    /// which must have no committed one. `object` has the attributes to save: those of the owner,
+    /// or of its removed inode.
     pub(crate) fn begin(&self, owner: Gfid, object: Object, number: u32) -> Result<Writer> {
         let name = HistoryName {
             owner,
@@ -257,8 +271,8 @@ impl History<'_> {
             nlink: object.nlink.saturating_sub(removed_links),
             ..object
         });
-        // In the owner's bucket, the versions of all snapshots would add up. The gfid is a conflict key, so it must
-        // rarely change between two plans.
+        // In the owner's bucket, the versions of all snapshots would add up. The gfid is a conflict
+        // key, so it must rarely change between two plans.
         let clock_us = bucket_start_us(GfidGenerator::clock_us());
         let gfid = torn.unwrap_or(name.new_gfid_at(clock_us));
         let mut writer = self.extend(Version {
@@ -278,7 +292,8 @@ impl History<'_> {
             }),
             None => {
                 let place = self.place(name)?.checked()?;
-                // The version may only have lost its name here. The other replicas would overwrite theirs.
+                // The version may only have lost its name here. The other replicas would overwrite
+                // theirs.
                 if let Some(digests) = self.context.store.digests()
                     && self.live(gfid)?.is_some()
                     && !mortar_sys::is_planted("save-over-nameless-version")
@@ -304,6 +319,7 @@ impl History<'_> {
 }
 
 impl Writer {
+    /// Plans to append `record` to the version file, with its length and checksum.
     pub fn append(&mut self, record: &impl Message) {
         let (message, offset) = (record.encode_to_vec(), self.version.records.end);
         let bytes = [
@@ -337,9 +353,10 @@ impl Writer {
         }
     }
 
-    /// Returns the steps that durably write the content, and then the marks. The last mark is written and
-    /// synced in one step, because the next change trusts any mark that it sees. The seal needs no sync:
-    /// a version is valid without it.
+    /// Returns the steps that durably write the content of the version file, and then its commit
+    /// marks. The last mark is written and synced in one step, because the next change trusts any
+    /// mark that it sees. The final change of the mode (the seal) needs no sync: a version is valid
+    /// without it.
     pub fn commit(mut self) -> Round {
         let Version {
             records,

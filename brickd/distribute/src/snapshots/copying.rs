@@ -17,27 +17,30 @@ use crate::Distributor;
 use crate::core::list_entries;
 use crate::core::recovery::{self, IntentKind};
 
-/// Each has a connection to every backup.
+/// Maximum number of idle verifiers that are kept for reuse. Each has a connection to every backup.
 const IDLE_VERIFIERS_MAX: usize = 32;
-/// Less than the timeout of a request.
+/// How long the snapshot of a geo-replication copy waits for deferred unlinks. It is less than the
+/// timeout of a request.
 const UNLINKS_MS_MAX: u64 = 7_000;
-/// Any other snapshot than the copy of a round waits only this long. It corrects the link counts itself.
+/// How long any other snapshot waits for deferred unlinks. It corrects the link counts itself.
 const UNLINKS_MS_SHORT: u64 = 1_000;
 const UNLINKS_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// A pool of idle verifiers, which compare file data between the replicas.
 #[derive(Default)]
 pub struct Verifiers(Mutex<Vec<Verifier>>);
 
 impl Verifiers {
-    /// Closes their connections.
+    /// Drops all idle verifiers, which closes their connections.
     pub fn clear(&self) {
         let _idle = std::mem::take(&mut *self.0.lock());
     }
 }
 
 impl Distributor {
-    /// Verifies the data, the hole or the size that `read` returns from a file without checksums, or fails with EIO.
-    /// A scrub saves no version, so a copy would keep a rotten block for good.
+    /// Compares the replicas in the data, the hole or the size that `read` returns from a file
+    /// without checksums. Fails with EIO if that is damaged. A scrub's repair is not saved for
+    /// snapshots, so it would never reach a copy that has taken a rotten block.
     pub(super) fn verify_for_copy(&self, read: &SnapshotRead) -> Result<(), HistoryFailure> {
         if !matches!(
             read.what,
@@ -77,8 +80,9 @@ impl Distributor {
         is_sound.then_some(()).ok_or(FsError::Io.into())
     }
 
-    /// Waits for the unlinks that are deferred now, or `snapshot` would keep files that it does not show. A round
-    /// also renames a file by a link and an unlink.
+    /// Waits a limited time for the unlinks that are deferred now. Otherwise the new `snapshot`
+    /// would keep files that it does not show. Geo-replication also renames a file by a link and an
+    /// unlink.
     pub(super) fn finish_unlinks(&self, snapshot: &Snapshot) {
         let until_ms = match snapshot.round.is_some_and(|it| it.is_copy) {
             true => now_ms() + UNLINKS_MS_MAX,
@@ -94,7 +98,9 @@ impl Distributor {
         }
     }
 
-    /// A version that enters or leaves a migration record meanwhile is seen there, or changes a counter.
+    /// Returns this replica set's snapshot folders with their change counters, and the objects
+    /// whose saved files are migrating. A saved file that enters or leaves a migration record
+    /// meanwhile is seen there, or changes a counter.
     pub(super) fn folders_with_counters(&self) -> Result<FolderList, HistoryFailure> {
         let mut list = FolderList {
             migrating: self.migrating_history()?,
@@ -108,6 +114,7 @@ impl Distributor {
         Ok(list)
     }
 
+    /// Returns the objects whose saved snapshot files are in migration records.
     fn migrating_history(&self) -> Result<Vec<Gfid>, HistoryFailure> {
         let mut owners = Vec::new();
         for record in list_entries(self, Gfid::MIGRATIONS, Gfid::MIGRATIONS)?
@@ -124,6 +131,7 @@ impl Distributor {
         Ok(owners)
     }
 
+    /// Returns the attributes of those of `gfids` that this replica set stores.
     pub(super) fn locate_objects(&self, gfids: &[Gfid]) -> Result<Vec<Object>, HistoryFailure> {
         self.with_other_sets(|others| {
             gfids

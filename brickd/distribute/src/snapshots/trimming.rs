@@ -1,4 +1,5 @@
-//! Frees the blocks of kept files that no snapshot shows, in the background.
+//! Trims the removed files that are kept for snapshots, in the background: frees their blocks that
+//! no snapshot shows.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -12,7 +13,8 @@ use super::RETRY_MS;
 use crate::Distributor;
 use crate::core::migration;
 
-/// The state of that work. It has its own thread, so that it does not wait for the deletion of a snapshot.
+/// The state of the background work that frees unneeded blocks of removed files in snapshots. It
+/// has its own thread, so that it does not wait for the deletion of a snapshot.
 #[derive(Default)]
 pub struct Trimmer {
     is_running: AtomicBool,
@@ -20,7 +22,8 @@ pub struct Trimmer {
 }
 
 impl Distributor {
-    /// Starts a pass if files are waiting, or if it is time to retry those that have failed.
+    /// Starts a background pass that frees unneeded blocks of removed files in snapshots, if files
+    /// are queued or it is time to retry the failed ones.
     pub(super) fn trim_if_due(&self) {
         let (trimmer, cache) = (&self.reclaimer.trimmer, self.replica.history_cache());
         let is_retry_due = now_ms() >= trimmer.retry_at_ms.load(Ordering::Relaxed);

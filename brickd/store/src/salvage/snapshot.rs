@@ -1,4 +1,5 @@
-//! Copies the tree of a snapshot out of stopped bricks. The layer above knows the format of the history.
+//! Copies the tree of a snapshot out of stopped bricks. The format of saved snapshot data is known
+//! only to the layer above, which implements [`OfflineHistory`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{CString, OsStr};
@@ -28,13 +29,13 @@ use super::walk::{create_dir, is_fatal};
 use super::{SalvageError, Summary, open_destination, open_sources};
 use crate::brick::{BrickError, Objects};
 
-/// The history of one stopped brick.
+/// Read access to the snapshots of one stopped brick.
 pub trait OfflineHistory: Sized {
-    /// Reads the list of its snapshots.
+    /// Reads the list of snapshots from `brick`.
     fn load(brick: &dyn Objects) -> Result<Self, BrickError>;
-    /// Returns those that can be read.
+    /// Returns the snapshots that are complete and undamaged on this brick.
     fn snapshots(&self) -> Vec<Snapshot>;
-    /// Executes `request`, and appends any file data to `output`.
+    /// Reads from an object as it was in a snapshot, and appends any file data to `output`.
     fn read(
         &self,
         brick: &dyn Objects,
@@ -43,7 +44,8 @@ pub trait OfflineHistory: Sized {
     ) -> Result<Answer, FsError>;
 }
 
-/// Like [`super::salvage`], for the snapshot `name`.
+/// Copies the files of the snapshot `name` from the stopped `bricks` to `destination`, as
+/// [`super::salvage`] does for the live files. Each problem is passed to `report`.
 pub fn salvage_snapshot<H: OfflineHistory>(
     bricks: &[PathBuf],
     name: &str,
@@ -132,7 +134,8 @@ fn unreadable() -> io::Error {
 }
 
 impl<H: OfflineHistory> Walk<'_, H> {
-    /// Returns `None` in place of ENXIO.
+    /// Reads `what` of the snapshot's object `gfid` from the first brick that can supply it, and
+    /// appends any file data to `output`. Returns `None` if a seek finds no more data (ENXIO).
     fn ask(&self, gfid: Gfid, what: What, output: &mut Vec<u8>) -> io::Result<Option<Answer>> {
         let request = SnapshotRead {
             number: self.snapshot.number,
@@ -154,7 +157,8 @@ impl<H: OfflineHistory> Walk<'_, H> {
             .ok_or_else(unreadable)
     }
 
-    /// Also returns the target of a symlink.
+    /// Returns the attributes and xattrs of `gfid` in the snapshot, and its target if it is a
+    /// symlink.
     fn metadata(&self, gfid: Gfid) -> io::Result<(Metadata, Bytes)> {
         let Some(Answer::Bytes(bytes)) = self.ask(gfid, What::Header(true), &mut Vec::new())?
         else {
@@ -225,7 +229,8 @@ impl<H: OfflineHistory> Walk<'_, H> {
         Ok(())
     }
 
-    /// Returns the directory to descend into, if it is one.
+    /// Copies the snapshot's object `gfid` to `name` in `dir`. A directory is only created, and
+    /// returned for the caller to descend into.
     fn copy_object(
         &mut self,
         gfid: Gfid,
@@ -277,7 +282,8 @@ impl<H: OfflineHistory> Walk<'_, H> {
         applied.map(|()| None)
     }
 
-    /// Returns the number of unreadable bytes.
+    /// Copies the data of the snapshot's file `gfid` to `copy`. Returns the number of unreadable
+    /// bytes, which become zeros.
     fn copy_data(&self, gfid: Gfid, size: u64, copy: &File) -> io::Result<u64> {
         let (mut offset, mut missing) = (0, 0);
         while offset < size {

@@ -1,7 +1,8 @@
-//! Migrates what snapshots have saved of an object together with it, and by itself once the object is gone.
+//! Migrates an object's *history*, the files that snapshots have saved for it, together with the
+//! object, and by itself once the object is gone.
 //!
-//! The files are copied and linked in the record like further objects. Their owner counts as a member for as
-//! long as one of them is there, so nobody uses a partial history.
+//! The files are copied and linked in the migration record like further objects. Their owner counts
+//! as a member of the batch for as long as one of them is there, so nobody uses a partial history.
 
 use std::collections::BTreeMap;
 
@@ -20,14 +21,16 @@ use super::{BATCH_BYTES_MAX, BATCH_OBJECTS_MAX, Run, SkipReason, Unit, record};
 use crate::Distributor;
 use crate::core::{op, order_planned, request_one};
 
-/// Maximum number of passes that copy the history before the cutover.
+/// Maximum number of passes that copy saved snapshot files before a migration's cutover.
 const CATCH_UPS_MAX: u32 = 12;
-/// The cutover starts when no more than this many files of the history are left to copy.
+/// The cutover starts when no more than this many saved snapshot files are left to copy.
 const CUTOVER_FILES: u64 = 16;
-/// The cutover is extended by this multiple of the time that it takes to move one of them.
+/// For each saved snapshot file, the cutover's deadline is extended by this multiple of the time
+/// that moving it into the migration record took.
 const STEPS_PER_FILE: u32 = 4;
 
-/// Returns the member that stands for the owner of the record's `link`, if that is a file of the history.
+/// Returns the batch member for the object whose saved snapshot file has the name `link` in a
+/// migration record. Returns `None` if `link` names any other file.
 pub(super) fn owner_of(link: &[u8]) -> Option<Member> {
     HistoryName::from_link(link).map(|it| Member {
         gfid: it.owner,
@@ -35,7 +38,8 @@ pub(super) fn owner_of(link: &[u8]) -> Option<Member> {
     })
 }
 
-/// Returns a batch of removed objects of which this set has history.
+/// Returns a migration batch of objects that have been removed, but whose saved snapshot files are
+/// still in this replica set.
 pub fn removed_objects(set: &Distributor) -> Result<Vec<Unit>, SkipReason> {
     let mut units = Vec::new();
     for number in set.catalog()?.numbers(..) {
@@ -62,7 +66,7 @@ pub(super) fn is_removed(set: &Distributor, gfid: Gfid) -> bool {
         .is_err_and(|it| it.fs_error() == FsError::NotFound)
 }
 
-/// Moves `file` from the record `id` into its folder.
+/// Moves the saved snapshot file `file` from the migration record `id` into its snapshot folder.
 pub(super) fn release(
     set: &Distributor,
     id: Gfid,
@@ -77,7 +81,7 @@ pub(super) fn release(
     );
     let place = set.place_in_history(name)?;
     order_planned(set, Some(id), Keys::none(), |_| {
-        // A dead folder may have been removed again, and so may its group.
+        // The folder of a deleted snapshot may have been removed again, and so may its group.
         store.object(name.folder())?;
         store.lookup(id, &link)?;
         if directory_of(set, name).is_ok() {
@@ -97,7 +101,8 @@ pub(super) fn release(
     Ok(())
 }
 
-/// Returns the folder or the group that contains the file `name`.
+/// Returns the snapshot folder, or its subdirectory, that contains the saved file `name`. Fails if
+/// neither does.
 fn directory_of(set: &Distributor, name: HistoryName) -> Result<Gfid, BrickError> {
     let find = |directory| {
         let found = set.store().lookup(directory, name.entry().as_bytes());
@@ -107,6 +112,7 @@ fn directory_of(set: &Distributor, name: HistoryName) -> Result<Gfid, BrickError
 }
 
 impl Run<'_> {
+    /// Returns the saved snapshot files of all objects in the batch, with their attributes.
     fn list_history(&self) -> Result<BTreeMap<HistoryName, Object>, SkipReason> {
         let live = self
             .roots
@@ -119,7 +125,8 @@ impl Run<'_> {
         Ok(files)
     }
 
-    /// Verifies the history, and copies it until the rest is small enough for the cutover.
+    /// Verifies the batch's saved snapshot files, and copies them to the target set until the rest
+    /// is small enough for the cutover.
     pub(super) fn precopy_history(&mut self, copier: &mut Copier<'_>) -> Result<(), SkipReason> {
         for _ in 0..CATCH_UPS_MAX {
             let (mut files, mut left) = (self.list_history()?, (0, 0));
@@ -128,7 +135,8 @@ impl Run<'_> {
                     self.track(gfid)?;
                 }
             }
-            // A child that is open at the cutover stays behind, so a copy of its history would abort every attempt.
+            // A child that is open at the cutover stays behind, so a copy of its history would
+            // abort every attempt.
             files.retain(|name, _| {
                 self.roots
                     .iter()
@@ -178,7 +186,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Completes the copies of the history of the frozen objects, and moves the originals into the record.
+    /// During the cutover, completes the copies of the batch's saved snapshot files, and moves the
+    /// originals into the migration record.
     pub(super) fn hand_over_history(&mut self, copier: &mut Copier<'_>) -> Result<(), SkipReason> {
         let folders = self.set.catalog()?.list(self.set.index().0);
         if folders.highest == 0 && folders.folders.is_empty() && !self.set.knows_snapshots() {

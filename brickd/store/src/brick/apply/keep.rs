@@ -1,7 +1,7 @@
 //! Keeps the inode of a removed file for a snapshot, under a new gfid.
 //!
-//! The file's handle is first renamed into `txn/`, under a name that describes the rest. Crash recovery
-//! completes the step from there.
+//! The file's handle is first renamed into `txn/`, under a name that describes the rest. Crash
+//! recovery completes the step from there.
 
 use std::ffi::{CStr, CString};
 use std::os::fd::AsFd;
@@ -23,7 +23,8 @@ use crate::brick::xattr::{self, XattrTarget};
 const PREFIX: &str = "keep ";
 
 impl OpenBrick {
-    /// Makes older releases reject the brick, if `step` writes history that they would misread.
+    /// Raises the brick's on-disk format if `step` writes snapshot data that older releases would
+    /// misread, so that they reject the brick.
     pub(super) fn raise_format_for(&self, step: &Step) -> Result<(), Errno> {
         let of_healed = |step: &HealObjectStep| step.object.map(|it| (it.gfid, it.born));
         let written = if let Step::Create(step) = step {
@@ -53,6 +54,8 @@ impl OpenBrick {
         Ok(())
     }
 
+    /// Applies a [`KeepStep`]: moves the inode of an unlinked file into a snapshot folder, under a
+    /// new gfid.
     pub(super) fn keep(&self, stamp: ChangeStamp, step: &KeepStep) -> Result<(), Errno> {
         let gfids = [required_gfid(step.gfid)?, required_gfid(step.kept)?];
         self.while_renaming(gfids, || self.stage_and_install(stamp, step))
@@ -90,7 +93,8 @@ impl OpenBrick {
         Ok(())
     }
 
-    /// Completes the step that has left `staged` in `txn/`. Returns `None` for any other name.
+    /// Completes the move of a removed file into a snapshot folder, from its temporary name
+    /// `staged` in `txn/`. Returns `None` if `staged` is no such name.
     pub(in crate::brick) fn finish_keep(&self, staged: &CStr) -> Option<Result<(), Errno>> {
         let mut words = staged.to_str().ok()?.strip_prefix(PREFIX)?.splitn(3, ' ');
         let (kept, folder) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);

@@ -1,4 +1,5 @@
-//! Finds the objects that have changed between two snapshots: those with a file in the folders between them.
+//! Finds the objects that have changed between two snapshots: those with a saved file in the
+//! snapshot folders between them.
 
 use std::collections::BTreeMap;
 
@@ -14,18 +15,22 @@ use super::damage::OnDamage;
 use super::snapshot::SnapshotTree;
 use super::{Node, Tree};
 
-/// A round with more changed objects compares everything. Each takes about 100 bytes of memory.
+/// Maximum number of changed objects that geo-replication tracks; with more, it compares the whole
+/// volume. Each takes about 100 bytes of memory.
 pub const CHANGED_MAX: usize = 1 << 22;
 /// Maximum number of passes over the replica sets.
 const SWEEPS_MAX: usize = 64;
 
-/// Each object, with the replica set that has its history, encoded as on the wire.
+/// The objects that have changed since a snapshot. Each maps to the replica set that has saved its
+/// old state, encoded as on the wire.
 pub type Changed = BTreeMap<Gfid, u32>;
 
 impl Tree {
-    /// Returns what has changed from `base` until `end`, or else until now. Returns `None` if that exceeds `limit` objects.
+    /// Returns the objects that have changed between the snapshots `base` and `end`, or since
+    /// `base` if there is no `end`. Returns `None` if they are more than `limit`.
     ///
-    /// A version may migrate from a set that is not yet listed to one that is. So the sweeps end only when no folder has changed.
+    /// A saved file may migrate from a replica set that is not yet listed to one that is. So the
+    /// listing is repeated until no snapshot folder has changed.
     pub fn changed_between(
         &self,
         base: &Snapshot,
@@ -93,7 +98,7 @@ impl Tree {
         Err(FsError::Again)
     }
 
-    /// Returns whether the volume is known to equal `base`.
+    /// Returns whether the volume is known to be unchanged since the snapshot `base`.
     pub fn is_unchanged_since(&self, base: &Snapshot) -> Result<bool, FsError> {
         // Every snapshot saves the root.
         let (mut root, saved) = (Node::new(Gfid::ROOT), SnapshotTree::new(self.clone(), base));

@@ -1,4 +1,5 @@
-//! What a job does about the objects that its snapshot cannot supply.
+//! How a restore, a clone or geo-replication handles the objects that are unreadable in its source
+//! snapshot.
 //!
 //! | unreadable | the target has an earlier copy | it has none |
 //! |---|---|---|
@@ -15,21 +16,25 @@ use mortar_proto::registry::{Damage, DamagedObject};
 
 use super::{Node, Tree};
 
-/// Maximum number of objects that a report lists. The log names all.
+/// Maximum number of damaged objects that a job's report lists. The log names all.
 pub(super) const LISTED_MAX: usize = 64;
-/// Maximum number of objects that are told apart. Each further one is counted at each of its names.
+/// Maximum number of damaged objects that a job remembers by gfid. Each further one is counted once
+/// for each of its names.
 const COUNTED_MAX: usize = 1 << 20;
 
 /// What a job does if a read of its snapshot fails with EIO.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum OnDamage {
-    /// Some peer could not record an incomplete result.
+    /// The job fails. This is needed while some peer runs a release that cannot record an
+    /// incomplete result.
     Fail,
+    /// The job copies everything else, and reports the damaged objects.
     Continue,
 }
 
 impl OnDamage {
-    /// Returns `None` if `read`, a read of a snapshot, has met damage.
+    /// Passes on `read`, the result of a read from a snapshot, but turns EIO into `Ok(None)` if the
+    /// job is to continue after damage.
     pub(super) fn catch<T>(self, read: Result<T, FsError>) -> Result<Option<T>, FsError> {
         match (read, self) {
             (Err(FsError::Io), OnDamage::Continue) => Ok(None),
@@ -56,7 +61,8 @@ pub(super) struct Findings {
 }
 
 impl Findings {
-    /// `path` is empty if it is not known.
+    /// Logs and records that `part` of the object `gfid` is unreadable. `path` is empty if it is
+    /// not known.
     pub fn add(&mut self, gfid: Gfid, path: &str, part: Unreadable) {
         self.has_unreadable_metadata |= part == Unreadable::Metadata;
         if self.seen.contains(&gfid) {
@@ -79,18 +85,21 @@ impl Findings {
         }
     }
 
-    /// Returns whether the snapshot may have names that the job has not seen.
+    /// Returns whether the job may have met an unreadable directory, so that the snapshot may have
+    /// names that it has not seen.
     pub fn may_hide_names(&self) -> bool {
         self.has_unreadable_metadata && !mortar_sys::is_planted("remove-below-unreadable")
     }
 
+    /// Returns the damaged objects, or `None` if there are none.
     pub fn report(&self) -> Option<Damage> {
         (self.damage.count > 0).then(|| self.damage.clone())
     }
 }
 
 impl Tree {
-    /// Makes reads of `range` fail with EIO until it is overwritten. It must lie within the file.
+    /// Makes reads of `range` of `file` fail with EIO until it is overwritten. The range must lie
+    /// within the file.
     pub(super) fn mark_as_lost(&self, file: Node, range: &Range<u64>) -> Result<(), FsError> {
         let lose = Fallocate {
             gfid: Some(file.gfid),

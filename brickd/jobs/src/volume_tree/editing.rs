@@ -15,22 +15,24 @@ use mortar_proto::data::{
 use super::tagging::unless_removed;
 use super::{Node, Tree};
 
-/// A replica set with this much free space refuses no xattr for the lack of it.
+/// With this much free space, a replica set's ENOSPC for an xattr cannot mean a full disk.
 const AMPLE_BYTES: u64 = 1 << 20;
 const AMPLE_OBJECTS: u64 = 16;
 
-/// Returns whether an xattr is not one of Mortar's own, such as the mark of a claim.
+/// Returns whether the xattr `name` belongs to users, and is not one of Mortar's own, such as the
+/// mark of a Kubernetes volume.
 pub(super) fn is_user_xattr(name: &[u8]) -> bool {
     !name.starts_with(b"trusted.mortar")
 }
 
 impl Tree {
-    /// Returns the name of an object that is not yet, or no longer, in its place.
+    /// Returns the temporary file name, made unique by `id`, for an object that a job has yet to
+    /// move into place or to remove.
     pub fn transient_name(id: u64) -> String {
         format!(".restoring-{id:016x}")
     }
 
-    /// Removes the entry `name`, which must be that of `object`.
+    /// Unlinks or rmdirs the entry `name` of `parent`, which must refer to `object`.
     pub fn remove(&self, parent: Node, name: &Bytes, object: &Object) -> Result<(), FsError> {
         let (directory, name, gfid) = (Some(parent.gfid), name.clone(), object.gfid);
         let removal = match object.is_dir() {
@@ -48,11 +50,14 @@ impl Tree {
         self.call(parent, &removal).map(drop)
     }
 
+    /// Returns the attributes of `node`, or `None` if it has been removed.
     pub(super) fn existing(&self, node: Node) -> Result<Option<Object>, FsError> {
         unless_removed(self.attributes(node).map(Some))
     }
 
-    /// Fetches the attributes of an object that a pointer leads to.
+    /// Returns the full attributes of `object`, the result of a lookup or a create. If the object
+    /// is stored in another replica set than its entry, they are fetched from there; `None` means
+    /// that it no longer exists.
     pub(super) fn completed(&self, object: Object) -> Result<Option<Object>, FsError> {
         if object.elsewhere {
             self.existing(Node::of(&object))
@@ -61,7 +66,9 @@ impl Tree {
         }
     }
 
-    /// Looks up `name`. Removes the entry if no replica set has its object, as after a power loss.
+    /// Looks up `name` in `parent`, and returns its attributes, or `None` if it does not exist. A
+    /// dangling entry, whose object no replica set has, as after a power loss, is removed and
+    /// counts as missing.
     pub(super) fn find(&self, parent: Node, name: &Bytes) -> Result<Option<Object>, FsError> {
         let entry = match self.at(parent).child(parent.gfid, name) {
             Err(FsError::NotFound) => return Ok(None),
@@ -98,7 +105,8 @@ impl Tree {
         self.call(from.0, &Op::Rename(rename)).map(drop)
     }
 
-    /// Frees `name`, and returns the new name of `object`.
+    /// Renames the entry `name` of `object` to a temporary name in the same directory, and returns
+    /// that name.
     pub(super) fn set_aside(
         &self,
         parent: Node,
@@ -115,7 +123,8 @@ impl Tree {
         .map(|()| aside)
     }
 
-    /// Returns the attributes and the xattrs of `object`, as a snapshot does.
+    /// Reads the attributes and the xattrs of the live `object`, in the form in which a snapshot
+    /// returns them.
     pub(super) fn header_of(&self, object: &Object) -> Result<HealObjectStep, FsError> {
         let node = Node::of(object);
         let (client, mut xattrs) = (self.at(node), Vec::new());
@@ -138,7 +147,8 @@ impl Tree {
         })
     }
 
-    /// Tells the two meanings of ENOSPC from setxattr apart: it becomes E2BIG if only `object` has no room.
+    /// Returns the `error` of a setxattr, but E2BIG in place of ENOSPC if the disk has room, so
+    /// that only the xattr space of `object` is exhausted.
     fn xattr_error(&self, error: FsError, object: &Object) -> FsError {
         let has_room = || {
             let node = Node::of(object);
@@ -153,7 +163,9 @@ impl Tree {
         }
     }
 
-    /// Fails with E2BIG if the file system cannot store the xattrs of `header` with one object.
+    /// Gives the object `present` the owner, mode and times in `header`, and makes the xattrs equal
+    /// for which `is_copied` holds. Fails with E2BIG if the file system cannot store that many
+    /// xattrs with one object.
     pub(super) fn copy_attributes(
         &self,
         header: &HealObjectStep,
@@ -247,7 +259,8 @@ impl Tree {
         .map(drop)
     }
 
-    /// Links a file, or moves a directory, to a free name. The caller must rule out a cycle.
+    /// Gives `object` the unused `name` in `parent`: a file by a hard link, and a directory by a
+    /// rename. The caller must rule out a directory cycle.
     pub(super) fn attach(
         &self,
         object: &Object,

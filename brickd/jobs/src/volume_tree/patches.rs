@@ -14,7 +14,8 @@ use super::{Node, Tree};
 
 pub(super) static ZEROS: [u8; BLOCK_BYTES as usize] = [0; _];
 
-/// Returns what turns the blocks with the checksums `sums` into `wanted`. Both begin at `offset`.
+/// Returns the writes and holes that turn a file's blocks, whose checksums are `sums`, into the
+/// data `wanted`. Both begin at `offset`.
 pub(super) fn between(sums: &[u8], offset: u64, wanted: &[u8]) -> Vec<Patch> {
     let (mut sums, mut patches) = (sums.as_chunks().0.iter(), Vec::<Patch>::new());
     for (at, block) in (0..).zip(wanted.chunks(ZEROS.len())) {
@@ -43,8 +44,9 @@ pub(super) fn between(sums: &[u8], offset: u64, wanted: &[u8]) -> Vec<Patch> {
 }
 
 impl Tree {
-    /// Returns the checksums of the blocks in `range`, with zeros beyond the size of `file`. A range with a
-    /// bad block gets none, so that it is overwritten.
+    /// Returns the concatenated checksums of the blocks in `range` of `file`, which counts as zeros
+    /// beyond its size. The result is empty if a block is unreadable, so that the whole range is
+    /// overwritten.
     pub(super) fn sums(&self, file: &Object, range: &Range<u64>) -> Result<Vec<u8>, FsError> {
         let len = (range.end - range.start) as usize;
         let read = Op::Read(Read {
@@ -66,7 +68,8 @@ impl Tree {
             .collect())
     }
 
-    /// Returns the file's new attributes, unless there is no patch.
+    /// Applies `patches` to `file`: writes their data, or punches holes. Returns the file's new
+    /// attributes, or `None` if there is no patch.
     pub(super) fn patch(&self, file: Node, patches: &[Patch]) -> Result<Option<Object>, FsError> {
         let (gfid, mode) = (
             Some(file.gfid),
@@ -118,6 +121,8 @@ impl Tree {
         .object()
     }
 
+    /// Returns the offset of the first data at or after `offset` in `file`, or `u64::MAX` if there
+    /// is none.
     pub(super) fn next_data(&self, file: Node, offset: u64) -> Result<u64, FsError> {
         match self
             .call(

@@ -1,13 +1,13 @@
 //! Makes a directory equal to one in a snapshot.
 //!
-//! The first walk adds what is missing, and renames aside what is in the way. The second removes what
-//! the snapshot lacks. So a renamed object is still there when its old name needs it, and a full disk
-//! stops the job before it has removed anything. Both walks compare before they write, and keep no
-//! state on disk. After an interruption they start over, and find less to do.
+//! The first walk adds what is missing, and renames aside what is in the way. The second removes
+//! what the snapshot lacks. So a renamed object is still there when its old name needs it, and a
+//! full disk stops the job before it has removed anything. Both walks compare before they write,
+//! and keep no state on disk. After an interruption they start over, and find less to do.
 //!
-//! A *survivor* is an object of the snapshot that still exists in the target. It keeps its gfid, and gets
-//! only its changed blocks. Everything else gets a new gfid, because the history and the clients'
-//! descriptors of a removed object go by its old one.
+//! A *survivor* is an object of the snapshot that still exists in the target. It keeps its gfid,
+//! and gets only its changed blocks. Everything else gets a new gfid, because the history and the
+//! clients' descriptors of a removed object go by its old one.
 
 mod content;
 mod ending;
@@ -41,37 +41,42 @@ use super::{Node, Tree};
 
 /// Maximum number of copied files with several names. Each takes about 100 bytes of memory.
 const LINKED_FILES_MAX: usize = 1 << 25;
-/// A smaller file is stored with its directory.
+/// A file below this size is placed in the replica set of its directory.
 const SPREAD_BYTES_MIN: u64 = 1 << 20;
 
-/// One attempt of a job.
+/// One attempt of a restore or clone job, which walks a snapshot and makes the target directory
+/// equal to it.
 pub struct Walk {
     source: SnapshotTree,
     target: Tree,
     job: RestoreJob,
     /// The files that must be replaced by copies, because mounts have them open.
     pub open_files: BTreeSet<Gfid>,
+    /// The objects and bytes that have been processed so far, shared with the job's supervisor.
     pub progress: Arc<Mutex<RestoreProgress>>,
     /// The copy of each file with several names, by its gfid in the snapshot.
     copies: BTreeMap<Gfid, Node>,
-    /// The files with several names that have been taken for such a copy.
+    /// The gfids of the target's files that are in `copies`, and so must not be reused for another
+    /// file.
     claimed: BTreeSet<Gfid>,
-    /// The space that new objects may take in each replica set, before it is read again.
+    /// The space that new objects may take in each replica set, before its free space is queried
+    /// again.
     granted: BTreeMap<SetIndex, u64>,
     /// The path of what the walk is working on, for messages.
     pub subject: String,
-    /// The live directories in which a takeover is working, from the top down.
+    /// The chain of live directories into which restored files are being moved, from the top down.
     route: Vec<route::Link>,
     on_damage: OnDamage,
     findings: Findings,
 }
 
-/// A directory of the snapshot, and the one that is made equal to it.
+/// A directory of the snapshot, and the directory of the target that is made equal to it.
 #[derive(Clone)]
 struct Pair {
     from: Node,
     to: Node,
-    /// For a copy beside a directory: the one into which the entries of `to` are going to move.
+    /// If `to` is a staging copy: the directory in use into which its entries are going to move, if
+    /// that exists.
     live: Option<Node>,
     path: String,
 }
@@ -81,6 +86,8 @@ fn node_of(gfid: &str) -> Result<Node, FsError> {
 }
 
 impl Walk {
+    /// Prepares an attempt of `job`, which copies from the snapshot `source` to the volume
+    /// `target`.
     pub fn new(source: SnapshotTree, target: Tree, job: RestoreJob, on_damage: OnDamage) -> Self {
         let target = target.behind(&job.fence());
         Walk {
@@ -99,7 +106,8 @@ impl Walk {
         }
     }
 
-    /// Makes the target equal to the source, but for the damaged objects that it returns.
+    /// Makes the target equal to the snapshot. Returns the objects that could not be copied because
+    /// they are damaged there, or `None` if there are none.
     pub fn copy(&mut self) -> Result<Option<Damage>, FsError> {
         let top = Pair {
             from: node_of(&self.job.from)?,
@@ -125,7 +133,9 @@ impl Walk {
         Ok(())
     }
 
-    /// Reverts the changes of an aborted job. In place, the source must be the safety snapshot.
+    /// Reverts the changes of an aborted job, and returns the objects that were too damaged for
+    /// that, if any. For an in-place restore, the source must be the snapshot that was taken before
+    /// the job.
     pub fn undo(&mut self) -> Result<Option<Damage>, FsError> {
         let top = node_of(&self.job.to)?;
         if !self.is_in_place() {
@@ -152,8 +162,8 @@ impl Walk {
         self.job.kind() == RestoreKind::RestoreBeside
     }
 
-    /// Returns whether the entry belongs to Mortar's own repairs, or is the kept tree of a takeover. A walk leaves
-    /// those alone.
+    /// Returns whether the walk must leave the entry `name` of `directory` alone, because it holds
+    /// split-brain versions, quarantined files, or the files that this job has replaced.
     fn is_exempt(&self, directory: Node, name: &[u8]) -> bool {
         if self.is_beside() && self.job.takes_over {
             return name == self.transient_name()
@@ -174,19 +184,22 @@ impl Walk {
         !self.is_in_place() || self.target.with_volume(follows_safety) == Ok(true)
     }
 
-    /// Returns whether the job may change `object`. In place, the safety snapshot must cover it.
+    /// Returns whether the job may change `object`. An in-place restore may change only the quotas
+    /// that it has saved in a snapshot first.
     fn owns(&self, object: &Object) -> bool {
         !self.is_in_place()
             || self.job.projects.is_empty()
             || self.job.projects.contains(&object.project)
     }
 
-    /// Returns whether `object` of the target is certainly not in the snapshot.
+    /// Returns whether `object` of the target was created after the source snapshot, so that the
+    /// snapshot certainly lacks it.
     fn is_newer(&self, object: &Object) -> bool {
         !self.is_in_place() || object.born >= self.source.folder.number
     }
 
-    /// Records progress. Fails with EINTR once this attempt is no longer wanted.
+    /// Updates the job's progress with `add`. Fails with EINTR if the volume has stopped, or the
+    /// job has been aborted or taken over by a later attempt.
     fn count(&self, add: impl FnOnce(&mut RestoreProgress)) -> Result<(), FsError> {
         add(&mut self.progress.lock());
         let is_wanted = self.target.with_volume(|volume| {
@@ -198,7 +211,8 @@ impl Walk {
         is_wanted.then_some(()).ok_or(FsError::Interrupted)
     }
 
-    /// Returns the entries of `from` that belong into `to`.
+    /// Returns the entries of the snapshot's directory `from` that must be restored into the
+    /// directory `to`.
     fn wanted(&self, from: Node, to: Node) -> Result<Vec<(DirEntry, Node)>, FsError> {
         let mut all = Vec::new();
         self.source.each_entry(from, |entry, node| {
@@ -208,7 +222,9 @@ impl Walk {
         Ok(all)
     }
 
-    /// Returns `None` if the entry was dangling, or its file was in another quota. Its name is then left alone.
+    /// Reads the attributes, xattrs and symlink target of `from` in the snapshot. Returns `None` if
+    /// its entry was dangling, or the file was in a quota outside the snapshot. Its name is then
+    /// left alone.
     fn header(&self, from: &mut Node) -> Result<Option<HealObjectStep>, FsError> {
         match self.source.header(from) {
             Err(FsError::Stale | FsError::Access) => Ok(None),
@@ -216,7 +232,8 @@ impl Walk {
         }
     }
 
-    /// Returns the attributes of `from`, if it is a survivor.
+    /// Returns the current attributes of the snapshot's object `from`, if it still exists in the
+    /// target and can be restored in place. Returns `None` if it must be copied.
     fn survivor(&self, from: Node) -> Result<Option<Object>, FsError> {
         if !self.is_in_place() || self.open_files.contains(&from.gfid) {
             return Ok(None);
@@ -227,7 +244,8 @@ impl Walk {
             .filter(|it| it.nlink > 0 && self.owns(it) && !self.is_newer(it)))
     }
 
-    /// Returns the pairs of subdirectories.
+    /// Creates or updates in the target directory of `pair` each entry of its snapshot directory.
+    /// Returns the subdirectories, which are to be visited next.
     fn add_entries(&mut self, pair: Pair) -> Result<Vec<Pair>, FsError> {
         let (to, mut below) = (pair.to, Vec::new());
         for (entry, mut from) in self.wanted(pair.from, to)? {
@@ -268,8 +286,10 @@ impl Walk {
         Ok(below)
     }
 
-    /// Gives the entry `name` of `pair` the object `from`. `found` has that name now.
-    /// A new directory is stored with `live`, so that its entries can move there within one replica set.
+    /// Makes `name` in the target directory of `pair` refer to the restored object `from`, and
+    /// returns its node there. `found` is the object that has this name now. A new directory is
+    /// placed in the replica set of `live`, the directory that it restores, so that its entries can
+    /// move there within one set.
     fn add_entry(
         &mut self,
         (from, header): (Node, &HealObjectStep),
@@ -285,7 +305,8 @@ impl Walk {
         let known = copy.map_or_else(|| self.survivor(from), |it| self.target.existing(it))?;
         let is_reusable = |it: &Object| {
             let gfid = Node::of(it).gfid;
-            // The safety snapshot would copy what is overwritten or cut off in any other file. It keeps a removed one for free.
+            // The safety snapshot would copy what is overwritten or cut off in any other file. It
+            // keeps a removed one for free.
             let fits = it.is_dir() && wanted.is_dir()
                 || it.is_file() && wanted.is_file() && self.has_created(it);
             fits && self.is_newer(it)
@@ -339,8 +360,9 @@ impl Walk {
         Ok(node)
     }
 
-    /// Copies the data of `from` to `placed`, which has that `entry`. Returns its new attributes, or `None` if the
-    /// target keeps its earlier copy because `from` is damaged.
+    /// Copies the data of the snapshot's file `from` to the target's file `placed`, whose directory
+    /// and name are `entry`. Returns its new attributes, or `None` if `from` is damaged and the
+    /// target keeps its earlier file instead.
     fn copy_or_spare(
         &mut self,
         (from, wanted): (Node, &Object),
@@ -361,7 +383,8 @@ impl Walk {
         copied.map(Some).map_err(|_| FsError::Io)
     }
 
-    /// Removes the entries that `from` lacks, and then copies its attributes. Returns the pairs of subdirectories.
+    /// Removes the entries of the target directory of `pair` that the snapshot lacks, and then
+    /// copies the directory's attributes. Returns the subdirectories, which are to be visited next.
     fn finish_directory(&mut self, pair: Pair) -> Result<Vec<Pair>, FsError> {
         let (mut from, to) = (pair.from, pair.to);
         let read = self.header(&mut from).and_then(|header| {

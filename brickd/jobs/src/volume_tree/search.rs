@@ -1,4 +1,5 @@
-//! Finds the paths of files for messages. A file does not know its directories, so this lists the tree.
+//! Finds the paths of files for messages. A file does not know its directories, so this lists the
+//! tree.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +11,7 @@ use mortar_proto::data::ReadDir;
 
 use super::{Node, Tree, is_internal};
 
-/// Maximum number of entries that are listed only to word a message.
+/// Maximum number of directory entries that are listed to find a path for a message.
 const ENTRIES_MAX: usize = 1 << 20;
 
 /// Returns the path of the entry `name` of the directory at `path`, for messages.
@@ -23,7 +24,8 @@ pub(super) fn join(path: &str, name: &[u8]) -> String {
 }
 
 impl Tree {
-    /// Returns a path for up to `count` of `wanted` below `top`, which is at `path`. Gives up after `entries_max` entries.
+    /// Searches the tree below `top`, which is at `path`, and returns the paths of up to `count` of
+    /// the objects `wanted`. Stops after `entries_max` entries.
     fn search(
         &self,
         (top, path): (Node, &str),
@@ -76,8 +78,8 @@ impl Tree {
         gfids.iter().map(describe).collect()
     }
 
-    /// Returns the path of a file below `top`, which is at `path`, that is in a split-brain conflict.
-    /// No job can change, rename or remove such a file.
+    /// Returns the path of a file in a split-brain conflict below the directory `top`, which is at
+    /// `path`, or `None` if there is none. No job can change, rename or remove such a file.
     pub fn find_conflict(&self, top: Node, path: &str) -> Result<Option<String>, FsError> {
         let mut in_conflict = BTreeSet::new();
         let listed = self
@@ -96,7 +98,8 @@ impl Tree {
         Ok(found.into_values().next())
     }
 
-    /// Returns the cause and the cure of a refusal, if `path` is in a conflict.
+    /// Returns the message that `path` is in a split-brain conflict, with the commands that resolve
+    /// it.
     pub fn conflict_message(&self, path: &str) -> String {
         format!(
             "{path} is in a split-brain conflict: choose a version of each file that 'mortar volume heal {0} info split-brain' lists, with 'mortar volume heal {0} split-brain'",

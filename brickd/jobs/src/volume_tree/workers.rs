@@ -68,6 +68,7 @@ impl<T: Send> Tasks<T> {
         tasks.state.lock().error.map_or(Ok(()), Err)
     }
 
+    /// Adds `task`, which runs before those that are already waiting.
     pub fn add(&self, task: T) {
         self.state.lock().waiting.push(task);
         self.changed.notify_one();
@@ -89,7 +90,7 @@ impl<T: Send> Tasks<T> {
     }
 }
 
-/// Records the outcome of a task, even if it panics.
+/// A guard for a running task, which records its outcome when dropped, even after a panic.
 struct Running<'a, T>(&'a Tasks<T>, Result<(), FsError>);
 
 impl<T> Drop for Running<'_, T> {

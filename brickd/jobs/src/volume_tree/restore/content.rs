@@ -11,10 +11,10 @@ use crate::volume_tree::Node;
 use crate::volume_tree::patches::{self, ZEROS};
 use crate::volume_tree::snapshot::SnapshotTree;
 
-/// The most that one request carries.
+/// The most file data that one request reads or writes.
 const PIECE_BYTES: u64 = 1 << 20;
 
-/// What the snapshot has in a range.
+/// The outcome of reading a range of a file from the snapshot.
 #[derive(PartialEq, Eq)]
 enum Piece {
     Data,
@@ -30,8 +30,9 @@ pub(super) enum Gaps {
 }
 
 impl Walk {
-    /// Makes the data of `present` equal to that of `from` in `source`. Returns its new attributes, or the offset
-    /// of the damage at which it has stopped.
+    /// Makes the data of the target's file `present` equal to that of `from` in the snapshot
+    /// `source`, where its attributes are `wanted`. Returns the file's new attributes or, as the
+    /// inner error, the offset of the unreadable data at which it has stopped.
     pub(super) fn copy_data(
         &self,
         (source, mut from, wanted): (&SnapshotTree, Node, &Object),
@@ -102,7 +103,8 @@ impl Walk {
         }
     }
 
-    /// Writes the blocks of `range` that differ, and updates `present`.
+    /// Copies those blocks in `range` of the snapshot's file `from` that differ in the target's
+    /// file `present`, and updates the attributes in `present`.
     fn copy_piece(
         &self,
         (source, from): (&SnapshotTree, &mut Node),

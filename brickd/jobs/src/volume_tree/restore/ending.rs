@@ -1,4 +1,5 @@
-//! Ends a restore whose copy was made beside its directory.
+//! Ends a restore that has made a staging copy beside its target directory, by putting the copy's
+//! files in place.
 
 use mortar_common::FsError;
 use mortar_proto::data::Object;
@@ -12,19 +13,22 @@ use crate::volume_tree::tagging::unless_removed;
 /// How a copy replaces an existing directory.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Method {
-    /// See [`super::takeover`].
+    /// The entries move one by one into the existing directories: see [`super::takeover`].
     Takeover,
-    /// The two directories exchange their names. Release 0.4.0 can continue only this.
+    /// The two directories exchange their names. This is the only method that release 0.4.0 can
+    /// continue.
     Exchange,
 }
 
 impl Walk {
-    /// Puts the copy's files at the job's path, and what was there beside it. Idempotent.
+    /// Moves the files of the finished staging copy into the directory at the job's path, and the
+    /// replaced files into a new directory beside it. Idempotent.
     pub fn end_by_takeover(&mut self) -> Result<(), FsError> {
         self.end(Method::Takeover)
     }
 
-    /// Like [`Walk::end_by_takeover`], but mounts of the directory stay with the old files.
+    /// Like [`Walk::end_by_takeover`], but exchanges the staging copy and the directory as a whole.
+    /// Mounts of that directory then stay with the old files.
     pub fn end_by_exchange(&mut self) -> Result<(), FsError> {
         self.end(Method::Exchange)
     }
@@ -77,7 +81,8 @@ impl Walk {
         }
     }
 
-    /// Moves the kept tree of a takeover, if any, out of `copy`.
+    /// Moves the directory of replaced files, if any, out of the staging directory `copy` to its
+    /// final name in `parent`.
     fn publish_kept(&self, parent: Node, copy: Node) -> Result<(), FsError> {
         if self.job.is_aborted && mortar_sys::is_planted("hide-replaced-files") {
             return Ok(());
@@ -90,7 +95,8 @@ impl Walk {
         self.target.fsync(parent)
     }
 
-    /// Removes the directory of the copy. What `abort force` has left in it stays.
+    /// Removes the emptied staging directory `copy` from `parent`. It stays if `abort force` has
+    /// left files in it.
     fn remove_copy(&self, parent: Node, copy: &Object) -> Result<(), FsError> {
         let removed = self
             .publish_kept(parent, Node::of(copy))

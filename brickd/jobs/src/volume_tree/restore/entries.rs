@@ -11,27 +11,30 @@ use crate::volume_tree::removal::{Entry, Fate, Place};
 use crate::volume_tree::workers::Workers;
 
 impl Walk {
-    /// Links a file, or moves a directory, to a free name. Returns `None` if it must be copied instead.
+    /// Gives `object` the unused `name` in `parent`, by a hard link or a directory rename, and
+    /// returns it. Returns `None` if that is impossible, so that the object must be copied instead.
     pub(super) fn attach(
         &self,
         object: Object,
         parent: Node,
         name: &Bytes,
     ) -> Result<Option<Object>, FsError> {
-        // It has been moved up since, and given a quota.
+        // The directory has been moved up since the snapshot, and given a quota: it is now the
+        // job's top.
         if object.gfid == Some(node_of(&self.job.to)?.gfid) {
             return Ok(None);
         }
         // The ancestors of the new name are in their places already, so no cycle can form.
         match self.target.attach(&object, parent, name) {
             Err(FsError::CrossDevice | FsError::TooManyLinks) => Ok(None),
-            // It has lost its name in a power loss.
+            // The directory has lost its name in a power loss.
             Err(FsError::Stale) if object.is_dir() => Ok(None),
             outcome => outcome.map(|()| Some(object)),
         }
     }
 
-    /// Walks the entries of `top` whose names are `selected`, and removes the objects that are `unwanted`.
+    /// Walks the trees below those entries of the directory `top` whose names are `selected`, and
+    /// removes the objects that are `unwanted`.
     pub(super) fn remove_below(
         &self,
         top: Node,

@@ -1,4 +1,5 @@
-//! Estimates the space that a job needs, and compares it with what there is. It changes nothing.
+//! Estimates the space that a restore or clone needs, and compares it with the free space. It
+//! changes nothing.
 //!
 //! The space that the job frees does not count, because an undo needs it again.
 
@@ -16,20 +17,23 @@ use crate::volume_tree::search::join;
 use crate::volume_tree::tagging::unless_removed;
 use crate::volume_tree::{Node, Tree};
 
-/// What each replica set needs for a fence and a safety snapshot.
+/// The space that each replica set needs to record the job, and for the snapshot that is taken
+/// before it.
 const BASE: DiskSpace = DiskSpace {
     bytes: 256 << 10,
     objects: 16,
 };
-/// What a version needs apart from its blocks: a header, and this much for each block, even for a hole.
+/// The size of the header that is saved for each changed file. Each saved block, even a hole, also
+/// takes [`TABLE_ENTRY_BYTES`].
 const HEADER_BYTES: u64 = 4096;
 const TABLE_ENTRY_BYTES: u64 = 8;
-/// What a takeover needs for each live directory: its twin in the kept tree, and its version.
+/// The space needed to move restored files into one live directory: for the directory that receives
+/// its replaced files, and for its saved state in snapshots.
 const TAKEOVER_DIRECTORY: DiskSpace = DiskSpace {
     bytes: 3 * HEADER_BYTES,
     objects: 3,
 };
-/// The same for each entry.
+/// The further space needed for each entry of such a directory.
 const TAKEOVER_ENTRY: DiskSpace = DiskSpace {
     bytes: 256,
     objects: 0,
@@ -42,6 +46,7 @@ fn add(sum: &mut DiskSpace, more: DiskSpace) {
     );
 }
 
+/// Returns the message that `place` lacks space or inodes, or `None` if `needed` fits into `free`.
 fn shortage(place: &str, needed: DiskSpace, free: DiskSpace) -> Option<String> {
     let (needed, free, unit) = match (needed.bytes > free.bytes, needed.objects > free.objects) {
         (true, _) => (needed.bytes.div_ceil(1 << 20), free.bytes >> 20, "MiB"),
@@ -54,7 +59,9 @@ fn shortage(place: &str, needed: DiskSpace, free: DiskSpace) -> Option<String> {
 }
 
 impl Walk {
-    /// Describes why the job could not finish, if so. Counts the objects of the source and the bytes to copy as its progress.
+    /// Checks the job before it changes anything. Returns a message if a split-brain conflict or a
+    /// lack of space would stop it, and otherwise `None`. Counts the snapshot's objects and the
+    /// bytes to copy in [`Walk::progress`].
     pub fn find_obstacle(&mut self) -> Result<Option<String>, FsError> {
         match self.refuse_conflict()? {
             None => self.find_shortage(),
@@ -135,6 +142,8 @@ impl Walk {
             .or_else(|| shortage("one replica set for its largest file", largest, in_one_set)))
     }
 
+    /// Returns the space needed to move a staging copy's files into the live directories. It is
+    /// zero for other kinds of job.
     fn space_to_take_over(&self) -> Result<DiskSpace, FsError> {
         let (mut needed, mut pending) = (DiskSpace::default(), Vec::new());
         if self.is_beside() {
@@ -151,7 +160,9 @@ impl Walk {
         Ok(needed)
     }
 
-    /// The safety snapshot saves what is overwritten or cut off.
+    /// Returns the space needed to revert the existing file `present` to the snapshot's `from`,
+    /// whose attributes are `wanted`. The snapshot that is taken before the restore has to save all
+    /// data that is overwritten or truncated.
     fn space_to_revert(
         &self,
         mut from: Node,
@@ -177,7 +188,8 @@ impl Walk {
 }
 
 impl Tree {
-    /// Also returns how many sets share that disk.
+    /// Returns the free space and inodes of the replica set `set`, and how many sets share its
+    /// disk.
     pub fn free_space(&self, set: SetIndex) -> Result<(DiskSpace, u64), FsError> {
         let Some(Answer::Statfs(disk)) = self.call_set(set, &Op::Statfs(StatFsOp {}))?.ok else {
             return Err(FsError::Io);

@@ -1,4 +1,5 @@
-//! Chooses the replica sets of a job's new objects. The estimate assumes that they can use the space of all sets.
+//! Chooses the replica sets of a job's new objects. The estimate assumes that they can use the
+//! space of all sets.
 
 use mortar_common::FsError;
 use mortar_common::ids::random_id;
@@ -7,13 +8,15 @@ use mortar_proto::registry::Volume;
 
 use super::Walk;
 
-/// What an object may take besides its data.
+/// The space that a new object may take besides its data.
 const OBJECT_BYTES: u64 = 8 << 10;
-/// The free space is read again after this much, because others use the disks too.
+/// A replica set's free space is queried again after placing this much there, because others use
+/// the disks too.
 const GRANT_BYTES_MAX: u64 = 16 << 20;
 
 impl Walk {
-    /// Returns `preferred`, unless its replica set lacks room for `bytes` and another one has it.
+    /// Returns the placement slot for a new object of `bytes`: `preferred`, unless its replica set
+    /// lacks the space and another one has it.
     pub(super) fn slot_with_room(&mut self, preferred: Slot, bytes: u64) -> Result<Slot, FsError> {
         if !self.target.with_volume(Volume::is_distributed)? {
             return Ok(preferred);
@@ -34,6 +37,7 @@ impl Walk {
         Ok(preferred)
     }
 
+    /// Deducts `bytes` from the known free space of `set`. Returns `false` if they do not fit.
     fn take_room(&mut self, set: SetIndex, bytes: u64) -> Result<bool, FsError> {
         let granted = self.granted.entry(set).or_default();
         if *granted < bytes {

@@ -1,7 +1,9 @@
-//! Keeps a takeover out of a directory that a user has moved away.
+//! Keeps a restore from moving files into or out of a live directory that a user has moved away.
 //!
-//! A takeover addresses directories by gfid, and a rename cannot depend on where its directory is. So each file that
-//! leaves a live directory is followed by a look at the route to that. If the route is broken, the file returns.
+//! A [takeover](super::takeover) addresses directories by gfid, and a rename cannot depend on where
+//! its directory is. So after each file that leaves a live directory, it checks the *route*: the
+//! entries that lead from the job's top to that directory. If the route is broken, the file is
+//! moved back.
 
 use bytes::Bytes;
 use mortar_common::FsError;
@@ -10,17 +12,22 @@ use mortar_sys::is_planted;
 use super::{Pair, Walk};
 use crate::volume_tree::Node;
 
-/// The entry at which a takeover has found a live directory.
+/// One step on the path to the live directory that is being restored: the entry `name` of `parent`,
+/// at which the directory `live` was found.
 pub(super) struct Link {
+    /// The directory that has the entry.
     pub parent: Node,
+    /// The entry's name.
     pub name: Bytes,
+    /// The directory to which the entry referred.
     pub live: Node,
-    /// The directory of the snapshot and its copy, if the snapshot has one at this path.
+    /// The directory of the snapshot and its staging copy, if the snapshot has one at this path.
     pub copy: Option<Pair>,
 }
 
 impl Walk {
-    /// Returns the topmost directory of the route that is no longer in its place.
+    /// Returns the topmost directory on the path being restored that a user has moved or removed,
+    /// if any.
     fn departed(&self) -> Result<Option<&Link>, FsError> {
         for link in &self.route {
             let found = self.live_directory(link.parent, &link.name)?;
@@ -31,7 +38,7 @@ impl Walk {
         Ok(None)
     }
 
-    /// Fails with ESTALE if a directory of the route is no longer in its place.
+    /// Fails with ESTALE if a user has moved or removed a directory on the path being restored.
     pub(super) fn check_route(&self) -> Result<(), FsError> {
         if is_planted("follow-moved-directory") {
             return Ok(());
@@ -39,14 +46,16 @@ impl Walk {
         self.departed()?.map_or(Ok(()), |_| Err(FsError::Stale))
     }
 
-    /// Ends the route. If a directory has left it, completes the copy of that.
+    /// Forgets the path being restored. If a user has moved a directory on it away, with any
+    /// restored files, this first fills that directory's staging copy again.
     pub(super) fn leave_route(&mut self) -> Result<(), FsError> {
         let copy = self.departed()?.and_then(|it| it.copy.clone());
         self.route.clear();
         copy.map_or(Ok(()), |it| self.refill(&it))
     }
 
-    /// Durably copies again what has moved from the copy `pair` into a directory that has then left the target.
+    /// Copies the snapshot into the staging directory of `pair` again, and syncs. That replaces the
+    /// files that had moved from there into a directory which has then left the target.
     pub(super) fn refill(&mut self, pair: &Pair) -> Result<(), FsError> {
         if is_planted("restore-partial-copy") {
             return Ok(());

@@ -1,4 +1,5 @@
-//! Keeps the target's copies of the objects that are damaged in the snapshot. See [`crate::volume_tree::damage`].
+//! Keeps the target's existing files where a restore finds them damaged in the snapshot. See
+//! [`crate::volume_tree::damage`].
 
 use std::collections::BTreeSet;
 
@@ -15,7 +16,9 @@ use crate::volume_tree::editing::is_user_xattr;
 use crate::volume_tree::snapshot::SnapshotTree;
 
 impl Walk {
-    /// Returns the header of `from` as [`Walk::header`] does, or the outer `None` if that or its listing is damaged.
+    /// Reads the attributes of `from` in the snapshot. The outer `None` means that they, or a
+    /// directory's listing, are damaged. The inner `None` means that the entry is to be skipped, as
+    /// for [`Walk::header`].
     pub(super) fn readable_header(
         &self,
         from: &mut Node,
@@ -30,7 +33,8 @@ impl Walk {
         self.on_damage.catch(read)
     }
 
-    /// Returns the state of the target before the job, if the job changes that in place.
+    /// Returns the snapshot of the target that was taken before an in-place restore. Returns `None`
+    /// for other kinds of job, and during an undo.
     fn safety_snapshot(&self) -> Result<Option<SnapshotTree>, FsError> {
         let find = |volume: &Volume| {
             let mut all = volume.ready_snapshots();
@@ -43,8 +47,9 @@ impl Walk {
         Ok(Some(SnapshotTree::new(self.target.clone(), &found)))
     }
 
-    /// Takes back `placed`, the incomplete copy of `from` that has the entry `name` of `pair`. Returns `false`, and
-    /// changes nothing, if the target has no earlier copy.
+    /// Replaces `placed`, the incomplete copy of the damaged file `from`, with the file that the
+    /// target had at the entry `name` of `pair` before the job. Returns `false`, and changes
+    /// nothing, if it had none.
     pub(super) fn spare(
         &self,
         (from, placed): (Node, &Object),
@@ -76,6 +81,8 @@ impl Walk {
         self.target.attach(&earlier, pair.to, name).map(|()| true)
     }
 
+    /// Gives `file` back the data and attributes that it has in `safety`, the snapshot from before
+    /// the job.
     fn revert(&self, safety: &SnapshotTree, mut file: Node) -> Result<(), FsError> {
         let header = safety.header(&mut file)?;
         let (wanted, present) = (
@@ -87,7 +94,9 @@ impl Walk {
             .copy_attributes(&header, &reverted.map_err(|_| FsError::Io)?, is_user_xattr)
     }
 
-    /// Returns the object that had the entry `name` of `parent` before the job, unless the job needs it elsewhere.
+    /// Returns the object that had the entry `name` of `parent` in `safety`, the snapshot from
+    /// before the job. Returns `None` if there is none left, or if the job may need it under
+    /// another name.
     fn replaced_object(
         &self,
         safety: &SnapshotTree,
@@ -103,12 +112,14 @@ impl Walk {
         Ok(existing.filter(|it| it.nlink > 0 && !self.may_survive(it)))
     }
 
+    /// Returns whether the target's `object` may be in the source snapshot, and may be restored in
+    /// place.
     fn may_survive(&self, object: &Object) -> bool {
         !self.is_newer(object) && !self.open_files.contains(&Node::of(object).gfid)
     }
 
-    /// Returns whether a name of `object` must stay, because it may be its last, and the snapshot may have it in
-    /// an unreadable directory.
+    /// Returns whether the job must not remove a name of `object`, because it may be the last one,
+    /// and the snapshot may have the object in an unreadable directory.
     pub(super) fn must_keep_name(&self, object: &Object) -> Result<bool, FsError> {
         if !self.findings.may_hide_names() || !self.may_survive(object) {
             return Ok(false);

@@ -1,4 +1,5 @@
-//! Says why a walk has failed, and where. Each cure works while the job's fence is raised.
+//! Explains to the administrator why and where a restore or clone has failed. Each remedy that it
+//! names works while the job keeps mounts out.
 
 use mortar_common::FsError;
 use mortar_proto::registry::RestoreKind::{
@@ -9,7 +10,8 @@ use mortar_proto::registry::RestoreState;
 use super::{Walk, node_of};
 
 impl Walk {
-    /// Returns the path of a file that the job would have to replace, but that is in a split-brain conflict.
+    /// Returns the path of a file that the job would have to replace, but that is in a split-brain
+    /// conflict.
     fn find_conflict(&self) -> Result<Option<String>, FsError> {
         let top = match self.job.kind() {
             RestoreInPlace => Some(node_of(&self.job.to)?),
@@ -19,7 +21,8 @@ impl Walk {
         top.map_or(Ok(None), |it| self.target.find_conflict(it, &self.job.path))
     }
 
-    /// Returns the refusal of a job that has changed nothing yet, if a conflict is in its way.
+    /// Returns the message with which the job is refused if a file in its target is in a
+    /// split-brain conflict, and otherwise `None`. It is for a job that has changed nothing yet.
     pub fn refuse_conflict(&mut self) -> Result<Option<String>, FsError> {
         let start = if self.job.stops_volume {
             "; the volume must run for that"
@@ -31,7 +34,8 @@ impl Walk {
             .map(|path| self.target.conflict_message(&path) + start))
     }
 
-    /// Returns the cause and the cure of `error`, unless it has nothing to do with the job's files.
+    /// Returns a message with the cause of the job's `error` and its remedy, or `None` if the error
+    /// has nothing to do with the job's files.
     pub fn explain(&self, error: FsError) -> Option<String> {
         let (subject, is_ending) = (
             &self.subject,

@@ -1,10 +1,13 @@
-//! Moves the entries of a complete copy into the *live* directory beside it, and the old ones into a *kept* tree.
+//! The *takeover* at the end of a restore: moves the entries of a complete staging *copy* into the
+//! *live* directory beside it, and the replaced entries into a *kept* tree for the user.
 //!
-//! Mounts, bind mounts and working directories refer to directories by gfid. If a live directory became part of the
-//! kept tree, they would go on writing there, and removing that tree would destroy their work. So a live directory stays
-//! if the snapshot has one at its path, and is otherwise emptied and removed. Only files change trees, with their opens.
+//! Mounts, bind mounts and working directories refer to directories by gfid. If a live directory
+//! became part of the kept tree, they would go on writing there, and removing that tree would
+//! destroy their work. So a live directory stays if the snapshot has one at its path, and is
+//! otherwise emptied and removed. Only files change trees, with their opens.
 //!
-//! No fence keeps mounts out, so this overwrites and unlinks nothing. The trees themselves record the progress:
+//! No fence keeps mounts out, so this overwrites and unlinks nothing. The trees themselves record
+//! the progress:
 //!
 //! | state | meaning |
 //! |---|---|
@@ -32,15 +35,16 @@ use crate::volume_tree::search::join;
 use crate::volume_tree::tagging::unless_removed;
 use crate::volume_tree::{Node, Tree, components};
 
-/// How often a step is repeated because a mount has changed the same name.
+/// Maximum number of times that a step is repeated because a mount has changed the same name.
 const RACES_MAX: usize = 8;
 
-/// The directories of one path.
+/// The four directories that correspond to one path: in the snapshot, in the staging copy, in the
+/// live tree, and in the tree of replaced files (`kept`).
 struct Level {
-    /// In the snapshot.
+    /// The directory in the snapshot.
     from: Node,
     copy: Object,
-    /// As it was before the takeover.
+    /// The live directory, with its attributes from before any files were moved.
     live: Object,
     kept: Node,
     path: String,
@@ -79,6 +83,8 @@ fn with_suffix(name: &[u8], suffix: &str) -> Bytes {
 }
 
 impl Walk {
+    /// Returns the temporary name of the job's staging copy. The directory of replaced files inside
+    /// that copy has the same name.
     pub(super) fn transient_name(&self) -> Bytes {
         Tree::transient_name(self.job.id).into()
     }
@@ -89,17 +95,19 @@ impl Walk {
         Ok(name.to_owned().into())
     }
 
-    /// Returns the name of what the job replaces, beside its path.
+    /// Returns the final name of the directory that holds the replaced files, beside the job's
+    /// path.
     pub(super) fn kept_name(&self) -> Result<Bytes, FsError> {
         Ok(with_suffix(&self.top_name()?, &self.job.safety_name()))
     }
 
-    /// Returns the directory that a copy beside it replaces.
+    /// Returns the directory that is at the job's path now, or `None` if there is no directory.
     pub(super) fn live_top(&self) -> Result<Option<Node>, FsError> {
         self.live_directory(node_of(&self.job.parent)?, &self.top_name()?)
     }
 
-    /// Returns the entry `name` of `parent`, if that is a directory. It changes nothing.
+    /// Looks up `name` in `parent`, and returns it if it is a directory. Unlike [`Tree::find`], it
+    /// never changes anything.
     pub(super) fn live_directory(
         &self,
         parent: Node,
@@ -115,8 +123,8 @@ impl Walk {
         entries.map(|it| it.map(|it| it.name)).collect()
     }
 
-    /// Moves `object` from the entry `from` to the entry `to` or, if that name is taken, to one with a random suffix.
-    /// Returns its new name.
+    /// Moves `object` from the entry `from` to the entry `to` or, if that name is taken, to one
+    /// with a random suffix. Returns its new name.
     pub(super) fn move_to_free_name(
         &self,
         object: &Object,
@@ -134,7 +142,8 @@ impl Walk {
         }
     }
 
-    /// Moves the entries of `copy` into `live`. Idempotent.
+    /// Moves the restored files from the staging directory `copy` into the directory `live`,
+    /// recursively, and sets the replaced files aside. Idempotent.
     pub(super) fn take_over(&mut self, copy: Object, live: Object) -> Result<(), FsError> {
         let moved = self.move_levels(copy, live);
         moved.and(self.leave_route())
@@ -174,7 +183,8 @@ impl Walk {
         Ok(())
     }
 
-    /// Returns the subdirectory `name`, if both the copy and the live directory have it.
+    /// Starts on the subdirectory `name` of `above`, which is `from` in the snapshot. Returns
+    /// `None` unless both the staging copy and the live directory have it.
     fn level_below(
         &mut self,
         above: &Level,
@@ -206,7 +216,9 @@ impl Walk {
             .map(Some)
     }
 
-    /// Completes the `copy` of the directory `from`, unless what an earlier attempt has moved out of it is in `live`.
+    /// Copies the snapshot's directory `from` into its staging directory `copy` again, unless each
+    /// of its entries is in `copy` or in `live`. An earlier attempt may have moved entries into a
+    /// directory that is gone now.
     fn refill_if_incomplete(
         &mut self,
         from: Node,
@@ -233,7 +245,9 @@ impl Walk {
         })
     }
 
-    /// Gives the live directory its restored permissions before any restored file, and lists its subdirectories.
+    /// Starts on the live directory of `level`, the entry `name` of `parent`: restores its
+    /// attributes, so that its permissions apply before any restored file arrives, and lists its
+    /// subdirectories.
     fn enter_level(
         &mut self,
         (parent, name): (Node, &Bytes),
@@ -263,7 +277,8 @@ impl Walk {
         )
     }
 
-    /// Moves the entries that are left after the subdirectories.
+    /// Completes the live directory of `level` after its subdirectories: moves the old entries out
+    /// and the restored ones in, restores its attributes, and syncs it.
     fn finish_level(&mut self, level: &Level) -> Result<(), FsError> {
         let (copy, live) = (Node::of(&level.copy), Node::of(&level.live));
         self.subject.clone_from(&level.path);
@@ -287,7 +302,8 @@ impl Walk {
         self.target.fsync(live)
     }
 
-    /// Gives `restored` the place of the live entry `name`.
+    /// Moves `restored` from the staging copy to `name` in the live directory of `level`, and first
+    /// sets aside what has that name.
     fn move_in(&mut self, restored: &Object, name: &Bytes, level: &Level) -> Result<(), FsError> {
         let (copy, live) = (Node::of(&level.copy), Node::of(&level.live));
         for _ in 0..RACES_MAX {
@@ -304,7 +320,9 @@ impl Walk {
         Err(FsError::Exists)
     }
 
-    /// Moves the entry `name` of `live`, if any, into `kept`. A directory is rebuilt there, and removed.
+    /// Moves the entry `name` of the directory `live`, if any, into `kept`, the directory for
+    /// replaced files. A subdirectory is not renamed: it is created again there, emptied and
+    /// removed.
     fn move_out(&mut self, live: Node, name: &Bytes, kept: Node) -> Result<(), FsError> {
         let mut pending = Vec::from_iter(self.move_file_out(live, name, kept)?);
         while let Some(mut surplus) = pending.pop() {
@@ -335,7 +353,9 @@ impl Walk {
         Ok(())
     }
 
-    /// Like [`Walk::move_out`], but adds a directory to the route, and leaves it to the caller.
+    /// Moves the entry `name` of `parent` into `kept`, the directory for replaced files, and
+    /// returns `None`. If the entry is a directory, it only adds that to the checked path, and
+    /// returns it for the caller to empty.
     fn move_file_out(
         &mut self,
         parent: Node,
@@ -365,7 +385,8 @@ impl Walk {
         }))
     }
 
-    /// Moves `file` from its `entry` into `kept`, unless its directory may have left the target.
+    /// Moves `file` from its `entry` into `kept`, the directory for replaced files. If a user has
+    /// moved its directory away meanwhile, it moves the file back, and fails with ESTALE.
     fn keep_file(&self, file: &Object, entry: (Node, &Bytes), kept: Node) -> Result<(), FsError> {
         let kept_name = match self.move_to_free_name(file, entry, (kept, entry.1)) {
             // A mount has just removed or renamed it.
@@ -383,7 +404,9 @@ impl Walk {
         self.target.fsync(kept)
     }
 
-    /// Returns the directory `name` of `parent`. If it is missing, it is durably created like `live`, in that one's replica set.
+    /// Returns the directory `name` in `parent` that receives the replaced files of the directory
+    /// `live`. If it is missing, it is durably created with the attributes of `live`, in the same
+    /// replica set.
     fn kept_directory(&self, parent: Node, name: &Bytes, live: &Object) -> Result<Node, FsError> {
         match self.target.find(parent, name)? {
             Some(found) if found.is_dir() => return Ok(Node::of(&found)),

@@ -1,4 +1,5 @@
-//! Copies the blocks of files that differ. Each read carries the checksums of what the target has, so equal blocks do not travel.
+//! Copies the blocks of files that differ. Each read carries the checksums of what the target has,
+//! so equal blocks do not travel.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -15,12 +16,13 @@ use super::misfits::Place;
 use super::{Known, Pair, Pass, Task, Tasks};
 use crate::volume_tree::snapshot::{read_of, result_of};
 
-/// The most data that one request asks for.
+/// The most file data that one request of geo-replication asks for.
 pub const PIECE_BYTES: u64 = 4 * BLOCK_BYTES;
-/// This much is compared after each search for data.
+/// The length of the file range that is compared after each search for data.
 const RUN_BYTES: u64 = 32 * PIECE_BYTES;
 
-/// Packs `pieces` into tasks, of which the first runs first.
+/// Packs the file ranges `pieces` into copy tasks of up to [`PIECE_BYTES`], and queues them so that
+/// the first range is copied first.
 pub(super) fn add_pieces(pieces: Vec<(Arc<Pair>, Range<u64>)>, tasks: &Tasks<Task>) {
     let (mut batch, mut bytes) = (Vec::new(), 0);
     for piece in pieces.into_iter().rev() {
@@ -38,7 +40,9 @@ pub(super) fn add_pieces(pieces: Vec<(Arc<Pair>, Range<u64>)>, tasks: &Tasks<Tas
 }
 
 impl Pass<'_> {
-    /// Returns the range of a small file, which shares a request with others. Adds tasks for a large one.
+    /// Starts to copy the data of the file `pair`, and resizes it if needed. Returns the whole
+    /// range of a small file, which the caller packs into one request with others. Returns `None`
+    /// for an empty file, and for a large one, for which it queues tasks.
     pub(super) fn begin_file(
         &self,
         pair: &Arc<Pair>,
@@ -79,7 +83,8 @@ impl Pass<'_> {
         if size <= PIECE_BYTES {
             return Ok((size > 0).then_some(0..size));
         }
-        // Nothing beyond the size in the base is saved.
+        // Blocks beyond the file's size in the common base snapshot are not saved, so they must be
+        // scanned.
         let based = base.map_or(0, |it| it.size);
         let end = if based < size {
             based - based % BLOCK_BYTES
@@ -95,6 +100,8 @@ impl Pass<'_> {
         Ok(None)
     }
 
+    /// Queues copy tasks for the blocks in `range` of the file `pair` that either site has changed
+    /// since their common snapshot.
     pub(super) fn find_changes(
         &self,
         pair: &Arc<Pair>,
@@ -134,7 +141,8 @@ impl Pass<'_> {
         Ok(())
     }
 
-    /// Skips what is a hole on both sides.
+    /// Queues copy tasks for the next part of the file `pair` from `offset` on, and a task for the
+    /// rest. It skips ranges that are holes at both sites.
     pub(super) fn find_data(
         &self,
         pair: &Arc<Pair>,
@@ -163,6 +171,8 @@ impl Pass<'_> {
         Ok(())
     }
 
+    /// Fetches the blocks that differ in the file ranges `pieces` from the source, and writes them
+    /// to the target.
     pub(super) fn copy_pieces(&self, pieces: Vec<(Arc<Pair>, Range<u64>)>) -> Result<(), FsError> {
         let (spared, pieces): (Vec<_>, Vec<_>) = pieces
             .into_iter()
@@ -209,7 +219,8 @@ impl Pass<'_> {
         Ok(())
     }
 
-    /// Copies the readable blocks of `range`, which is damaged in the source.
+    /// Copies `range` of the file `pair` block by block, because part of it is unreadable in the
+    /// source. The unreadable blocks are recorded as damage.
     fn narrow_down(&self, pair: Arc<Pair>, range: Range<u64>) -> Result<(), FsError> {
         if range.end - range.start <= BLOCK_BYTES {
             self.skip_piece(&pair, &range)?;

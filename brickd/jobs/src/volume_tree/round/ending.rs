@@ -1,4 +1,5 @@
-//! The last passes of a round: moves directories, removes what the source lacks, and syncs.
+//! The last passes of a geo-replication round: moves directories, removes what the source lacks,
+//! and syncs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -16,10 +17,12 @@ use crate::volume_tree::removal::{Entry, Fate, Place};
 use crate::volume_tree::tagging::unless_removed;
 use crate::volume_tree::workers::Workers;
 
-/// A directory with more ancestors is in a cycle.
+/// Maximum number of ancestors that are followed. A directory with more is taken to be in a cycle.
 const DEPTH_MAX: usize = 1 << 20;
 
 impl Pass<'_> {
+    /// Completes a round after all data is copied: adds the postponed links and directory moves,
+    /// removes the entries that the source lacks, sets the directories' attributes, and syncs.
     pub(super) fn end(&self) -> Result<(), FsError> {
         let Later {
             names,
@@ -84,7 +87,8 @@ impl Pass<'_> {
         if found.is_empty() {
             return Ok(());
         }
-        // If that happened just before the snapshot of the base, no attempt would see it as a change.
+        // If that happened just before the snapshot of the base, no attempt would see it as a
+        // change.
         self.remove(
             Vec::from_iter(found.into_keys().map(|it| (root, it))),
             |_| Ok(Fate::Remove),
@@ -92,7 +96,9 @@ impl Pass<'_> {
         .and(Err(FsError::Again))
     }
 
-    /// Links the files, and moves each directory once that forms no cycle. The highest in the source's tree always can move.
+    /// Adds the entries `names`, each a directory, a name and an existing object. It links files,
+    /// and moves each directory once that forms no cycle. The highest one in the source's tree can
+    /// always move.
     fn attach_all(&self, names: Vec<(Node, Bytes, Gfid)>) -> Result<(), FsError> {
         let directories = Mutex::new(Vec::new());
         Tasks::run(names.chunks(super::CHANGED_BATCH).collect(), |batch, _| {
@@ -124,7 +130,8 @@ impl Pass<'_> {
         Ok(())
     }
 
-    /// Fails with ELOOP while `parent` is below `directory`.
+    /// Moves `directory` to `name` in `parent`. Fails with ELOOP while `parent` is below
+    /// `directory`.
     fn try_move(&self, directory: &Object, parent: Node, name: &Bytes) -> Result<(), FsError> {
         let mut at = parent;
         for _ in 0..DEPTH_MAX {
@@ -137,7 +144,9 @@ impl Pass<'_> {
         Err(FsError::Loop)
     }
 
-    /// An interrupted mkdir has left a directory without a name. The quarantine gives it one.
+    /// Asks all replica sets to quarantine their nameless objects, and fails with EAGAIN so that
+    /// the round is retried. An interrupted mkdir has left a directory without a name, and the
+    /// quarantine gives it one.
     fn await_rescue(&self) -> Result<(), FsError> {
         self.target.layout()?.sets().try_for_each(|it| {
             self.target
@@ -150,7 +159,8 @@ impl Pass<'_> {
         Err(FsError::Again)
     }
 
-    /// Walks the trees of `entries`, and removes the objects that have this `fate`.
+    /// Walks the target's trees at `entries`, each a directory and a name, and removes the objects
+    /// for which `fate` returns [`Fate::Remove`].
     pub(super) fn remove(
         &self,
         entries: Vec<(Node, Bytes)>,

@@ -1,4 +1,5 @@
-//! Compares the entries of a directory, and adds the missing ones.
+//! Compares the entries of a directory at both sites of geo-replication, and adds the missing ones
+//! to the target.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,22 +19,23 @@ use crate::volume_tree::{Node, is_internal};
 
 /// Maximum number of entries that wait for a later pass. Each takes about 100 bytes of memory.
 const LATER_MAX: usize = 1 << 26;
-/// What an empty object may take.
+/// The space that an empty object may take.
 const OBJECT_BYTES: u64 = 8 << 10;
-/// A smaller file is stored with its directory.
+/// A file below this size is placed in the replica set of its directory.
 const SPREAD_BYTES_MIN: u64 = 1 << 20;
 
-/// An entry of the source.
+/// A directory entry of the source snapshot.
 #[derive(Clone)]
 pub(super) struct Entry {
     name: Bytes,
     from: Node,
-    /// What has that name in the target.
+    /// The object that has this name in the target, if any.
     found: Option<Gfid>,
 }
 
 impl Pass<'_> {
-    /// Returns the names that the source and the target have changed, each `None` if any may have.
+    /// Returns the names in the directory `pair` that the source, and that the target, has changed
+    /// since their common snapshot. `None` means that any name may have changed on that side.
     fn changed_names(&self, pair: &Pair) -> Result<[Option<BTreeSet<Bytes>>; 2], FsError> {
         let (Some([source, target]), Known::Changes) = (&self.bases, pair.known) else {
             return Ok([None, None]);
@@ -49,7 +51,7 @@ impl Pass<'_> {
         Ok([theirs?, ours?])
     }
 
-    /// Returns those of `names` that the target's `directory` has.
+    /// Looks up `names` in the target's `directory`, and returns the gfids of those that exist.
     pub(super) fn lookups(
         &self,
         directory: Node,
@@ -83,6 +85,8 @@ impl Pass<'_> {
         Ok(all)
     }
 
+    /// Compares the entries of the directory `pair` at both sites. Queues tasks for those that may
+    /// differ, and records those that only the target has for removal.
     pub(super) fn compare_entries(
         &self,
         pair: &Arc<Pair>,
@@ -132,6 +136,7 @@ impl Pass<'_> {
             .ok_or(FsError::TooManyLinks)
     }
 
+    /// Adds the source's `entries` to the target's `directory`, and starts to copy the new objects.
     pub(super) fn add_entries(
         &self,
         directory: &Pair,
@@ -176,7 +181,9 @@ impl Pass<'_> {
         self.visit(pairs, tasks)
     }
 
-    /// Returns the object, if it must be visited.
+    /// Adds one entry of the source to the target's `directory`: creates its object, links the
+    /// `existing` one, or leaves that to a later pass. Returns the object if its content must be
+    /// compared or copied from here.
     fn add_entry(
         &self,
         directory: &Pair,
@@ -199,7 +206,7 @@ impl Pass<'_> {
         let is_first = wanted.1.object.is_some_and(|it| it.nlink <= 1)
             || self.later.lock().linked.insert(from.gfid);
         match existing {
-            // It is about to be freed.
+            // The object is about to be freed.
             Some(object) if object.nlink == 0 => return Err(FsError::Again),
             Some(_) if is_named => {}
             Some(file) if !file.is_dir() && is_first => self
@@ -236,7 +243,7 @@ impl Pass<'_> {
         let near = parent
             .home
             .filter(|_| !wanted.is_dir() && wanted.size < SPREAD_BYTES_MIN);
-        // An object that returns belongs with its history.
+        // An object that is created again belongs in the replica set that has its saved state.
         sets.sort_by_key(|it| {
             (
                 Some(*it) != self.history_home(gfid),

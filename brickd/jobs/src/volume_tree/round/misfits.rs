@@ -1,4 +1,5 @@
-//! Names the file at which a round has failed, if the secondary's file systems cannot store it.
+//! Names the file at which a geo-replication round has failed, if the secondary's file systems
+//! cannot store it. Such a file is a *misfit*.
 
 use brickd_store::xattr_size::{xattr_bytes, xattr_room};
 use bytes::Bytes;
@@ -9,21 +10,22 @@ use mortar_proto::registry::Limits;
 use super::{Pass, Round};
 use crate::volume_tree::Node;
 
-/// Where a misfit is on the secondary.
+/// The location on the secondary of a file that it cannot store.
 pub(super) enum Place {
     Object(Gfid),
     /// A directory, and the name that could not be added to it.
     Entry(Gfid, Bytes),
 }
 
-/// An object that the secondary has refused.
+/// An object that the secondary's file systems cannot store.
 pub(super) struct Misfit {
     place: Place,
-    /// With the cure.
+    /// Why the object was refused, and the remedy.
     cause: String,
 }
 
-/// Returns what is wrong with `header`, if `error` does not mean that the secondary is full or unavailable.
+/// Returns why the secondary has refused the object `header` with `error`, and the remedy. Returns
+/// `None` if the object is not at fault, as when the secondary is full or unavailable.
 fn cause_of(error: FsError, header: &HealObjectStep, limits: Limits) -> Option<String> {
     let object = header.object.unwrap_or_default();
     let xattrs = header.xattrs.iter();
@@ -55,8 +57,9 @@ fn cause_of(error: FsError, header: &HealObjectStep, limits: Limits) -> Option<S
 }
 
 impl Pass<'_> {
-    /// Records the object `header` as a misfit if it has caused `error`. Returns the error of the round, which
-    /// is ENOSPC only if the secondary is full.
+    /// Records the object `header` for the status report, if `error` means that the secondary
+    /// cannot store it. Returns the error with which the round fails, which is ENOSPC only if the
+    /// secondary is full.
     pub(super) fn blame(&self, error: FsError, header: &HealObjectStep, place: Place) -> FsError {
         let limits = self.target.with_volume(|it| it.limits).ok().flatten();
         let Some(cause) = cause_of(error, header, limits.unwrap_or_default()) else {
@@ -71,7 +74,7 @@ impl Pass<'_> {
         }
     }
 
-    /// Like [`Pass::blame`], for a new name of an existing `object`.
+    /// Like [`Pass::blame`], for an `error` from giving the existing `object` a new name.
     pub(super) fn blame_name(
         &self,
         error: FsError,
@@ -87,7 +90,8 @@ impl Pass<'_> {
 }
 
 impl Round {
-    /// Returns the cause and the cure of `error`, if a file of the secondary has caused it.
+    /// Returns a message with the cause of the round's `error` and its remedy, or `None` unless one
+    /// particular file has caused it.
     pub(super) fn explain(&self, error: FsError) -> Option<String> {
         let misfit = self.progress.misfit.lock().take();
         if let Some(Misfit { place, cause }) = misfit {

@@ -1,4 +1,5 @@
-//! Stops a round while each replica set still has the space to undo it. A promotion needs that.
+//! Stops a geo-replication round while each replica set still has the space to undo it. A promotion
+//! of the secondary needs that.
 
 use std::collections::BTreeMap;
 
@@ -7,22 +8,27 @@ use mortar_common::placement::SetIndex;
 
 use super::{Pass, Purpose};
 
-/// An undo overwrites blocks that are saved already, and adds names. This covers that, and the writes in flight.
+/// The free space that a round leaves in each replica set. It covers the writes in flight, and an
+/// undo, which only adds names and overwrites blocks that are saved already.
 const MARGIN_BYTES: u64 = 32 << 20;
-/// The free space is read again after this much, because others may use the disk too.
+/// A replica set's free space is queried again after using this much, because others may use the
+/// disk too.
 const GRANT_BYTES_MAX: u64 = 16 << 20;
 
+/// The space accounting of one round in one replica set.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Budget {
+    /// The bytes that the round may use before it queries the free space again.
     granted: u64,
-    /// What an undo must allocate again, because the round truncates or punches it.
+    /// The bytes that an undo must allocate again, because the round truncates or punches them.
     owed: u64,
 }
 
 pub(super) type Budgets = BTreeMap<SetIndex, Budget>;
 
 impl Pass<'_> {
-    /// Fails with ENOSPC unless the replica set `home` can spare `bytes`.
+    /// Charges `bytes` to the replica set `home`. Fails with ENOSPC if that would leave too little
+    /// space to undo the round. An undo itself is not limited.
     pub(super) fn spend(&self, home: u32, bytes: u64) -> Result<(), FsError> {
         let Some(set) = SetIndex::from_home(home).filter(|_| self.round.purpose == Purpose::Follow)
         else {
@@ -50,7 +56,8 @@ impl Pass<'_> {
         take(budget)
     }
 
-    /// Reserves `bytes` that the round is about to free.
+    /// Records that the round is about to free `bytes` in the replica set `home`, and reserves that
+    /// space for an undo.
     pub(super) fn owe(&self, home: u32, bytes: u64) {
         if let Some(set) = SetIndex::from_home(home) {
             let mut all = self.budgets.lock();

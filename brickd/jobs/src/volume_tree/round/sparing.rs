@@ -1,7 +1,8 @@
-//! Keeps the target's copies of the objects that are damaged in the source. See [`crate::volume_tree::damage`].
+//! Keeps (*spares*) the target's copies of the objects that are damaged in the source of a
+//! geo-replication round. See [`crate::volume_tree::damage`].
 //!
-//! After such a round, the two sides of the base differ. Its report lists where, and the next round compares
-//! those objects in full. Without that list, it compares everything.
+//! After such a round, the two sites' snapshots differ. Its report lists where, and the next round
+//! compares those objects in full. Without that list, it compares everything.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -22,22 +23,25 @@ use crate::volume_tree::removal::Fate;
 use crate::volume_tree::snapshot::{Header, SnapshotTree};
 use crate::volume_tree::tagging::unless_removed;
 
-/// The objects that a round compares in full. A file that was damaged in the source has the offset of that damage.
+/// The objects that a geo-replication round must compare in full, because the previous one could
+/// not update them. A file that was damaged in the source maps to the offset of that damage.
 pub type Suspects = BTreeMap<Gfid, Option<u64>>;
 
-/// What a pass has not brought up to date.
+/// The objects that a round could not bring up to date, because they are damaged in the source.
 #[derive(Default)]
 pub(super) struct Spared {
     findings: Findings,
-    /// The directories whose entries still differ. It stops growing above [`LISTED_MAX`].
+    /// The directories whose entries still differ. The set stops growing above [`LISTED_MAX`].
     directories: BTreeSet<Gfid>,
-    /// The files of the target's newest snapshot to which the pass may have written.
+    /// The damaged files that are in the target's newest snapshot, and to which the round may have
+    /// written.
     overwritten: Vec<Node>,
-    /// The directories that the pass has created, and could not fill.
+    /// The directories that the round has created, but whose listing in the source is unreadable.
     unfilled: Vec<Node>,
 }
 
-/// Returns the objects that the round with this `damage` has not brought up to date.
+/// Returns the objects that the next geo-replication round must compare in full, according to the
+/// `damage` report of the last one.
 pub fn suspects_of(damage: &Damage) -> Suspects {
     let objects = damage.objects.iter().map(|it| (&it.gfid, it.offset));
     let directories = damage.directories.iter().map(|it| (it, None));
@@ -47,12 +51,14 @@ pub fn suspects_of(damage: &Damage) -> Suspects {
 }
 
 impl Pass<'_> {
-    /// Returns `None` if `read`, a read of a snapshot, has met damage.
+    /// Passes on `read`, the result of a read from a snapshot, but turns EIO into `Ok(None)` if the
+    /// round is to continue after damage.
     pub(super) fn catch<T>(&self, read: Result<T, FsError>) -> Result<Option<T>, FsError> {
         self.round.on_damage.catch(read)
     }
 
-    /// Records that the attributes or the listing of the source's object `gfid` are damaged.
+    /// Records that the attributes or the listing of the source's object `gfid` are unreadable.
+    /// Fails with EIO if the round must stop at damage.
     pub(super) fn skip(&self, gfid: Gfid, path: &str) -> Result<(), FsError> {
         self.catch::<()>(Err(FsError::Io))?;
         let findings = &mut self.spared.lock().findings;
@@ -60,6 +66,8 @@ impl Pass<'_> {
         Ok(())
     }
 
+    /// Records that the source's listing of `directory` is unreadable. If the directory is new in
+    /// the target, it is removed later unless it has entries.
     pub(super) fn skip_listing(&self, directory: &Pair) -> Result<(), FsError> {
         let path = self.path_if_new(directory);
         self.skip(directory.from.gfid, &path)?;
@@ -70,7 +78,7 @@ impl Pass<'_> {
         Ok(())
     }
 
-    /// Makes the next round compare all entries of `directory`.
+    /// Makes the next geo-replication round compare all entries of `directory`.
     pub(super) fn compare_again(&self, directory: Gfid) {
         let directories = &mut self.spared.lock().directories;
         if directories.len() <= LISTED_MAX {
@@ -78,13 +86,16 @@ impl Pass<'_> {
         }
     }
 
-    /// Returns the path of an object that the round may remove again.
+    /// Returns the path of `pair` if the object is new in the target, and otherwise an empty
+    /// string. The round may remove a new object again, so its path cannot be searched for later.
     fn path_if_new(&self, pair: &Pair) -> String {
         let entry = pair.entry.as_ref();
         entry.map_or_else(String::new, |it| self.target.describe_entry(it.0, &it.1))
     }
 
-    /// Returns the offset of damage in a file, if that can be found before the file is modified.
+    /// Probes the source's file `pair` before the target's is modified. Returns the offset of an
+    /// unreadable block, or `None` if it finds none. It reads only the last round's damaged block
+    /// or, in an undo, the changed blocks.
     pub(super) fn find_damage(&self, pair: &Pair) -> Result<Option<u64>, FsError> {
         let (mut from, size) = (pair.from, pair.wanted().size);
         let is_damaged = |offset: u64| {
@@ -117,17 +128,22 @@ impl Pass<'_> {
         Ok(None)
     }
 
+    /// Returns whether the target has an earlier file that it can keep in place of the damaged
+    /// source file `pair`.
     fn has_earlier_copy(&self, pair: &Pair) -> Result<bool, FsError> {
         let may_spare = self.round.purpose == Purpose::Follow
             && !mortar_sys::is_planted("overwrite-with-damaged-file");
         Ok(may_spare && (self.is_shown(&pair.present) || self.replaced_file(pair)?.is_some()))
     }
 
+    /// Returns whether the target's `object` was created before the target's newest snapshot, which
+    /// mounts show.
     fn is_shown(&self, object: &Object) -> bool {
         object.born < self.round.newest()
     }
 
-    /// Returns the file that had the name of a new one in the target's newest snapshot, if the source has removed it.
+    /// Returns the file that had the name of the new file `pair` in the target's newest snapshot,
+    /// if it still exists there and the source has removed it.
     fn replaced_file(&self, pair: &Pair) -> Result<Option<Object>, FsError> {
         let (Some((parent, name)), Some(shown)) = (&pair.entry, &self.round.shown) else {
             return Ok(None);
@@ -150,7 +166,8 @@ impl Pass<'_> {
         headers.pop().ok_or(FsError::Io)
     }
 
-    /// Records that the source's file is damaged at `offset`, and that the target keeps what it has.
+    /// Records that the source's file `pair` is unreadable at `offset`, and that the target keeps
+    /// its earlier copy.
     pub(super) fn spare(&self, pair: &Pair, offset: u64) {
         if !pair.is_spared.swap(true, Relaxed) {
             let path = self.path_if_new(pair);
@@ -159,7 +176,8 @@ impl Pass<'_> {
         }
     }
 
-    /// Deals with `range` of a file, which the source cannot read.
+    /// Handles an unreadable `range` in the source's file `pair`. The target keeps its earlier copy
+    /// if it has one. Otherwise the range is marked as lost, so that reads of it fail with EIO.
     pub(super) fn skip_piece(&self, pair: &Pair, range: &Range<u64>) -> Result<(), FsError> {
         if self.has_earlier_copy(pair)? {
             self.spare(pair, range.start);
@@ -172,7 +190,9 @@ impl Pass<'_> {
         self.target.mark_as_lost(pair.to(), range)
     }
 
-    /// Gives the target its earlier copy back, once no task works on the spared file `pair` any more.
+    /// Gives the target back its earlier copy of the file `pair`, which is damaged in the source. A
+    /// new file is replaced now, and an overwritten one is listed for [`Pass::finish_sparing`]. No
+    /// task may work on the file any more.
     pub(super) fn take_back(&self, pair: &Pair) -> Result<(), FsError> {
         if self.round.purpose != Purpose::Follow {
             return Ok(());
@@ -191,14 +211,16 @@ impl Pass<'_> {
         self.target.attach(&earlier, *parent, name)
     }
 
-    /// Removes an object that this round has created. The last pass then sets the times of `parent`.
+    /// Removes the entry `name` of an `object` that this round has created. The last pass then sets
+    /// the times of `parent`.
     fn remove_own(&self, parent: Node, name: &Bytes, object: &Object) -> Result<(), FsError> {
         Site::ReplicatedEntry.record(Node::of(object).gfid);
         self.later.lock().touched.push(parent);
         unless_removed(self.target.remove(parent, name, object))
     }
 
-    /// Reverts the spared files, and removes the directories that would wrongly look empty.
+    /// Reverts what the round has written to files that are damaged in the source. Also removes the
+    /// new directories whose listing was unreadable, because they would wrongly look empty.
     pub(super) fn finish_sparing(&self) -> Result<(), FsError> {
         let (overwritten, unfilled) = {
             let spared = &mut *self.spared.lock();
@@ -217,6 +239,7 @@ impl Pass<'_> {
         }
     }
 
+    /// Gives `files` back the content that they have in `shown`, the target's newest snapshot.
     fn revert(&self, shown: &SnapshotTree, files: Vec<Node>) -> Result<(), FsError> {
         let base = |changed| Base {
             tree: shown.clone(),
@@ -234,7 +257,9 @@ impl Pass<'_> {
             .visit_all(&files)
     }
 
-    /// Returns the function that decides on the entries that the source does not show.
+    /// Returns a function that decides whether to remove an entry that only the target has. If a
+    /// directory of the source was unreadable, an object that the source may still have keeps as
+    /// many names as it has there.
     pub(super) fn surplus_fate(&self) -> impl Fn(&Object) -> Result<Fate, FsError> + Sync {
         let may_hide_names = self.spared.lock().findings.may_hide_names();
         // For each file, the number of names that it has beyond those in the source.
@@ -257,7 +282,8 @@ impl Pass<'_> {
         }
     }
 
-    /// Returns what the pass has not brought up to date.
+    /// Returns the report of the objects that the round could not bring up to date, or `None` if
+    /// there are none.
     pub(super) fn damage(&self) -> Option<Damage> {
         let (mut damage, directories) = {
             let spared = self.spared.lock();

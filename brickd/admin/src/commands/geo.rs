@@ -1,8 +1,9 @@
 //! Geo-replication: a *secondary* volume follows the snapshots of a *primary* in another pool.
 //!
-//! The secondary pulls, so the primary cannot delete its snapshots, and a promotion is a local decision. Each *round*
-//! ends with a snapshot on both sides that has the same content id. The newest id that both have is the base of the next
-//! round, in either direction. The folders on the bricks store these ids too, so they survive the loss of a registry.
+//! The secondary pulls, so the primary cannot delete its snapshots, and a promotion is a local
+//! decision. Each *round* ends with a snapshot on both sides that has the same content id. The
+//! newest id that both have is the base of the next round, in either direction. The folders on the
+//! bricks store these ids too, so they survive the loss of a registry.
 
 mod attempt;
 mod commands;
@@ -22,9 +23,9 @@ pub(super) use self::expiry::Expiry;
 pub use self::service::GeoService;
 use super::{AdminService, ProposeError, Refusal};
 
-/// How many of its peers a pool names to the other one.
+/// Maximum number of peer addresses that a pool gives to the other site.
 const ADDRESSES_MAX: usize = 8;
-/// How often an update is repeated after a concurrent one.
+/// Maximum number of attempts to update a session while others change it concurrently.
 const UPDATES_MAX: usize = 8;
 
 fn deleted() -> Refusal {
@@ -38,6 +39,8 @@ impl AdminService {
         Ok((volume, session))
     }
 
+    /// Replaces the session `old` of the volume `name` in the registry, or deletes it if `new` is
+    /// `None`. Fails if the session has changed meanwhile.
     async fn swap_session(
         &self,
         name: &str,
@@ -64,7 +67,8 @@ impl AdminService {
         .await
     }
 
-    /// Applies `change` to the session's current state, and returns the result.
+    /// Applies `change` to the geo-replication session `id` of the volume `name` in the registry,
+    /// and returns the new state. It is repeated after a concurrent update.
     async fn update_session(
         &self,
         name: &str,
@@ -88,7 +92,8 @@ impl AdminService {
         }
     }
 
-    /// Returns how the other site reaches and recognizes this pool.
+    /// Returns the volume id, the peer addresses and the public keys with which the other site of
+    /// geo-replication reaches and recognizes this pool.
     fn own_site(&self, volume: &Volume) -> GeoSite {
         let view = self.registry.view();
         let mut peers = Vec::from_iter(view.peers.values().map(|peer| {
@@ -116,6 +121,7 @@ impl AdminService {
         }
     }
 
+    /// Takes the snapshot of the volume `name` for the geo-replication transfer `round`.
     async fn take_round(&self, name: &str, round: Round) -> Result<Snapshot, Refusal> {
         let wanted = Snapshot {
             name: format!("geo-{:016x}-{:08x}", round.content, random_id() as u32),

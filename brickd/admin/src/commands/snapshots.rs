@@ -1,4 +1,5 @@
-//! The snapshot commands. The registry lists the snapshots, and each replica set has a folder for each.
+//! The snapshot commands. The registry lists the snapshots, and each replica set stores its part of
+//! each in a directory, the *folder*.
 
 mod create;
 mod reconcile;
@@ -26,7 +27,8 @@ pub use self::restore::{HAS_OTHER_CONTENT, IS_DAMAGED};
 pub(super) use self::restore_job::explain;
 use super::{AdminService, ProposeError, Refusal};
 
-/// The reply of each replica set, with its index.
+/// The reply of each replica set to a snapshot command: the set's index, and its list of snapshot
+/// folders or its error.
 type Replies = Vec<(u32, Result<FolderList, FsError>)>;
 
 fn order(action: SnapshotAction, snapshot: Option<&Snapshot>) -> SnapshotOrder {
@@ -38,7 +40,8 @@ fn order(action: SnapshotAction, snapshot: Option<&Snapshot>) -> SnapshotOrder {
 }
 
 impl AdminService {
-    /// Executes a command. `report` receives the result of a measurement.
+    /// Executes a `mortar snapshot` command, and returns a note for the user, which may be empty.
+    /// If the command measures the snapshots' space, `report` receives each replica set's result.
     pub(super) async fn snapshot(
         &self,
         request: VolumeSnapshotRequest,
@@ -150,7 +153,8 @@ impl AdminService {
         .await
     }
 
-    /// Returns a note if a replica set has yet to learn of the deletion.
+    /// Deletes the snapshots `ids` of `volume`. Returns a note for the user if a replica set has
+    /// yet to learn of that, and otherwise an empty string.
     pub(super) async fn delete_snapshots(
         &self,
         volume: &str,
@@ -188,7 +192,7 @@ impl AdminService {
         }
     }
 
-    /// Sends `order` to all replica sets at once.
+    /// Sends the snapshot command `order` to all replica sets at once, and returns their replies.
     async fn order_all(&self, volume: &Volume, order: SnapshotOrder) -> Replies {
         let sets = Vec::from_iter(volume.sets.iter().map(|it| it.index));
         let replies = join_all(Vec::from_iter(

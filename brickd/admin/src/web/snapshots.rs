@@ -1,4 +1,5 @@
-//! The snapshots in the metrics and on the status page. Each primary reports the space in its own replica set.
+//! The snapshots in the metrics and on the status page. Each primary reports the space in its own
+//! replica set.
 
 use std::fmt;
 
@@ -11,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::commands::geo::status;
 
-/// Maximum number of snapshots whose space is reported. The largest come first.
+/// Maximum number of snapshots whose space the metrics report. The largest are chosen.
 const SERIES_MAX: usize = 10_000;
 
 type Count = fn(&Volume) -> usize;
@@ -72,7 +73,8 @@ const SESSION_GAUGES: [(&str, &str, Gauge); 3] = [
 
 type Labels = [(&'static str, String); 2];
 
-/// Returns the space of `snapshot` in those of `bricks` that have measured it.
+/// Returns the total space of `snapshot` in those of `bricks` that have measured it, or `None` if
+/// none has.
 fn bytes_of(snapshot: &Snapshot, bricks: &[BrickState]) -> Option<u64> {
     bricks
         .iter()
@@ -80,6 +82,7 @@ fn bytes_of(snapshot: &Snapshot, bricks: &[BrickState]) -> Option<u64> {
         .reduce(u64::saturating_add)
 }
 
+/// Returns the snapshots of `volume` as JSON for the status page, newest first.
 pub fn for_page(volume: &Volume, bricks: &[BrickState]) -> Value {
     let describe = |it: &Snapshot| {
         json!({
@@ -90,6 +93,7 @@ pub fn for_page(volume: &Volume, bricks: &[BrickState]) -> Value {
     volume.ready_snapshots().rev().map(describe).collect()
 }
 
+/// Returns the geo-replication sessions of `volume` as JSON for the status page.
 pub fn sessions_for_page(volume: &Volume) -> Value {
     volume
         .geo_sessions()
@@ -98,6 +102,7 @@ pub fn sessions_for_page(volume: &Volume) -> Value {
         .collect()
 }
 
+/// The Prometheus metrics of snapshots, restores and geo-replication.
 #[derive(Clone, Debug, Default)]
 pub struct SnapshotMetrics {
     counts: Vec<(String, [usize; 4])>,
@@ -106,6 +111,7 @@ pub struct SnapshotMetrics {
 }
 
 impl SnapshotMetrics {
+    /// Adds the metrics of `volume`, with the space that its `bricks` have measured.
     pub fn add(&mut self, volume: &Volume, bricks: &[BrickState]) {
         self.counts
             .push((volume.name.clone(), COUNTS.map(|it| it.2(volume))));

@@ -23,11 +23,13 @@ fn time(secs: i64) -> String {
     }
 }
 
+/// Formats the objects and bytes that a geo-replication transfer has processed.
 pub fn cost_of(cost: GeoCost) -> String {
     format!("{} objects, {}", cost.objects, format_bytes(cost.bytes))
 }
 
-/// Returns the checkpoint's time, whether it is complete, and since when.
+/// Returns three fields of `status` for the session's checkpoint: when it was set, whether it is
+/// complete, and since when.
 fn checkpoint_of(session: &GeoSession) -> [String; 3] {
     let (settings, report) = (session.settings(), session.report());
     let (word, secs) = match settings.checkpoint {
@@ -38,7 +40,7 @@ fn checkpoint_of(session: &GeoSession) -> [String; 3] {
     [time(settings.checkpoint_secs), word.to_owned(), time(secs)]
 }
 
-/// GlusterFS has one pair for each brick.
+/// Returns the session's status as GlusterFS's XML, which has one `pair` element for each brick.
 fn xml_of(view: &View, volume: &Volume, session: &GeoSession) -> Element {
     let ([set_at, completed, completed_at], report) = (checkpoint_of(session), session.report());
     let crawl = if report.resync >= session.settings().resync {
@@ -77,6 +79,7 @@ fn xml_of(view: &View, volume: &Volume, session: &GeoSession) -> Element {
         .children(pairs)
 }
 
+/// Returns the output of `status` for the `selected` sessions.
 pub fn status(view: &View, selected: &Selection<'_>) -> Report {
     let rows = Vec::from_iter(selected.iter().map(|(volume, it)| {
         let age = age_secs(it).map_or(UNKNOWN.to_owned(), |it| format_hms(it as u64));
@@ -123,6 +126,8 @@ pub fn status(view: &View, selected: &Selection<'_>) -> Report {
         .with_xml(Element::new("geoRep").children(volumes))
 }
 
+/// Returns the output of `status detail`, for which it measures the space of the sessions'
+/// snapshots.
 pub async fn detail(
     view: &View,
     selected: &Selection<'_>,
@@ -177,6 +182,7 @@ pub async fn detail(
     Ok(output)
 }
 
+/// Returns the output of `config`: the setting `key`, or else all.
 pub fn config(session: &GeoSession, key: Option<&str>) -> Report {
     let settings = session.settings();
     let all = [

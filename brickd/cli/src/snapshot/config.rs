@@ -1,4 +1,5 @@
-//! `snapshot config`.
+//! The command `snapshot config`, which shows and changes the snapshot settings of the pool or of a
+//! volume.
 
 use mortar_common::values;
 use mortar_proto::control::volume_snapshot_request::What;
@@ -10,6 +11,8 @@ use crate::gluster::xml::Element;
 use crate::session::Session;
 use crate::{Failure, Report, report_outcome};
 
+/// Runs `snapshot config`. `words` are an optional volume and pairs of a setting and its value;
+/// without pairs, the settings are shown.
 pub async fn run(view: &View, words: &[String], session: &Session<'_>) -> Result<Report, Failure> {
     let (volume, pairs) = words.split_at(words.len() % 2);
     let (volume, mut settings) = (

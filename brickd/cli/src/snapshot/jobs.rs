@@ -1,4 +1,5 @@
-//! `snapshot restore`, `clone`, `jobs` and `abort`. A peer runs each job, so it outlives its command.
+//! `snapshot restore`, `clone`, `jobs` and `abort`. A peer runs each job, so it outlives its
+//! command.
 
 use std::time::Duration;
 
@@ -23,6 +24,7 @@ const STALL_MAX: Duration = Duration::from_secs(45);
 const STALL_SHOWN_AFTER: Duration = Duration::from_secs(3);
 const CONTINUES: &str = "The job continues: see 'mortar snapshot jobs'";
 
+/// Whether a command returns once its job has started, or once it has ended.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Wait {
     ForStart,
@@ -66,7 +68,7 @@ fn progress_of(job: &RestoreJob) -> String {
     }
 }
 
-/// Returns why a running job does not advance.
+/// Returns why a restore or clone job does not advance, or an empty string if it is not stalled.
 fn stall_of(volume: &Volume, job: &RestoreJob) -> String {
     match job.is_running() && volume.status() != VolumeStatus::VolumeStarted {
         true => format!(
@@ -121,6 +123,7 @@ fn json_of(volume: &Volume, job: &RestoreJob) -> Value {
     })
 }
 
+/// Returns the output of `snapshot jobs` for `volumes`.
 pub fn list(volumes: &[&Volume]) -> Report {
     let all = volumes
         .iter()
@@ -158,7 +161,9 @@ pub fn list(volumes: &[&Volume]) -> Report {
     )
 }
 
-/// Prints the progress of the job `id` of the volume `name` to standard error, and returns its last state.
+/// Waits for the job `id` of the volume `name` as `wait` says, and prints its progress to standard
+/// error. Returns the job's last state with the volume that lists it. Fails if the job stays
+/// stalled.
 async fn follow(
     name: &str,
     id: u64,
@@ -241,6 +246,7 @@ fn volume_element(volume: &Volume) -> Element {
         .field("uuid", id.unwrap_or_default())
 }
 
+/// Runs `snapshot restore` for the snapshot `name`, after the user has confirmed the consequences.
 pub async fn restore(
     view: &View,
     name: &str,
@@ -284,6 +290,7 @@ pub async fn restore(
     ))
 }
 
+/// Runs `snapshot clone` for the snapshot `name`.
 pub async fn clone(
     view: &View,
     name: &str,
@@ -333,6 +340,8 @@ pub async fn clone(
     Ok(report.with_xml(Element::new("CloneCreate").child(volume_element(&last.0))))
 }
 
+/// Runs `snapshot abort` for the job `number`, or else the only running job, of the volume `name`,
+/// and waits for its end.
 pub async fn abort(
     view: &View,
     (name, number): (&str, Option<u32>),

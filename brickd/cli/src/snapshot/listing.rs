@@ -46,6 +46,7 @@ fn add_damage(text: &mut String, snapshot: &Snapshot) {
     }
 }
 
+/// Returns the output of `snapshot list`.
 pub fn names(selected: &Selection<'_>) -> Report {
     // Scripts read the names, so notes go to standard error.
     let mut notes = String::new();
@@ -65,6 +66,7 @@ pub fn names(selected: &Selection<'_>) -> Report {
     )
 }
 
+/// Returns the output of `snapshot info`.
 pub fn info(view: &View, selected: &Selection<'_>) -> Report {
     let (mut text, mut xml) = (String::new(), Element::new("snapshots"));
     for (volume, it) in selected {
@@ -137,6 +139,8 @@ pub fn info(view: &View, selected: &Selection<'_>) -> Report {
     )
 }
 
+/// Returns the output of `snapshot status`, for which it measures the space of the snapshots that
+/// `words` select.
 pub async fn status(
     view: &View,
     words: &[String],
@@ -237,6 +241,7 @@ pub async fn status(
     ))
 }
 
+/// Returns the output of `snapshot schedule list`.
 pub fn schedules(volumes: &[&Volume]) -> Report {
     let all = volumes
         .iter()

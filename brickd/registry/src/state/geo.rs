@@ -8,7 +8,8 @@ use mortar_proto::registry::{
 /// Maximum number of secondaries of one volume.
 const SESSIONS_MAX: usize = 4;
 
-/// Refuses a change that only the other site may make.
+/// Fails if `volume` is a geo-replication secondary, with a message that refers to the primary
+/// site.
 pub fn check_primary(volume: &Volume) -> Result<(), String> {
     volume.as_secondary().map_or(Ok(()), |it| {
         Err(format!(
@@ -19,7 +20,8 @@ pub fn check_primary(volume: &Volume) -> Result<(), String> {
     })
 }
 
-/// Refuses the snapshot of a superseded attempt. It may show the middle of a later round.
+/// Fails unless the volume's geo-replication role and current attempt allow a snapshot for the
+/// transfer `round`. The snapshot of a superseded attempt may show the middle of a later transfer.
 pub(super) fn check_round(volume: &Volume, round: Round) -> Result<(), String> {
     let session = volume
         .geo_session(round.session)
@@ -36,7 +38,9 @@ pub(super) fn check_round(volume: &Volume, round: Round) -> Result<(), String> {
     }
 }
 
-/// `all` replaces the snapshots of `volume` afterwards.
+/// Creates, replaces or deletes a geo-replication session, if it still has the version that `swap`
+/// expects. The sessions are changed in `all`, which the caller must then store as the snapshot
+/// state of `volume`.
 pub(super) fn swap(
     volume: &mut Volume,
     all: &mut Snapshots,
@@ -75,7 +79,8 @@ pub(super) fn swap(
                 .running_restores()
                 .next()
                 .map_or(Ok(()), |it| Err(super::restore_jobs::in_progress(it)))?;
-            // A round must get neither EDQUOT nor EXDEV, and the layout does not place foreign gfids.
+            // A round must get neither EDQUOT nor EXDEV, and the layout does not place foreign
+            // gfids.
             new.quotas = replace_quotas(volume, Quotas::default());
             super::drain::allow(volume);
             super::snapshots::end_opens(volume, all, &[]);
@@ -88,6 +93,7 @@ pub(super) fn swap(
     Ok(())
 }
 
+/// Installs `new` as the quotas of `volume`, and returns the previous ones.
 fn replace_quotas(volume: &mut Volume, mut new: Quotas) -> Option<Quotas> {
     new.version = volume
         .quotas

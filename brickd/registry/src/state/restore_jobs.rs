@@ -10,9 +10,10 @@ use mortar_proto::registry::RestoreState::{
 };
 use mortar_proto::registry::{AbortRestoreJob, RestoreJob, SwapRestoreJob, View, Volume};
 
-/// Maximum number of jobs that write to one volume. Their fences share one xattr.
+/// Maximum number of running restore and clone jobs that write to one volume. Their fences must fit
+/// into one xattr.
 const RUNNING_MAX: usize = 8;
-/// Maximum number of jobs that are listed.
+/// Maximum number of running and finished jobs that a volume lists.
 const LISTED_MAX: usize = 16;
 
 pub(super) fn in_progress(job: &RestoreJob) -> String {
@@ -55,7 +56,8 @@ pub(super) fn begin(
     Ok(())
 }
 
-/// Gives `new` the next number, and appends it.
+/// Appends the job `new` to `all`, with the next job number. If the list is full, the oldest
+/// finished job is dropped.
 fn list(all: &mut Vec<RestoreJob>, new: &RestoreJob) {
     let number = all
         .iter()
@@ -75,8 +77,9 @@ fn list(all: &mut Vec<RestoreJob>, new: &RestoreJob) {
     });
 }
 
-/// Deletes `clone`, whose job `id` has given up, and lists that job with its source. Until a job has ended, no mount
-/// can use its volume.
+/// Deletes the volume `clone`, whose clone job `id` has failed, and lists that job with the source
+/// volume instead. Fails once the job has ended, because only until then no mount can have used the
+/// volume.
 pub(super) fn discard_clone(view: &mut View, clone: &Volume, id: u64) -> Result<(), String> {
     let job = clone
         .restore_job(id)
@@ -101,6 +104,8 @@ pub(super) fn discard_clone(view: &mut View, clone: &Volume, id: u64) -> Result<
     Ok(())
 }
 
+/// Replaces a job's record. Fails if the job no longer has the state and the attempt that `swap`
+/// expects.
 pub(super) fn swap(all: &mut [RestoreJob], swap: &SwapRestoreJob) -> Result<(), String> {
     let new = swap
         .new
@@ -114,7 +119,8 @@ pub(super) fn swap(all: &mut [RestoreJob], swap: &SwapRestoreJob) -> Result<(), 
     Ok(())
 }
 
-/// Returns the quotas of a directory, if `swap` records that its restore in place has made all changes.
+/// Returns the ids of the quotas in a restored directory, if `swap` records that its in-place
+/// restore has made all changes. Returns `None` otherwise, and for a whole volume.
 pub(super) fn restored_projects(swap: &SwapRestoreJob) -> Option<&[u32]> {
     let job = swap.new.as_ref()?;
     let has_copied = (swap.state(), job.state()) == (RestoreCopying, RestoreEnding);
@@ -122,6 +128,8 @@ pub(super) fn restored_projects(swap: &SwapRestoreJob) -> Option<&[u32]> {
         .then_some(&job.projects)
 }
 
+/// Aborts a job: it goes on to undo its changes or, if `order` leaves those, to end. Fails if it is
+/// too late for that.
 pub(super) fn abort(all: &mut [RestoreJob], order: AbortRestoreJob) -> Result<(), String> {
     const TOO_LATE: &str =
         "the job has made all its changes: see 'mortar snapshot jobs' for what it has kept";

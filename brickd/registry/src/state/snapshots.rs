@@ -113,11 +113,12 @@ pub(super) fn change(view: &mut View, command: &ChangeSnapshots) -> Result<(), S
     Ok(())
 }
 
-/// Returns whether an administrator has changed what a rolled-back registry must take from the bricks.
+/// Returns whether `command` counts as a revision of the volume's definition: an administrator's
+/// change, which a rolled-back registry must recover from the bricks.
 pub(super) fn is_revision(command: &ChangeSnapshots) -> bool {
     match &command.what {
         Some(What::Schedule(swap)) => swap.old.is_none() || swap.new.is_none(),
-        // No folder records an alias.
+        // An alias has no folder on the bricks from which it could be recovered.
         Some(What::Begin(new)) => {
             new.schedule.is_empty() && new.round.is_none() || new.alias_of.is_some()
         }
@@ -168,6 +169,8 @@ fn check_limit(limit: u32) -> Result<u32, String> {
         .ok_or_else(|| format!("snap-max-hard-limit is too high: give 1 to {PER_SCOPE_MAX}"))
 }
 
+/// Fails if the snapshot `new` may not be taken: because of its name, the volume's geo-replication
+/// role, a running restore, or a limit.
 fn check_new(view: &View, volume: &Volume, new: &Snapshot) -> Result<(), String> {
     let exists = |it: &&Snapshot| it.state() != SnapshotState::SnapshotDeleting;
     if view
@@ -201,7 +204,8 @@ fn check_new(view: &View, volume: &Volume, new: &Snapshot) -> Result<(), String>
     {
         return Ok(());
     }
-    // A new claim has nothing that a snapshot of the volume could tear.
+    // A new Kubernetes volume that is still being filled has no state that a snapshot of the whole
+    // volume could tear.
     let tears = |job: &&RestoreJob| {
         new.projects
             .first()
@@ -245,10 +249,13 @@ fn check_new(view: &View, volume: &Volume, new: &Snapshot) -> Result<(), String>
     }
 }
 
-/// The era of a quota is forgotten after this many later restores.
+/// Number of later restores after which the registry forgets that a quota's restore has invalidated
+/// open files.
 const PROJECT_ERAS_MAX: u32 = 256;
 
-/// Keeps the opens invalid that `theirs` has ended, after the registry has gone back in time.
+/// Copies the counters (eras) that invalidate open files from `theirs` to `volume`, if they are
+/// newer. Files that a restore has invalidated thus stay invalid after the registry has been rolled
+/// back.
 pub(super) fn adopt_eras(volume: &mut Volume, theirs: &Volume) {
     let own = volume.snapshots.as_ref().map_or(0, Snapshots::current_era);
     if let Some(newer) = theirs
@@ -261,8 +268,8 @@ pub(super) fn adopt_eras(volume: &mut Volume, theirs: &Volume) {
     }
 }
 
-/// Invalidates the files that mounts have open in the quotas `projects`, or else in the whole volume.
-/// The new layout version makes mounts wait for this view.
+/// Invalidates the files that mounts have open in the quotas `projects` or, if that is empty, in
+/// the whole volume. The new layout version makes mounts wait for this view.
 pub(super) fn end_opens(volume: &mut Volume, all: &mut Snapshots, projects: &[u32]) {
     let era = all.current_era().saturating_add(1);
     if projects.is_empty() {

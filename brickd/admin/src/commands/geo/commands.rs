@@ -1,4 +1,5 @@
-//! The commands of `volume geo-replication`. They change the registry, and [`super::session`] does the work.
+//! The commands of `volume geo-replication`. They change the registry, and [`super::session`] does
+//! the work.
 
 use mortar_common::Gfid;
 use mortar_common::events::{self, Kind};
@@ -27,7 +28,8 @@ const INTERVAL_SECS_MAX: u64 = 30 * 86_400;
 const BYTES_PER_SEC_MIN: u64 = 16 << 10;
 /// Each replica set of a new secondary must have this much free space.
 const ACCEPT_BYTES_MIN: u64 = 1 << 20;
-/// How long a switch back waits for the former primary to follow.
+/// How long `demote` waits for the other site, which was demoted just before, to complete its first
+/// transfer.
 const FIRST_ROUND_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
 fn require(holds: bool, otherwise: impl ToString) -> Result<(), Refusal> {
@@ -44,7 +46,8 @@ fn check_started(volume: &Volume) -> Result<(), Refusal> {
     )
 }
 
-/// Returns whether the other site has been demoted, and is about to follow this one.
+/// Returns whether this volume is the primary of a working session whose other site has been
+/// demoted, but has not completed a transfer since.
 fn awaits_first_round(session: &GeoSession) -> bool {
     session.role() == GeoPrimary
         && [GeoDemoting, GeoDemoted].contains(&session.other_role())
@@ -53,7 +56,8 @@ fn awaits_first_round(session: &GeoSession) -> bool {
         && session.report().failure.is_empty()
 }
 
-/// Refuses a demotion whose last changes the other site could not take. Neither site would then accept writes.
+/// Fails if the other site could not fetch this volume's last changes after a demotion. Neither
+/// site would then accept writes.
 fn check_successor(session: &GeoSession) -> Result<(), Refusal> {
     let cure = match session.settings().state() {
         GeoState::GeoStarted => "",
@@ -89,6 +93,7 @@ fn check_successor(session: &GeoSession) -> Result<(), Refusal> {
     )
 }
 
+/// Puts `session` into the demoting role, with a new fence that has the number `fence_number`.
 fn begin_demotion(session: &mut GeoSession, fence_number: u32) {
     session.set_role(GeoDemoting);
     (session.fence_id, session.fence_number) = (random_id(), fence_number);
@@ -258,6 +263,8 @@ impl AdminService {
         self.check_first_snapshot(&volume.name, force).await
     }
 
+    /// Returns the number for a new fence, which reserves `volume` for geo-replication. It exceeds
+    /// the numbers of all fences that the replica sets have removed.
     async fn next_fence_number(&self, volume: &Volume) -> Result<u32, Refusal> {
         let lists = self
             .order_for(volume, Default::default(), SnapshotList)
@@ -271,7 +278,8 @@ impl AdminService {
             .saturating_add(1))
     }
 
-    /// No round could replace a file that is in conflict, and the fence of a secondary keeps the cure out.
+    /// Fails if a file of `volume` is in a split-brain conflict. Geo-replication could not replace
+    /// that file, and a read-only secondary does not allow resolving the conflict.
     async fn check_no_conflict(&self, volume: &Volume) -> Result<(), Refusal> {
         let refusal = self.with_tree(volume, "/", |tree| {
             let found = tree.find_conflict(Node::new(Gfid::ROOT), "/")?;
@@ -280,6 +288,7 @@ impl AdminService {
         refusal.await?.map_or(Ok(()), |it| Err(Refusal(it)))
     }
 
+    /// Fails if a replica set of `volume` is too full to receive data as a secondary.
     async fn check_room_to_follow(&self, volume: &Volume) -> Result<(), Refusal> {
         let full = self.with_tree(volume, "/", |tree| {
             for set in tree.layout()?.sets() {
@@ -296,7 +305,8 @@ impl AdminService {
         })
     }
 
-    /// Takes and deletes a snapshot like that of a demotion, which shuts out all mounts before it takes its own.
+    /// Checks that a demotion could take its snapshot, by taking and deleting a similar one. The
+    /// demotion itself shuts out all mounts first, so it would notice a failure too late.
     async fn rehearse_demotion(&self, name: &str, session: &GeoSession) -> Result<(), Refusal> {
         // If this host fails, the next round deletes it: each has a higher run.
         let trial = Round {
@@ -372,7 +382,9 @@ impl AdminService {
         }))
     }
 
-    /// Redeems the secondary's token. Returns a warning, or else an empty text.
+    /// Creates or renews the primary's side of a session, by redeeming the token at the secondary.
+    /// Returns a warning if the secondary has lower file system limits, and otherwise an empty
+    /// string.
     async fn pair(
         &self,
         volume: &Volume,
@@ -422,7 +434,8 @@ impl AdminService {
             )
             .await?;
         }
-        // The first copy compares everything. To replace an earlier copy takes `start force`: this volume may be a blank one.
+        // The first copy compares everything. To replace an earlier copy takes `start force`: this
+        // volume may be a blank one.
         let report = other.report.clone().unwrap_or_default();
         let settings = Some(GeoSettings {
             resync: report.resync.saturating_add((report.content == 0).into()),
@@ -475,7 +488,8 @@ impl AdminService {
         Ok(self.swap_session(&volume.name, session, None).await?)
     }
 
-    /// Asks the other site for its state, and records that.
+    /// Asks the other site for its state, records the reply or the failure in the registry, and
+    /// returns the updated session.
     async fn refreshed(&self, name: &str, session: &GeoSession) -> Result<GeoSession, Refusal> {
         let other = async { self.link(session)?.describe().await }.await;
         self.update_session(name, session.id, &|it| {
@@ -485,6 +499,8 @@ impl AdminService {
         .await
     }
 
+    /// Starts to turn the primary `volume` into a secondary. Without `force`, it fails unless the
+    /// other site can take over.
     async fn begin_demote(
         &self,
         volume: &Volume,
@@ -529,7 +545,9 @@ impl AdminService {
         .map(drop)
     }
 
-    /// Without `force`, does nothing while the other site's last state is on its way.
+    /// Starts to turn the secondary `volume` into the primary. Without `force`, it fails unless the
+    /// other site has been demoted, and succeeds without any effect while that site's last changes
+    /// are still being copied.
     async fn begin_promote(
         &self,
         volume: &Volume,

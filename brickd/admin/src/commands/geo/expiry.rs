@@ -1,19 +1,24 @@
-//! Decides when a round's snapshot is deleted on a secondary, or after its session.
+//! Decides when the snapshots of geo-replication are deleted: superseded ones on a secondary, and
+//! those of deleted sessions.
 
 use std::collections::BTreeMap;
 
 use mortar_proto::registry::{Snapshot, Volume};
 
-/// Readers may stay in a superseded round for this long.
+/// How long a secondary keeps a snapshot after a newer transfer has superseded it, for the readers
+/// that still use it.
 const GRACE_MS: u64 = 600_000;
-/// Maximum number of superseded rounds. Only a short interval reaches it.
+/// Maximum number of superseded snapshots that a secondary keeps. Only a short interval between
+/// transfers reaches it.
 const SUPERSEDED_MAX: usize = 64;
 
-/// When this host has first seen each round superseded, by id.
+/// Tracks when geo-replication snapshots expire: for each snapshot id, the time in ms at which this
+/// host first saw it superseded.
 #[derive(Default)]
 pub struct Expiry(BTreeMap<u64, u64>);
 
-/// Returns whether no snapshot of a user keeps `round`.
+/// Returns whether no snapshot of a user is a second name (alias) for the geo-replication snapshot
+/// `round`. An alias keeps it from being deleted.
 pub(super) fn is_unnamed(volume: &Volume, round: &Snapshot) -> bool {
     volume
         .ready_snapshots()
@@ -21,7 +26,8 @@ pub(super) fn is_unnamed(volume: &Volume, round: &Snapshot) -> bool {
 }
 
 impl Expiry {
-    /// Returns the ids of the snapshots to delete.
+    /// Returns the ids of the geo-replication snapshots of `volume` that are to be deleted now:
+    /// those of deleted sessions, and those that have been superseded for long enough.
     pub fn expired(&mut self, volume: &Volume, now_ms: u64) -> Vec<u64> {
         let ended = volume.stored_snapshots().filter(|it| {
             it.round
@@ -33,7 +39,8 @@ impl Expiry {
             std::mem::take(&mut self.0),
         );
         for session in volume.geo_sessions() {
-            // The other site is known to have the newest copy, so no older round is needed as a base.
+            // The other site is known to have the newest copy, so no older round is needed as a
+            // base.
             let superseded = volume
                 .rounds(session.id)
                 .rev()

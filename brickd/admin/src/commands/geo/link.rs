@@ -23,20 +23,22 @@ use brickd_jobs::volume_tree::round::Progress;
 use brickd_jobs::volume_tree::snapshot::SnapshotTree;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// A call has no deadline, because the link may be slow. A peer that sends nothing for twice this long has failed.
+/// The interval and the timeout of keep-alive pings, so a peer that is silent for twice this long
+/// has failed. A call has no deadline, because the network may be slow.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
-/// Exceeds the data of all reads in flight.
+/// The HTTP/2 flow control window. It exceeds the data of all reads in flight.
 const WINDOW_BYTES: u32 = 16 << 20;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(super) const NEW_TOKEN: &str = "run 'accept' with 'force' on the secondary for a new token, and 'create --token TOKEN force' on the primary";
 
+/// The connection of a geo-replication session to the peers of the other site.
 pub(super) struct Link {
     pub call: GeoCall,
     host: String,
     clients: Vec<GeoClient<Channel>>,
-    /// Counts the failovers.
+    /// The number of failovers so far, which selects the peer in `clients` that calls use.
     turn: watch::Sender<usize>,
 }
 
@@ -70,7 +72,7 @@ pub(super) fn endpoint(host: &str) -> Result<Endpoint, Refusal> {
         .initial_connection_window_size(WINDOW_BYTES))
 }
 
-/// Describes a failed call to `host`.
+/// Returns the message for the administrator about a call to `host` that has failed with `status`.
 pub(super) fn explain(host: &str, status: &Status) -> Refusal {
     Refusal(match status.code() {
         Code::Unimplemented => format!(
@@ -91,7 +93,7 @@ fn is_from_peer(status: &Status) -> bool {
     std::error::Error::source(status).is_none()
 }
 
-/// Ends when the round of `progress` is cancelled.
+/// Completes when the geo-replication transfer that reports to `progress` is cancelled.
 pub(super) async fn cancellation(progress: &Progress) {
     while !progress.is_cancelled.load(Relaxed) {
         tokio::time::sleep(CANCEL_POLL_INTERVAL).await;
@@ -99,7 +101,8 @@ pub(super) async fn cancellation(progress: &Progress) {
 }
 
 impl AdminService {
-    /// Returns a dialer that accepts only the servers of `trust` or, without that, uses plaintext.
+    /// Returns a dialer for the other site that accepts only the servers of `trust` or, without
+    /// that, uses plaintext. Fails if only one of the two pools is secured.
     pub(super) fn geo_dialer(&self, trust: Option<Trust>) -> Result<Dialer, Refusal> {
         match (self.peers.dialer().key(), trust) {
             (Some(key), Some(trust)) => Dialer::secured(key, trust).map_err(Refusal::new),
@@ -148,7 +151,8 @@ type Call<'a, T> =
     dyn Fn(GeoClient<Channel>) -> BoxFuture<'a, Result<Response<T>, Status>> + Sync + 'a;
 
 impl Link {
-    /// Tries each peer at most once.
+    /// Runs `call` on a peer of the other site, and fails over to the next if that one cannot serve
+    /// it. Tries each peer at most once.
     pub async fn send<T>(&self, call: &Call<'_, T>) -> Result<T, Status> {
         let (mut turns, mut worst) = (self.turn.subscribe(), None);
         for _ in 0..self.clients.len() {
@@ -184,7 +188,8 @@ impl Link {
             .map_err(|it| explain(&self.host, &it))
     }
 
-    /// Returns a snapshot of the other site. Its reads block through outages and pauses, so that a round keeps its position.
+    /// Returns a reader for `snapshot` at the other site. Its reads block through outages and
+    /// pauses, so that a transfer keeps its position.
     pub fn tree(
         self: &Arc<Self>,
         snapshot: &Snapshot,

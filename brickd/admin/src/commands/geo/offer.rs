@@ -1,4 +1,5 @@
-//! The primary's part of a round: chooses the base, takes a snapshot, and lists what has changed between the two.
+//! The primary's part of a geo-replication round: chooses the *base*, the newest snapshot that both
+//! sites have, takes a new snapshot, and lists what has changed between the two.
 
 use mortar_common::ids::random_id;
 use mortar_proto::control::{GeoObject, GeoOffer, GeoOfferRequest};
@@ -11,6 +12,9 @@ use crate::commands::{AdminService, Refusal};
 use brickd_jobs::volume_tree::changes::CHANGED_MAX;
 
 impl AdminService {
+    /// Answers the secondary's request for a new transfer in the session `id`. Returns the snapshot
+    /// to copy and, unless everything must be compared, the common snapshot and the objects that
+    /// have changed since.
     pub(super) async fn offer(
         &self,
         name: &str,
@@ -31,7 +35,7 @@ impl AdminService {
         );
         let settings = session.settings();
         let last = match (session.role(), request.role()) {
-            // It may be in the middle of a round.
+            // The bricks still have a secondary's fence, so they may be in the middle of a round.
             (GeoPrimary, _) if is_fenced && volume.as_secondary().is_none() => {
                 return Err(Refusal(super::status::lost_role(name)));
             }
@@ -50,10 +54,11 @@ impl AdminService {
         let common = volume
             .rounds(id)
             .rfind(|it| request.bases.contains(&it.content()) && it.damaged_sets.is_empty());
-        // A primary that was rolled back has a lower count, which is no order.
+        // A primary that was rolled back has a lower resync count, which does not request a resync.
         let base = match (settings.resync <= report.resync, common) {
             (false, _) => None,
-            // The two sides of the base differ, and only the former secondary's report has said where.
+            // The two sides of the base differ, and only the former secondary's report has said
+            // where.
             (true, Some(base)) if base.is_incomplete_round() => None,
             (true, Some(base)) => Some(base.clone()),
             // The loss of a replica set must not be replicated as a deletion.
@@ -75,7 +80,8 @@ impl AdminService {
                 })
                 .await?;
         }
-        // The caller's earlier attempts can no longer complete. A later one may have, if this request was delayed.
+        // The caller's earlier attempts can no longer complete. A later one may have, if this
+        // request was delayed.
         let is_unused = |it: &&Snapshot| match common {
             Some(common) if it.number <= common.number => it.number < common.number,
             Some(_) | None => it

@@ -1,7 +1,9 @@
-//! Serves the other site. It may read its session's snapshots, and have new ones taken.
+//! Serves the other site of geo-replication, which may read its session's snapshots, and have new
+//! ones taken.
 //!
-//! The token authenticates the first call in both directions. Each site then keeps the other's CA, with which it verifies
-//! servers, and the keys of its peers, by which it recognizes callers. It refreshes both with its own calls.
+//! The token authenticates the first call in both directions. Each site then keeps the other's CA,
+//! with which it verifies servers, and the keys of its peers, by which it recognizes callers. It
+//! refreshes both with its own calls.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -34,15 +36,17 @@ const CALLS_MAX: usize = 64;
 
 type Reply<T> = Result<Response<T>, Status>;
 
-/// The gRPC service `Geo`.
+/// The gRPC service `Geo`, which answers the other site of a geo-replication session.
 pub struct GeoService {
     admin: AdminService,
     calls: Arc<Semaphore>,
-    /// The replies of a session with a bandwidth limit take turns.
+    /// A semaphore for each session, with which its replies take turns to wait for the bandwidth
+    /// limit.
     turns: Mutex<HashMap<u64, Weak<Semaphore>>>,
 }
 
-/// Another peer may be able to serve the call.
+/// Returns the status UNAVAILABLE, which tells the caller that another peer may be able to serve
+/// the call.
 fn unavailable(why: impl ToString) -> Status {
     Status::unavailable(why.to_string())
 }
@@ -55,7 +59,7 @@ fn transport_of<T>(request: &Request<T>) -> Option<Transport> {
 }
 
 impl GeoService {
-    /// Returns the service for the TCP port.
+    /// Returns the gRPC server that brickd offers on its TCP port.
     pub fn server(admin: AdminService) -> GeoServer<GeoService> {
         GeoServer::new(GeoService {
             admin,
@@ -72,7 +76,9 @@ impl GeoService {
         }
     }
 
-    /// Anybody can call, so this asks no other peer.
+    /// Returns the volume and the session that `call` names, if `caller` is that session's other
+    /// site. Anybody can call, so this uses only the local view of the registry, and asks no other
+    /// peer.
     fn admit(
         &self,
         call: &GeoCall,
@@ -125,7 +131,8 @@ impl GeoService {
         }
     }
 
-    /// Waits for as long as `bytes` take at the session's bandwidth limit.
+    /// Delays a reply for as long as its `bytes` take at the session's bandwidth limit, if there is
+    /// one.
     async fn pace(&self, call: &GeoCall, bytes: usize) {
         let limit = || {
             Some(

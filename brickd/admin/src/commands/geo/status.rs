@@ -1,4 +1,4 @@
-//! Describes a session, for the CLI, `doctor`, the metrics and the status page.
+//! Describes a geo-replication session, for the CLI, `doctor`, the metrics and the status page.
 
 use mortar_proto::registry::GeoRole::{
     GeoDemoted, GeoDemoting, GeoOpening, GeoPrimary, GeoPromoting, GeoSecondary,
@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 
 use crate::commands::wall_clock::now_secs;
 
-/// Returns the age of the secondary's data, unless that is not yet a copy of the primary's.
+/// Returns the age of the secondary's data in seconds, or `None` if that is not yet a copy of the
+/// primary's.
 pub fn age_secs(session: &GeoSession) -> Option<i64> {
     let is_own = matches!(
         (session.role(), session.other_role()),
@@ -21,20 +22,23 @@ pub fn age_secs(session: &GeoSession) -> Option<i64> {
         .map(|it| now_secs().saturating_sub(it.synced_secs).max(0))
 }
 
+/// Returns the message for a volume whose bricks belong to a secondary, although a rolled-back
+/// registry lists it as the primary.
 pub(super) fn lost_role(name: &str) -> String {
     format!(
         "the registry is older than the bricks, which were being overwritten: if this volume was the secondary, run 'stop', 'mortar snapshot abort {name} force' and 'demote'"
     )
 }
 
-/// Returns the failure of a round that has left out the objects of `damage`.
+/// Returns the failure message for a transfer that has left out the unreadable objects in `damage`.
 pub(super) fn outdated_files(damage: &Damage) -> String {
     format!(
         "the last round was incomplete, because the primary cannot read {damage}: see 'mortar doctor' there. Everything else is copied, and later rounds try again"
     )
 }
 
-/// Returns why the session does not advance, with the cure.
+/// Returns a message with the reason why the geo-replication `session` does not advance and the
+/// remedy, or `None` if it is not stalled.
 pub fn stall_of(volume: &Volume, session: &GeoSession) -> Option<String> {
     let (name, failure) = (&volume.name, session.report().failure);
     let why = match (session.role(), session.other_role()) {
@@ -77,7 +81,8 @@ pub fn stall_of(volume: &Volume, session: &GeoSession) -> Option<String> {
     (!why.is_empty()).then(|| why + if pins { &release } else { "" })
 }
 
-/// Returns GlusterFS's word for the state.
+/// Returns the state of the geo-replication `session` in GlusterFS's words, such as `Active` or
+/// `Faulty`.
 pub fn status_of(volume: &Volume, session: &GeoSession) -> &'static str {
     match session.settings().state() {
         GeoState::GeoCreated => "Created",
@@ -89,7 +94,7 @@ pub fn status_of(volume: &Volume, session: &GeoSession) -> &'static str {
     }
 }
 
-/// Returns the role of the volume in this pool.
+/// Returns the name of this pool's role in the geo-replication `session`, as `status` prints it.
 pub fn role_of(session: &GeoSession) -> &'static str {
     match session.role() {
         GeoPrimary => "primary",
@@ -99,7 +104,8 @@ pub fn role_of(session: &GeoSession) -> &'static str {
     }
 }
 
-/// Returns the objects that a job has left out, as `--json` prints them.
+/// Returns the number and the paths of the damaged objects that a job could not copy, as `--json`
+/// prints them.
 pub fn json_of_damage(damage: &Damage) -> Value {
     let paths = Value::from_iter(damage.objects.iter().map(|it| it.path.clone()));
     json!({ "count": damage.count, "paths": paths })

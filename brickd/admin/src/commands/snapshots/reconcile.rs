@@ -1,7 +1,7 @@
-//! Makes the registry's list and the replica sets' folders agree.
+//! Makes the registry's list of snapshots agree with the snapshot folders in the replica sets.
 //!
-//! A sealed folder is deleted only on the registry's explicit order. One that the registry lacks is listed
-//! again, because the registry may have been restored from a backup.
+//! The folder of a completed snapshot is deleted only on the registry's explicit order. One that
+//! the registry lacks is listed again, because the registry may have been restored from a backup.
 
 use futures::future::join_all;
 use mortar_common::FsError;
@@ -19,6 +19,8 @@ use mortar_proto::registry::{Snapshot, Snapshots, View, Volume};
 use super::{Replies, order};
 use crate::commands::{AdminService, Refusal};
 
+/// Returns the folder in a replica set's `list` that stores `snapshot`, or `None` if it is missing
+/// or deleted.
 fn folder_of<'a>(list: &'a FolderList, snapshot: &Snapshot) -> Option<&'a Folder> {
     // The deletion of an alias leaves the folder alone.
     let snapshot =
@@ -31,7 +33,8 @@ fn folder_of<'a>(list: &'a FolderList, snapshot: &Snapshot) -> Option<&'a Folder
         .filter(|it| [0, snapshot.id].contains(&it.id()) && it.state() != FolderDead)
 }
 
-/// Returns what the set with the folders `list` must do. `volume` must have been read after that list.
+/// Returns the commands that bring a replica set, whose snapshot folders are `list`, in line with
+/// the registry's `volume`. `volume` must have been read after that list.
 fn orders_for(list: &FolderList, volume: &Volume) -> Vec<SnapshotOrder> {
     let (all, mut orders) = (volume.all_snapshots(), Vec::new());
     orders.extend(
@@ -74,8 +77,9 @@ fn orders_for(list: &FolderList, volume: &Volume) -> Vec<SnapshotOrder> {
     orders
 }
 
-/// Returns the list of snapshots that follows from `replies`. `volume` must have been read before them.
-/// Nobody is working on the pending snapshots with the ids `abandoned`.
+/// Returns the volume's list of snapshots, corrected by what the replica sets report in `replies`.
+/// `volume` must have been read before those. `abandoned` has the ids of pending snapshots on which
+/// nobody is working any more.
 fn corrected(view: &View, volume: &Volume, replies: &Replies, abandoned: &[u64]) -> Vec<Snapshot> {
     let (lists, mut all) = (
         Vec::from_iter(replies.iter().flat_map(|it| &it.1)),
@@ -117,7 +121,8 @@ fn corrected(view: &View, volume: &Volume, replies: &Replies, abandoned: &[u64])
             state: SnapshotReady.into(),
             ..found.clone()
         };
-        // The registry may have lost its aliases too, so it must not expire.
+        // The registry may also have lost a user's name for this round. A new one keeps it from
+        // expiring.
         if found.round.is_some() {
             let name = format!("unknown-{}", listed.name);
             all.push(Snapshot {
@@ -174,7 +179,10 @@ fn corrected(view: &View, volume: &Volume, replies: &Replies, abandoned: &[u64])
 }
 
 impl AdminService {
-    /// Completes deletions, gives added sets their folders, and records damage. Returns each set's folders.
+    /// Makes the registry and the replica sets agree on the snapshots of the volume `name`:
+    /// completes deletions, tells added sets about the snapshots, and records damage. Returns each
+    /// set's snapshot folders. `abandoned` has the ids of pending snapshots on which nobody is
+    /// working any more.
     pub(in crate::commands) async fn reconcile_snapshots(
         &self,
         name: &str,
@@ -195,7 +203,7 @@ impl AdminService {
                 list,
                 ..Snapshots::default()
             };
-            // The next pass repeats it.
+            // If this fails, the next pass repeats it.
             let _ = self.change_snapshots(name, What::Correct(seen)).await;
         }
         self.adopt_fences(&after, &replies).await;

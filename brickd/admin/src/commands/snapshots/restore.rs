@@ -1,4 +1,5 @@
-//! The commands that begin a restore or a clone. They only register a job: see [`super::restore_job`].
+//! The commands that begin a restore or a clone. They only register a job: see
+//! [`super::restore_job`].
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -23,12 +24,15 @@ use crate::commands::{AdminService, ProposeError, Refusal};
 use brickd_jobs::volume_tree::snapshot::SnapshotTree;
 use brickd_jobs::volume_tree::{Node, Tree};
 
-/// Part of the refusal to fill a claim that is not empty. The CSI driver looks for it, also in the replies of older releases.
+/// Part of the error message when a snapshot is to be copied into a Kubernetes volume that is not
+/// empty. The CSI driver looks for it, also in the replies of older releases.
 pub const HAS_OTHER_CONTENT: &str = "has other content";
-/// Likewise for a damaged snapshot.
+/// Part of the error message when a damaged snapshot is to be restored or copied. The CSI driver
+/// looks for it, also in the replies of older releases.
 pub const IS_DAMAGED: &str = "is damaged";
 
-/// Returns the snapshot of `request`, and a job that copies all of it to a volume's root.
+/// Returns the snapshot that `request` names, and the draft of a job that copies all of it to a
+/// volume's root. Fails if the snapshot is deleted or damaged.
 fn draft<'a>(
     volume: &'a Volume,
     request: &RestoreRequest,
@@ -117,8 +121,9 @@ impl AdminService {
         Ok((volume, job))
     }
 
-    /// Finds the source and the target of `job`. The source is at the path `below` in `snapshot`.
-    /// Without a path, the target is the snapshot's directory, wherever that is now.
+    /// Fills in the source, the target and the kind of `job`, which restores one directory. The
+    /// source is at the path `below` in `snapshot`. Without a path, the target is the snapshot's
+    /// directory, wherever that is now.
     async fn plan_directory(
         &self,
         volume: &Volume,
@@ -272,7 +277,8 @@ impl AdminService {
         Ok(begun?)
     }
 
-    /// Fills the empty claim at the path of `request`, unless that has been done or begun.
+    /// Starts the job that copies a snapshot into the empty Kubernetes volume (claim) at the path
+    /// of `request`, unless that has been done or begun.
     pub(super) async fn begin_claim(
         &self,
         name: &str,
@@ -311,7 +317,8 @@ impl AdminService {
         Ok(self.register_job(name, job).await?)
     }
 
-    /// Creates a volume with a brick beside each of the original's, and fills it.
+    /// Creates the volume of a clone, with a brick beside each of the original's, and starts the
+    /// job that copies the snapshot into it.
     pub(in crate::commands) async fn begin_clone(
         &self,
         request: SnapshotCloneRequest,
@@ -385,7 +392,8 @@ impl AdminService {
     }
 }
 
-/// Returns a name at the top of `source` that Mortar needs in the root of a volume.
+/// Returns a name in the top directory of `source` that Mortar reserves in the root of a volume, if
+/// there is one.
 fn reserved_name(source: &SnapshotTree) -> Result<Option<String>, FsError> {
     let mut found = None;
     source.each_entry(Node::new(source.root), |entry, _| {

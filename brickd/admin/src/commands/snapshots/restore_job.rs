@@ -7,11 +7,12 @@
 //! | undoing | after an abort: the same, from the safety snapshot. A new copy is emptied instead. |
 //! | ending | puts a copy in its place or revokes old opens, lifts the fences, and updates the quotas. A clone that has given up is deleted instead. |
 //!
-//! A walk counts only if no replica set has changed its epoch until the sync. Otherwise a power loss may
-//! have dropped its writes.
+//! A walk counts only if no replica set has changed its epoch until the sync. Otherwise a power
+//! loss may have dropped its writes.
 //!
-//! A job *gives up*, which is an abort with a reason, if it finds an obstacle before its first change. One that
-//! only makes a new copy also gives up if the space runs out later. A restore in place then stalls instead: its undo needs space too.
+//! A job *gives up*, which is an abort with a reason, if it finds an obstacle before its first
+//! change. One that only makes a new copy also gives up if the space runs out later. A restore in
+//! place then stalls instead: its undo needs space too.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -45,25 +46,31 @@ use brickd_jobs::volume_tree::restore::Walk;
 use brickd_jobs::volume_tree::snapshot::SnapshotTree;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(3);
-/// Maximum wait for replaced files to lose their last name. One with a name outside the target never does.
+/// Maximum number of [`TICK`]s that a restore waits for replaced, open files to lose their last
+/// name. One with a name outside the target never does.
 const REVOKE_TICKS_MAX: u32 = 120;
-/// A job that may give up does so after this many attempts in a row have met an obstacle.
+/// Number of attempts in a row that must fail at one of the job's files before a job that may abort
+/// itself does so.
 const OBSTACLES_MAX: u32 = 5;
-/// Peers of this level can continue each other's takeovers.
+/// The feature level from which all peers can continue a restore that moves its files one by one
+/// into the existing directories.
 const LEVEL_TAKEOVERS: u32 = LEVEL_DIVIDED_FOLDERS;
-/// Peers of this level can delete the volume of a failed clone together with its job.
+/// The feature level from which all peers can delete the volume of a failed clone together with its
+/// job.
 const LEVEL_DISCARDED_CLONES: u32 = LEVEL_DIVIDED_FOLDERS;
 
-/// The work of one host on one state.
+/// One host's attempt to complete the current state of a restore or clone job.
 struct Attempt<'a> {
     admin: &'a AdminService,
     volume: Volume,
-    /// As the registry has it.
+    /// The job, as the registry has it.
     job: RestoreJob,
-    /// The error of its walk, with the path at which that has failed.
+    /// The error with which copying or checking the tree has failed, and the path at which it
+    /// occurred.
     failed: Option<(FsError, String)>,
 }
 
+/// Returns the message for the administrator about a job in `volume` that has failed with `error`.
 pub fn explain(volume: &str, error: FsError) -> Refusal {
     Refusal(match error {
         FsError::NoSpace => "a disk is full: delete old snapshots, or make room on it".to_owned(),
@@ -76,7 +83,8 @@ FsError::TooBig => "too many files are open: stop the programs that use the dire
 }
 
 impl AdminService {
-    /// Works on the job `id` until it ends, or the peer `me` is no longer responsible.
+    /// Runs the restore or clone job `id` of the volume `name`, and retries failures, until it ends
+    /// or the peer `me` is no longer responsible for it.
     pub(in crate::commands) async fn run_restore(
         &self,
         name: &str,
@@ -123,12 +131,15 @@ impl AdminService {
         }
     }
 
-    /// Returns whether a restore beside a directory can keep that directory, and so reach its mounts. A peer that is
-    /// offline counts too, because it may return and continue the job.
+    /// Returns whether all peers can end a restore by moving its files into the existing directory,
+    /// so that mounts of that directory see them. A peer that is offline counts too, because it may
+    /// return and continue the job.
     pub(super) fn can_take_over(&self) -> bool {
         self.all_peers_have(LEVEL_TAKEOVERS)
     }
 
+    /// Returns whether jobs continue after unreadable files. They do once all peers can record an
+    /// incomplete result.
     pub(in crate::commands) fn on_damage(&self) -> OnDamage {
         match self.all_peers_have(LEVEL_DIGESTS) {
             true => OnDamage::Continue,
@@ -140,7 +151,8 @@ impl AdminService {
         self.registry.view().level >= level || self.registry.min_peer_level() >= level
     }
 
-    /// Sends `action` with `fence` to all replica sets. Each must succeed.
+    /// Sends the snapshot command `action`, for the job that owns `fence`, to all replica sets, and
+    /// returns their replies. Fails if any set fails.
     pub(in crate::commands) async fn order_for(
         &self,
         volume: &Volume,
@@ -162,8 +174,9 @@ impl AdminService {
             .collect()
     }
 
-    /// Deals with the fences that have no running job in `volume`, which was read after `replies`. The next patrol
-    /// repeats what fails.
+    /// Cleans up the job fences in `replies` that have no running job in `volume`, which must have
+    /// been read after them. A fence of an ended job is removed, and one that the registry has lost
+    /// is listed as an unknown job. The next periodic check repeats what fails.
     pub(super) async fn adopt_fences(&self, volume: &Volume, replies: &Replies) {
         for fence in Vec::from_iter(
             replies
@@ -217,10 +230,11 @@ impl Attempt<'_> {
         Ok(())
     }
 
-    /// Returns why the job should give up if the failure of this attempt lasts.
+    /// Returns the reason with which the job aborts itself if this attempt's failure persists, or
+    /// `None` if it must keep retrying.
     fn obstacle(&self) -> Option<String> {
         let (error, path) = self.failed.as_ref()?;
-        // Nobody watches the job of a claim, and Kubernetes begins it again.
+        // Nobody watches the job that fills a Kubernetes volume, and Kubernetes begins it again.
         let is_unattended = self.job.kind() == RestoreClaim;
         let may_give_up = match self.job.state() {
             RestoreChecking => true,
@@ -237,6 +251,7 @@ impl Attempt<'_> {
         })
     }
 
+    /// Aborts the job, with `refusal` as the reason that users see.
     async fn give_up(&mut self, refusal: String) -> Result<(), Refusal> {
         // A job that is checking has no fence, and has changed nothing.
         let next = if self.job.state() == RestoreChecking {
@@ -267,7 +282,9 @@ impl Attempt<'_> {
             .collect())
     }
 
-    /// Returns the open files that a restore must replace. An undo gives them their old state back.
+    /// Sends `action` to all replica sets, and returns the files that mounts have open in the
+    /// target of an in-place restore, which must replace them. There are none for other jobs. An
+    /// undo need not replace any, because it gives them their old state back.
     async fn open_files(&mut self, action: SnapshotAction) -> Result<BTreeSet<Gfid>, Refusal> {
         if self.job.kind() != RestoreInPlace || self.job.is_aborted && action == SnapshotHolders {
             return Ok(BTreeSet::new());
@@ -280,6 +297,7 @@ impl Attempt<'_> {
             .collect())
     }
 
+    /// Does the work of the job's current state, and moves the job to the next one.
     async fn advance(&mut self) -> Result<(), Refusal> {
         let all = Vec::from_iter(
             self.order(SnapshotList)
@@ -341,7 +359,8 @@ impl Attempt<'_> {
         }
     }
 
-    /// Returns the source's volume and snapshot.
+    /// Returns the volume and the snapshot from which the job copies. The undo of an in-place
+    /// restore copies from the snapshot that was taken before the job.
     async fn source(&self) -> Result<(Volume, Snapshot), Refusal> {
         let volume = self.admin.current_volume(&self.job.source_volume).await?;
         let is_undo = self.job.is_aborted && self.job.kind() == RestoreInPlace;
@@ -370,7 +389,9 @@ impl Attempt<'_> {
         }
     }
 
-    /// Runs `work`, and reports its progress meanwhile.
+    /// Runs `work` on a [`Walk`] of the job's trees, and stores its progress in the registry
+    /// meanwhile. Returns its result and the final progress. `open_files` are the files that it
+    /// must replace by copies.
     async fn walk<T: Send + 'static>(
         &mut self,
         open_files: BTreeSet<Gfid>,
@@ -415,7 +436,8 @@ impl Attempt<'_> {
                     }
                     Err((error, None, _)) => return Err(explain(&target.name, error)),
                 };
-                // An object that no set has may have been lost, or be in a set that this host did not know.
+                // An object that no set has may have been lost, or be in a set that this host did
+                // not know.
                 let (now, snapshot) = self.source().await?;
                 let is_sound = done.skipped == 0
                     || snapshot.damaged_sets.is_empty()
@@ -441,7 +463,8 @@ impl Attempt<'_> {
         }
     }
 
-    /// Like [`Attempt::walk`], and makes its changes durable.
+    /// Like [`Attempt::walk`], and then syncs the volume. Fails if a replica set has changed its
+    /// epoch meanwhile, because unsynced writes may have been lost.
     async fn walk_durably<T: Send + 'static>(
         &mut self,
         open_files: BTreeSet<Gfid>,
@@ -505,7 +528,9 @@ impl Attempt<'_> {
         .await
     }
 
-    /// Looks for a conflict that has arisen between the check and the fence, which now keeps its cure out.
+    /// Returns the message with which an in-place restore aborts if a split-brain conflict has
+    /// arisen between its check and the raising of its fence. The fence now prevents resolving that
+    /// conflict.
     async fn late_conflict(&mut self) -> Result<Option<String>, Refusal> {
         let safety = self.job.safety_name();
         let has_begun = self
@@ -519,7 +544,9 @@ impl Attempt<'_> {
         Ok(self.walk(BTreeSet::new(), Walk::refuse_conflict).await?.0)
     }
 
-    /// Returns whether the snapshot exists. An aborted job that lacks it has changed nothing.
+    /// Takes the snapshot that preserves the target's state before an in-place restore, unless it
+    /// exists. Returns `false` if the job was aborted before it had that snapshot, and so has
+    /// changed nothing.
     async fn ensure_safety_snapshot(&self) -> Result<bool, Refusal> {
         let (name, job) = (&self.volume.name, &self.job);
         let own = |volume: &Volume| {
@@ -556,7 +583,7 @@ impl Attempt<'_> {
             .map(|_| true)
     }
 
-    /// Returns whether the job has created its volume, and has given up.
+    /// Returns whether the job is a clone that has aborted itself, and whose volume can be deleted.
     fn can_discard_clone(&self) -> bool {
         self.job.kind() == RestoreClone
             && !self.job.refusal.is_empty()
@@ -566,7 +593,8 @@ impl Attempt<'_> {
             && !mortar_sys::is_planted("keep-failed-clone")
     }
 
-    /// Ends the job together with its volume. The fence stays, so no mount gets in between.
+    /// Ends a failed clone job by deleting its volume. The job's fence stays raised, so no mount
+    /// can use the volume in between.
     async fn discard_clone(&self) -> Result<(), Refusal> {
         let (admin, name) = (self.admin, &self.volume.name);
         let bricks = Provisioning::of_existing_bricks(&admin.registry.view(), &self.volume)?;
@@ -588,12 +616,15 @@ impl Attempt<'_> {
         Ok(())
     }
 
+    /// Finishes the job: puts a staging copy in place or revokes the opens of replaced files,
+    /// updates the quotas, and admits mounts again.
     async fn end(&mut self, has_fence: bool) -> Result<(), Refusal> {
         let mut still_open = 0;
         if self.job.kind() == RestoreBeside {
             self.order(SnapshotFence).await?;
             let end = if self.job.takes_over || self.admin.can_take_over() {
-                // This raises the pool level. Release 0.4.0 would take the rest of the copy for the whole.
+                // This raises the pool level. Release 0.4.0 would take the rest of the copy for the
+                // whole.
                 self.update(|it| it.takes_over = true).await?;
                 Walk::end_by_takeover
             } else {
@@ -642,7 +673,8 @@ impl Attempt<'_> {
         Ok(())
     }
 
-    /// Marks a claim as filled, or gives the directories that have returned their quotas.
+    /// Updates the quotas after the job: marks a Kubernetes volume as filled, or gives restored
+    /// directories their former quotas back.
     async fn update_quotas(&self) -> Result<(), Refusal> {
         let (admin, name, job) = (self.admin, &self.volume.name, &self.job);
         let mut quotas = admin

@@ -1,6 +1,8 @@
-//! Snapshots of claims, and claims that are copied from a snapshot or from another claim.
+//! Snapshots of Kubernetes volumes (*claims*), and claims that are copied from a snapshot or from
+//! another claim.
 //!
-//! The id of a snapshot is `VOLUME/ID`. The driver keeps no state: a claim's quota records when its copy is complete.
+//! The id of a snapshot is `VOLUME/ID`. The driver keeps no state: a claim's quota records when its
+//! copy is complete.
 
 use std::time::Duration;
 
@@ -19,7 +21,7 @@ use super::{Provisioner, not_found};
 use crate::requests::required;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// After this many polls of a copy, the caller is told to ask again.
+/// Number of times that one call polls a running copy, before it tells the caller to ask again.
 const POLLS_MAX: usize = 40;
 
 fn volume_of(id: &str) -> &str {
@@ -31,7 +33,8 @@ fn id_of(volume: &Volume, snapshot: &Snapshot) -> String {
 }
 
 impl Provisioner {
-    /// Takes the snapshot `name` of the claim `id`, unless it exists.
+    /// Takes the snapshot `name` of the Kubernetes volume `id`, unless it exists. Returns it with
+    /// its Mortar volume.
     async fn ensure_snapshot(
         &self,
         secret: &Secret,
@@ -155,14 +158,15 @@ impl Provisioner {
     }
 }
 
-/// The copy of a source into a new claim.
+/// The copying of a snapshot, or of another Kubernetes volume, into a new Kubernetes volume
+/// (claim).
 pub struct Filling<'a> {
     provisioner: &'a Provisioner,
     secret: &'a Secret,
     volume: &'a str,
     path: &'a str,
     source: &'a Kind,
-    /// What the claim's quota records.
+    /// A hash of the source's id. The claim's quota records it once the copy is complete.
     pub origin: u64,
 }
 
@@ -199,11 +203,14 @@ impl<'a> Filling<'a> {
         }
     }
 
-    /// Returns the name of the snapshot through which another claim is copied.
+    /// Returns the name of the temporary snapshot through which another Kubernetes volume is
+    /// copied.
     fn transient_name(&self) -> String {
         format!("clone-{:016x}", xxh3_64(self.path.as_bytes()) ^ self.origin)
     }
 
+    /// Returns the source hash that the new claim's quota records, or 0 if no copy into it has
+    /// completed.
     fn origin_in(&self, volume: &Volume) -> u64 {
         volume
             .quotas
@@ -212,7 +219,8 @@ impl<'a> Filling<'a> {
             .map_or(0, |it| it.origin)
     }
 
-    /// Returns the snapshot to copy, unless the claim has been filled.
+    /// Returns the snapshot to copy, and first takes it if the source is another Kubernetes volume.
+    /// Returns `None` if the new volume has been filled already.
     pub async fn find_source(&self, capacity: Capacity) -> Result<Option<Snapshot>, Status> {
         let volume = self.provisioner.volume(self.secret, self.volume).await?;
         if self.origin_in(&volume) != 0 {
@@ -254,7 +262,9 @@ impl<'a> Filling<'a> {
             .await
     }
 
-    /// Returns `status`, the failure of the whole call. Before a final one, it removes the snapshot of a source claim.
+    /// Cleans up after a call that has failed with `status`, and returns the status to report. If
+    /// Kubernetes will not retry, it removes the temporary snapshot of the source volume; a failure
+    /// of that makes the status retryable.
     pub async fn fail(&self, status: Status) -> Status {
         if !is_final(&status) {
             return status;
@@ -269,8 +279,8 @@ impl<'a> Filling<'a> {
         }
     }
 
-    /// Removes the claim `quota`, which was empty when its copy began, and all else that the copy has needed.
-    /// Kubernetes has no id by which it could do so.
+    /// Deletes the new Kubernetes volume `quota`, which was empty when its copy began, and the
+    /// copy's temporary snapshot. Kubernetes has no id by which it could do so.
     async fn discard(&self, volume: &Volume, quota: &Quota) -> Result<(), Status> {
         // If this call is interrupted, the claim tells the next one what to do. So it goes last.
         self.remove_transient(volume)
@@ -287,7 +297,8 @@ impl<'a> Filling<'a> {
         deletion.await?.map(drop).map_err(Refused::retry)
     }
 
-    /// Discards the claim, and fails with a final code, if its copy has given up or was aborted.
+    /// If the copy job has failed or was aborted, deletes the new Kubernetes volume, and fails with
+    /// a code that Kubernetes treats as final.
     async fn check_not_aborted(&self, volume: &Volume) -> Result<(), Status> {
         let quota = volume.quotas.as_ref().and_then(|it| it.at(self.path));
         let Some(quota) = quota.filter(|it| it.origin == 0) else {
@@ -339,7 +350,9 @@ impl<'a> Filling<'a> {
         }
     }
 
-    /// Begins the copy from `source` into the claim `quota`, if that is needed. Fails with ABORTED until it has ended.
+    /// Starts to copy `source`, if there is one, into the Kubernetes volume `quota`, and waits for
+    /// the copy. Fails with ABORTED if it is still running after some seconds, so that Kubernetes
+    /// calls again.
     pub async fn complete(&self, source: Option<Snapshot>, quota: &Quota) -> Result<(), Status> {
         if let Some(source) = source {
             self.begin(&source, quota).await?;

@@ -1,16 +1,17 @@
-//! Checksums of files and directories. The brick verifies whatever it returns, and repairs file data from
-//! another replica.
+//! Checksums of files and directories. The brick verifies whatever it returns, and repairs file
+//! data from another replica.
 //!
-//! Each 4 KiB block has a *sum*. The *digest* in `trusted.mortar` holds the file's size, and for a small
-//! file the checksum of its sums. The sums of a larger file are an *array* in `.mortar/digest`. A file
-//! without a digest is not verified, until a scrub *covers* it.
+//! Each 4 KiB block has a *sum*. The *digest* in `trusted.mortar` holds the file's size, and for a
+//! small file the checksum of its sums. The sums of a larger file are an *array* in
+//! `.mortar/digest`. A file without a digest is not verified, until a scrub *covers* it.
 //!
-//! Sums reach the disk with the inode's write-back, and cost no sync of their own. So after an unclean stop,
-//! the recently changed files are *in doubt*: a mismatch may just be an outdated sum. The brick then
-//! *adopts* its own bytes, unless a replica that has every acknowledged change can supply the block.
+//! Sums reach the disk with the inode's write-back, and cost no sync of their own. So after an
+//! unclean stop, the recently changed files are *in doubt*: a mismatch may just be an outdated sum.
+//! The brick then *adopts* its own bytes, unless a replica that has every acknowledged change can
+//! supply the block.
 //!
-//! Reads take no lock, and only a mismatch is checked again under the file's `changing` lock. Lock order:
-//! `changing`, inode state, sums, open arrays.
+//! Reads take no lock, and only a mismatch is checked again under the file's `changing` lock. Lock
+//! order: `changing`, inode state, sums, open arrays.
 
 mod arrays;
 mod cover;
@@ -55,13 +56,14 @@ pub(super) use sums::{Digest, SMALL_BYTES_MAX};
 pub(super) use table::BlockSums;
 pub(super) use verify::Source;
 
-/// Maximum number of repaired files that are told apart. Each further repair counts as another file.
+/// Maximum number of repaired files that are remembered for the statistics. Each repair of a
+/// further file counts as another file.
 const REPAIRED_FILES_MAX: usize = 4_096;
 
-/// Whether changes keep the checksums of their files (`features.bitrot`).
+/// Whether writes maintain the checksums of their files (`features.bitrot`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Checksumming {
-    /// They do.
+    /// Each change updates the checksums of its file.
     On,
     /// A change removes the checksums of its file, and new files get none.
     Off,
@@ -94,7 +96,7 @@ impl<'a> File<'a> {
 
 /// The state of a brick's checksums that belongs to no single file.
 pub(super) struct Digests {
-    /// The brick has the format for digests.
+    /// Whether the brick's on-disk format has been raised to store checksums.
     is_allowed: AtomicBool,
     is_enabled: AtomicBool,
     census: Mutex<cover::Census>,
@@ -138,7 +140,8 @@ impl Digests {
 }
 
 impl OpenBrick {
-    /// Returns the sums of a new regular file with this `content`.
+    /// Returns the block checksums for a new regular file with this `content`. The file gets none
+    /// if checksums are off, or if it is too large to do without a checksum file.
     pub(super) fn sums_of_new_file(&self, content: &[u8]) -> BlockSums {
         if self.digests.are_kept() && content.len() as u64 <= SMALL_BYTES_MAX {
             return BlockSums::of_small_file(content);
@@ -164,13 +167,14 @@ impl OpenBrick {
     }
 }
 
-/// The checksums of a brick, as its replica controls them.
+/// The interface through which a replica controls the checksums of its brick.
 #[derive(Clone, Copy)]
 pub struct BrickDigests<'a>(pub(super) &'a Brick);
 
 #[expect(clippy::missing_errors_doc, reason = "all errors are the disk's")]
 impl BrickDigests<'_> {
-    /// Raises the brick's format, so that older releases reject it. From then on, new files have digests.
+    /// Raises the brick's on-disk format to store checksums, so that older releases reject it. From
+    /// then on, new files have checksums.
     pub fn allow(self) -> Result<(), BrickError> {
         let inner = &self.0.inner;
         if !inner.digests.is_allowed() {
@@ -185,29 +189,33 @@ impl BrickDigests<'_> {
         Ok(())
     }
 
-    /// Returns whether [`BrickDigests::allow`] has ever succeeded on this brick.
+    /// Returns whether the brick's format stores checksums, that is, whether
+    /// [`BrickDigests::allow`] has ever succeeded.
     pub fn is_allowed(self) -> bool {
         self.0.inner.digests.is_allowed()
     }
 
-    /// Sets whether changes keep the checksums of their files.
+    /// Sets whether writes maintain the checksums of their files.
     pub fn set_checksumming(self, wanted: Checksumming) {
         let is_enabled = &self.0.inner.digests.is_enabled;
         is_enabled.store(wanted == Checksumming::On, Ordering::Relaxed);
     }
 
-    /// Sets where the brick fetches the blocks that it cannot verify.
+    /// Sets the other replicas from which the brick fetches blocks to repair those that fail their
+    /// checksums.
     pub fn set_donors(self, donors: Arc<dyn Donors>) {
         *self.0.inner.digests.donors.lock() = Some(donors);
     }
 
-    /// Returns the blocks in `range` for another replica. Waits for no change, and repairs nothing.
+    /// Reads the blocks in the byte `range` of the file `gfid` for another replica's repair, each
+    /// marked as verified, unverified or unreadable. Waits for no change, and repairs nothing.
     pub fn raw_blocks(self, gfid: Gfid, range: Range<u64>) -> Result<RawBlocks, BrickError> {
         let blocks = self.0.inner.raw_blocks(gfid, range);
         blocks.map_err(|error| self.0.read_error(error, gfid))
     }
 
-    /// Runs one step of a scrub that gives digests to old files. See [`Cover`].
+    /// Runs one step of a scrub that adds checksums to files which lack them: see [`Cover`].
+    /// Returns how many bytes of the file have checksums now, or [`COVERED`] if it needs no more.
     pub fn cover(self, step: &Cover) -> Result<u64, BrickError> {
         let covered = self.0.inner.cover(step);
         covered.map_err(|error| self.0.read_error(error, step.gfid.unwrap_or_default()))
@@ -224,17 +232,20 @@ impl BrickDigests<'_> {
         covered.is_some_and(|(len, extent)| extent == table::Extent::Whole || range.end <= len)
     }
 
-    /// Returns whether some files have lost blocks that [`BrickDigests::retry_repairs`] may regain.
+    /// Returns whether some files have damaged blocks that [`BrickDigests::retry_repairs`] may
+    /// still repair.
     pub fn has_queued_repairs(self) -> bool {
         !self.0.inner.digests.repairs.lock().is_empty()
     }
 
-    /// Tries once more to repair the blocks that have recently been lost, while `may_continue`.
+    /// Tries once more to repair recently damaged blocks from the other replicas. Stops when
+    /// `may_continue` returns `false`.
     pub fn retry_repairs(self, may_continue: &dyn Fn() -> bool) {
         self.0.inner.retry_repairs(may_continue);
     }
 
-    /// Sets whether directories are verified. They must not be while the replica is out of sync.
+    /// Sets whether directories are verified against their checksums. They must not be while the
+    /// replica is out of sync.
     pub fn verify_directories(self, are_verified: bool) {
         let directories = &self.0.inner.digests.directories;
         directories
@@ -242,7 +253,8 @@ impl BrickDigests<'_> {
             .store(are_verified, Ordering::Relaxed);
     }
 
-    /// Verifies the directory `gfid` as a listing does. Returns whether it has a digest.
+    /// Verifies the directory `gfid` against its checksum, unless that was done recently, and fails
+    /// if it is damaged. Returns whether it has a checksum.
     pub fn check_directory(self, gfid: Gfid) -> Result<bool, BrickError> {
         let inner = &self.0.inner;
         inner.check_directory(gfid, Occasion::Listing)?;
@@ -251,17 +263,20 @@ impl BrickDigests<'_> {
             .is_ok_and(|it| it.state().names.is_some()))
     }
 
-    /// Verifies the directory `gfid` even if that was done a moment ago.
+    /// Verifies the directory `gfid` against its checksum even if that was done a moment ago, and
+    /// fails if it is damaged.
     pub fn recheck_directory(self, gfid: Gfid) -> Result<(), BrickError> {
         self.0.inner.check_directory(gfid, Occasion::Decision)
     }
 
-    /// Returns the directories that are known not to match their digests.
+    /// Returns the directories that are known not to match their checksums, each with whether it
+    /// may still be repaired.
     pub fn damaged_directories(self) -> BTreeMap<Gfid, Prospect> {
         self.0.inner.digests.directories.damaged.lock().clone()
     }
 
-    /// Records that no replica in sync verifies the damaged directory `gfid`, or forgets it if it is gone.
+    /// Marks the damaged directory `gfid` as unrepairable, because no in-sync replica has it
+    /// intact. If it has been removed, it is dropped from the list instead.
     pub fn give_up_directory(self, gfid: Gfid) {
         let is_gone = matches!(self.0.inner.cached_inode(gfid), Err(Errno::NOENT));
         let mut damaged = self.0.inner.digests.directories.damaged.lock();
@@ -272,13 +287,14 @@ impl BrickDigests<'_> {
         }
     }
 
-    /// Returns the digest that the names of the directory `gfid` would have.
+    /// Computes the checksum of the names that the directory `gfid` has on the disk now.
     pub fn total_on_disk(self, gfid: Gfid) -> Result<u64, BrickError> {
         let total = self.0.inner.total_on_disk(gfid);
         total.map_err(|error| self.0.object_error(error, "readdir", gfid))
     }
 
-    /// Durably makes the directory `gfid` valid with the names that it has.
+    /// Durably replaces the checksum of the directory `gfid` with that of its present names, so
+    /// that it no longer counts as damaged.
     pub fn accept_directory(self, gfid: Gfid) -> Result<(), BrickError> {
         let inner = &self.0.inner;
         let accept = || {
@@ -290,12 +306,14 @@ impl BrickDigests<'_> {
             .write_metadata("writing a directory's checksum", accept)
     }
 
-    /// Durably marks the brick for a full heal, and returns the error with which it must go offline.
+    /// Durably marks the brick for a full heal, and returns the error with which it must go
+    /// offline.
     pub fn request_full_heal(self) -> BrickError {
         self.0.inner.mark_as_emptied()
     }
 
-    /// Durably puts all objects in doubt, because the brick is about to serve although it is out of sync.
+    /// Durably records that any checksum may be outdated, as after a crash, because the brick is
+    /// about to serve although it is out of sync.
     pub fn doubt_everything(self) -> Result<(), BrickError> {
         match self.is_allowed() {
             true => self.0.inner.doubt_everything(),
@@ -308,24 +326,27 @@ impl BrickDigests<'_> {
         self.0.inner.digests.doubt.last_stop
     }
 
-    /// Returns whether some files may have outdated sums.
+    /// Returns whether some files may have outdated checksums, as after an unclean stop.
     pub fn is_in_doubt(self) -> bool {
         self.0.inner.digests.doubt.exists()
     }
 
-    /// Verifies all files that are in doubt, and ends the doubt. Calls `may_continue` before each read,
-    /// and gives up when it returns `false`.
+    /// Verifies all files whose checksums an unclean stop may have outdated, and then trusts the
+    /// checksums again. Calls `may_continue` before each read, and stops early when it returns
+    /// `false`.
     pub fn settle_doubt(self, may_continue: &dyn Fn() -> bool) -> Result<(), BrickError> {
         self.0.inner.settle_doubt(may_continue)
     }
 
-    /// Ends the doubt without reading anything, if it stems from the last stop alone. Since then, the replica
-    /// must only have been healed, until it was in sync: that has rewritten or read every outdated sum.
+    /// Trusts the checksums again without reading anything, if only the last unclean stop has put
+    /// them in doubt. Since that stop, the replica must only have been healed, until it was in
+    /// sync: that has rewritten or read every outdated checksum.
     pub fn end_doubt_after_heal(self) -> Result<(), BrickError> {
         self.0.inner.end_doubt_after_heal()
     }
 
-    /// Returns the coverage and the counters.
+    /// Returns whether all files have checksums, whether some may be outdated, and the counts of
+    /// repairs.
     pub fn state(self) -> ChecksumState {
         let (inner, digests) = (&self.0.inner, &self.0.inner.digests);
         let coverage = if !digests.is_allowed() {

@@ -1,5 +1,5 @@
-//! `.mortar/digest/BUCKET/GFID`: the sums of a large file, 4 bytes each, little-endian. The array is sparse,
-//! and a missing entry or array counts as zeros.
+//! `.mortar/digest/BUCKET/GFID`: the *array* of a large file's block checksums (*sums*), 4 bytes
+//! each, little-endian. The array is sparse, and a missing entry or array counts as zeros.
 
 mod log;
 mod logged;
@@ -25,30 +25,31 @@ use crate::brick::read::read_into;
 
 const DIRECTORY: &[u8] = b"digest";
 const SUM_BYTES: u64 = size_of::<Sum>() as u64;
-/// Maximum number of arrays that stay open.
+/// Maximum number of checksum files (arrays) that stay open.
 const OPEN_MAX: usize = 16;
-/// Sums that are at most a page apart are written together.
+/// Block checksums that are at most this many entries, one page, apart are stored with one write.
 const GAP_SUMS_MAX: u64 = 1_024;
-/// Maximum number of sums in one write.
+/// Maximum number of block checksums in one write.
 const WRITE_SUMS_MAX: u64 = 65_536;
 
-/// The arrays of a brick, with a cache of open descriptors, the most recently used last.
+/// The checksum files (arrays) of a brick's large files, with a cache of open descriptors, the most
+/// recently used last.
 #[derive(Default)]
 pub(in crate::brick) struct Arrays {
     open: Mutex<Vec<(Gfid, Arc<OwnedFd>)>>,
     logs: logged::Logs,
 }
 
-/// An open array, with its log.
+/// The open checksum file of one large file, with the log of updates that it may still lack.
 pub(super) struct Array {
     fd: Arc<OwnedFd>,
     log: Option<Arc<log::Log>>,
 }
 
-/// Sums by the indexes of their blocks.
+/// Block checksums, by block index.
 pub(super) type Sums = BTreeMap<u64, Sum>;
 
-/// Changes of an array. They apply in the order of the fields.
+/// Changes of a checksum file. They apply in the order of the fields.
 pub(super) struct Update<'a> {
     pub truncate_to: Option<u64>,
     pub cleared: &'a [Range<u64>],
@@ -78,7 +79,8 @@ fn create_directory(private: BorrowedFd<'_>, name: &[u8]) -> Result<(), Errno> {
 }
 
 impl Arrays {
-    /// Opens the array of `gfid`, if it exists. `private` is `.mortar`.
+    /// Opens the checksum file of `gfid`, or returns `None` if it has none. `private` is the
+    /// brick's `.mortar`.
     pub(super) fn open(&self, private: BorrowedFd<'_>, gfid: Gfid) -> Result<Option<Array>, Errno> {
         match self.open_with(private, gfid, OFlags::empty()) {
             Err(Errno::NOENT) if self.logs.of(private, gfid)?.is_none() => Ok(None),
@@ -102,7 +104,7 @@ impl Arrays {
         }
     }
 
-    /// Applies `update` to the array of `gfid`, without a sync.
+    /// Applies `update` to the checksum file of `gfid`, without a sync.
     pub(super) fn update(
         &self,
         private: BorrowedFd<'_>,
@@ -116,12 +118,13 @@ impl Arrays {
         array.map_or(Ok(()), |it| self.store((private, gfid), &it, update))
     }
 
-    /// Returns whether the log of `gfid` has lost records, so that some sums may be older than their blocks.
+    /// Returns whether the log of checksum updates for `gfid` has lost records, so that some
+    /// checksums may be older than their blocks.
     pub(super) fn has_gaps(&self, private: BorrowedFd<'_>, gfid: Gfid) -> Result<bool, Errno> {
         Ok(self.logs.of(private, gfid)?.is_some_and(|it| it.has_gaps))
     }
 
-    /// Makes the sums of `gfid` durable.
+    /// Makes the stored block checksums of `gfid` durable.
     pub(super) fn sync(&self, private: BorrowedFd<'_>, gfid: Gfid) -> Result<(), Errno> {
         self.logs.sync(private, gfid)?;
         self.open(private, gfid)?.map_or(Ok(()), |it| it.sync())
@@ -158,7 +161,7 @@ impl Arrays {
         Ok(Array { fd, log })
     }
 
-    /// A missing array is not an error.
+    /// Removes the checksum file of `gfid` and its log. A missing one is not an error.
     pub fn remove(&self, private: BorrowedFd<'_>, gfid: Gfid) -> Result<(), Errno> {
         self.logs.remove(private, gfid)?;
         let mut open = self.open.lock();
@@ -169,7 +172,8 @@ impl Arrays {
         }
     }
 
-    /// Hands the array of `from`, if any, to `to`. An array that `to` already has stays.
+    /// Makes the checksum file of `from`, if any, that of `to`. If `to` already has one, that
+    /// stays, and the one of `from` is removed.
     pub fn rename(&self, private: BorrowedFd<'_>, from: Gfid, to: Gfid) -> Result<(), Errno> {
         if from == to || self.open(private, from)?.is_none() {
             return Ok(());
@@ -198,7 +202,8 @@ impl Arrays {
 }
 
 impl Array {
-    /// Reads the sums from the index `first` on. Those beyond the end of the array stay as they are.
+    /// Reads block checksums from the index `first` on. The elements of `into` that lie beyond the
+    /// stored ones stay as they are.
     pub fn read(&self, first: u64, into: &mut [Sum]) -> Result<(), Errno> {
         // In the other order, a concurrent merge could hide a sum.
         let blocks = first..first + into.len() as u64;
@@ -219,7 +224,8 @@ impl Array {
         Ok(())
     }
 
-    /// Returns the first index from `first` on that is not in a hole.
+    /// Returns the first block index from `first` on that may have a stored checksum, or `None` if
+    /// only holes follow.
     pub fn next_stored(&self, first: u64) -> Result<Option<u64>, Errno> {
         let logged = self.log.as_ref().and_then(|it| it.next_from(first));
         match rustix::fs::seek(&self.fd, SeekFrom::Data(first * SUM_BYTES)) {
@@ -229,7 +235,8 @@ impl Array {
         }
     }
 
-    /// Applies `update`, with `sums` in place of its own.
+    /// Applies the truncation and the cleared ranges of `update` to the checksum file, and then
+    /// writes `sums` instead of `update.sums`.
     fn apply(&self, update: &Update<'_>, sums: &Sums) -> Result<(), Errno> {
         if let Some(len) = update.truncate_to {
             rustix::fs::ftruncate(&self.fd, len * SUM_BYTES)?;

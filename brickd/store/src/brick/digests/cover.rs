@@ -1,5 +1,5 @@
-//! Gives digests to the files that lack one, as a scrub finds their replicas equal. Hashing alone would certify
-//! old damage.
+//! Adds checksums to the files that lack them (*covers* them), as a scrub finds their replicas
+//! equal. Hashing alone would certify old damage.
 
 use std::collections::BTreeMap;
 use std::os::fd::AsFd;
@@ -19,17 +19,17 @@ use crate::brick::read::read_into;
 use crate::brick::volume_file::VolumeFile;
 use crate::steps::BLOCK_BYTES;
 
-/// The reply for a file, or a brick, that needs no more sums.
+/// The result of a scrub step for a file, or a brick, that has all its checksums.
 pub const COVERED: u64 = u64::MAX;
-/// Maximum number of bytes that one step hashes.
+/// Maximum number of bytes that one scrub step hashes to add checksums.
 const STEP_BYTES_MAX: u64 = 8 << 20;
 
-/// Whether all files of a brick have digests.
+/// Whether all files of a brick have checksums.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Census {
     Complete,
     Incomplete,
-    /// A pass of a scrub is running, and has missed no file so far.
+    /// A scrub is adding the missing checksums, and has missed no file so far.
     Running,
 }
 
@@ -52,7 +52,8 @@ impl OpenBrick {
         *self.digests.census.lock() = Census::Incomplete;
     }
 
-    /// A file that changes its gfid may evade the pass.
+    /// Records that a file changes its gfid. It may thus evade a running scrub, which then no
+    /// longer proves that all files have checksums.
     pub(super) fn note_renamed(&self) {
         let mut census = self.digests.census.lock();
         if *census == Census::Running {
@@ -110,7 +111,7 @@ impl OpenBrick {
         Ok(if is_covered() { COVERED } else { 0 })
     }
 
-    /// Gives the root directory of a new brick its digest.
+    /// Gives the root directory its checksum, if the brick is new.
     pub(super) fn cover_new_root(&self) -> Result<(), Errno> {
         if self.is_fully_covered() && self.cached_inode(Gfid::ROOT)?.state().names.is_none() {
             self.adopt_names(Gfid::ROOT, None)?;
@@ -119,7 +120,8 @@ impl OpenBrick {
         Ok(())
     }
 
-    /// Extends the sums of `file` from `covered` bytes on, unless it differs from what the scrub has seen.
+    /// Extends the checksums of `file`, which end at the offset `covered`, over the range of
+    /// `step`. Does nothing if the file differs from what the scrub has compared.
     fn cover_range(&self, file: File<'_>, covered: u64, step: &Cover) -> Result<(), Errno> {
         let end = step.offset.saturating_add(step.len);
         let is_valid = step.len <= STEP_BYTES_MAX
@@ -146,7 +148,8 @@ impl OpenBrick {
             self.change_sums(file.inode, |it| *it = BlockSums::of_small_file(&bytes));
             return Ok(());
         }
-        // No span makes a crash doubt these sums, so they must be durable before the digest claims them.
+        // No dirty span would put these sums in doubt after a crash, so they must be durable before
+        // the digest claims them.
         let first = covered / BLOCK_BYTES;
         let sums = (step.offset / BLOCK_BYTES..).zip(sums_of(&bytes));
         let sums = BTreeMap::from_iter(sums.filter(|it| it.0 >= first));

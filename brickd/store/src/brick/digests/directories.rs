@@ -1,11 +1,11 @@
-//! The digest of a directory: the wrapping total of the hashes of its names.
+//! The checksum of a directory: the wrapping sum (*total*) of the hashes of its names.
 //!
-//! Each change of an entry updates the total. A heal does not: it sends the source's total with the other
-//! attributes, so that a name which its target has lost stays noticeable. Directories are therefore verified
-//! only while the replica is in sync. Entries without a gfid are not counted.
+//! Each change of an entry updates the total. A heal does not: it sends the source's total with the
+//! other attributes, so that a name which its target has lost stays noticeable. Directories are
+//! therefore verified only while the replica is in sync. Entries without a gfid are not counted.
 //!
-//! The total is written back later, so the first change marks the stored one as *changing*. After a crash, only a
-//! marked directory is in doubt.
+//! The total is written back later, so the first change marks the stored one as *changing*. After a
+//! crash, only a marked directory is in doubt.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::{AsFd, OwnedFd};
@@ -25,39 +25,42 @@ use crate::brick::inode_cache::{CachedInode, Dirty};
 use crate::brick::open_brick::OpenBrick;
 use crate::brick::store::BrickError;
 
-/// Failed lookups verify a directory at most this often.
+/// Minimum interval between two verifications of a directory that failed lookups cause.
 const LOOKUP_INTERVAL_MS: u64 = 60_000;
-/// Listings verify it at most once in this time per entry.
+/// Minimum interval, for each entry of a directory, between two verifications that listings cause.
 const LISTING_INTERVAL_MS_PER_ENTRY: u64 = 1;
-/// A failed lookup does not wait for the verification of a directory with more entries.
+/// Maximum number of entries in a directory that a failed lookup verifies itself. A larger one is
+/// verified in the background.
 const FOREGROUND_ENTRIES_MAX: u64 = 1_024;
-/// Maximum number of directories that wait for a verification, and of those that are listed as damaged.
+/// Maximum number of directories that wait for a verification, and of those that are listed as
+/// damaged.
 const DIRECTORIES_MAX: usize = 1_000;
 
-/// Returns the total of a directory that has these `names`.
+/// Returns the checksum of a directory that has these `names`: the wrapping sum of their hashes.
 pub fn total_of<'a>(names: impl IntoIterator<Item = &'a [u8]>) -> u64 {
     names.into_iter().map(xxh3_64).fold(0, u64::wrapping_add)
 }
 
-/// What is known about the other replicas of a damaged directory.
+/// Whether a directory that fails its checksum may still be repaired from another replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Prospect {
-    /// One of them may be intact, so requests wait.
+    /// Another replica may be intact, so requests wait.
     Unknown,
-    /// None that is in sync is intact, so requests fail.
+    /// No in-sync replica is intact, so requests fail.
     Unrepairable,
 }
 
-/// What the disk has for the total of a cached directory.
+/// The state of a cached directory's checksum on the disk. Before an entry changes, the stored
+/// checksum is marked, so that it is not trusted after a crash.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::brick) enum StoredTotal {
-    /// It is not marked.
+    /// The stored checksum is not marked.
     Valid,
-    /// It is marked, and the cached total is right.
+    /// The stored checksum is marked, and the cached one is right.
     Marked,
-    /// It is marked, and an entry is changing right now.
+    /// The stored checksum is marked, and an entry is changing right now.
     Changing,
-    /// A crash has left it marked, so the cached total may be wrong too.
+    /// A crash has left the stored checksum marked, so the cached one may be wrong too.
     Outdated,
 }
 
@@ -75,18 +78,19 @@ impl StoredTotal {
     }
 }
 
-/// Why a directory is verified.
+/// The event that prompts the verification of a directory's checksum. It decides how old the last
+/// result may be.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::brick) enum Occasion {
     /// A name was not found, or a listing continues.
     Lookup,
     /// A listing begins.
     Listing,
-    /// The result must be fresh.
+    /// A decision depends on the result, so the directory is always verified again.
     Decision,
 }
 
-/// When one cached directory is verified next.
+/// When the checksum of one cached directory is verified next.
 #[derive(Default)]
 pub(in crate::brick) struct Schedule {
     lookup_ms: AtomicU64,
@@ -95,7 +99,8 @@ pub(in crate::brick) struct Schedule {
 }
 
 impl Schedule {
-    /// Notes an entry without a gfid, which may be an object that has lost it.
+    /// Records that the directory has an entry without a gfid, which may be an object that has lost
+    /// it. The first one makes a verification due.
     pub fn note_stray(&self) {
         if !self.has_stray.swap(true, Ordering::Relaxed) {
             self.reset();
@@ -124,11 +129,11 @@ impl Schedule {
     }
 }
 
-/// The state of a brick's directories.
+/// The brick-wide state of directory checksums.
 #[derive(Default)]
 pub(super) struct Directories {
     pub are_verified: AtomicBool,
-    /// A heal has replaced the totals that the last stop had outdated.
+    /// Whether a heal has replaced the directory checksums that the last stop had outdated.
     pub are_healed: AtomicBool,
     pub damaged: Mutex<BTreeMap<Gfid, Prospect>>,
     queued: Mutex<BTreeSet<Gfid>>,
@@ -156,7 +161,7 @@ impl<'a> EntryChange<'a> {
     }
 }
 
-/// Which entries a scan counts.
+/// Which entries of a directory count for its checksum.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Counted {
     All,
@@ -174,7 +179,8 @@ fn has_foreign_mtime(directory: &CachedInode, fd: &OwnedFd) -> Result<bool, Errn
 }
 
 impl OpenBrick {
-    /// Runs `call`, the system call that makes `changes` in one or two directories, and updates their totals.
+    /// Runs `call`, the system call that makes `changes` in one or two directories, and updates
+    /// their checksums.
     pub(in crate::brick) fn change_entries<const N: usize>(
         &self,
         changes: [EntryChange<'_>; N],
@@ -229,7 +235,8 @@ impl OpenBrick {
         Ok(())
     }
 
-    /// Returns the total that a directory gets whose names are those of `total`, if this brick keeps one.
+    /// Returns the directory checksum `total` if this brick maintains checksums, and otherwise
+    /// `None`. With `None`, it records that the brick has an object without a checksum.
     pub(in crate::brick) fn total_to_keep(&self, total: Option<u64>) -> Option<u64> {
         let kept = total.filter(|_| self.digests.are_kept());
         if kept.is_none() {
@@ -238,14 +245,16 @@ impl OpenBrick {
         kept
     }
 
-    /// Gives `directory` the `total` of a heal's source.
+    /// Replaces the checksum of `directory` with `total`, the one that the source of a heal has
+    /// sent.
     pub(in crate::brick) fn take_total(&self, directory: &CachedInode, total: Option<u64>) {
         self.set_total(directory, self.total_to_keep(total));
         directory.schedule.reset();
         self.end_damage(directory.gfid);
     }
 
-    /// Fails if the directory `gfid` is damaged. Verifies it first if that is due on this `occasion`.
+    /// Fails if the directory `gfid` does not match its checksum. Uses the last result, unless a
+    /// new verification is due on this `occasion`.
     pub(in crate::brick) fn check_directory(
         &self,
         gfid: Gfid,
@@ -257,7 +266,7 @@ impl OpenBrick {
         }
         let is_intact = match self.verify_directory(gfid, occasion) {
             Ok(is_intact) => is_intact,
-            // The caller reports that.
+            // The caller's own operation reports that error.
             Err(Errno::NOENT | Errno::NOTDIR) => return Ok(()),
             Err(error) => return Err(self.error(error, || format!("verifying directory {gfid}"))),
         };
@@ -271,7 +280,8 @@ impl OpenBrick {
         ))
     }
 
-    /// Returns `false` if the directory is damaged.
+    /// Returns whether the directory `gfid` matches its checksum, or has none. Uses the last
+    /// result, unless a new verification is due on this `occasion`.
     fn verify_directory(&self, gfid: Gfid, occasion: Occasion) -> Result<bool, Errno> {
         let (inode, fd) = self.dir(gfid)?;
         let occasion = match occasion {
@@ -329,7 +339,8 @@ impl OpenBrick {
         Ok(true)
     }
 
-    /// A listing that was cached meanwhile may lack a name that has returned.
+    /// Takes `directory` off the list of damaged ones. It also drops the cached listing, which may
+    /// lack a name that has returned.
     fn end_damage(&self, directory: Gfid) {
         let damaged = &self.digests.directories.damaged;
         if damaged.lock().contains_key(&directory) {
@@ -357,7 +368,8 @@ impl OpenBrick {
                 && !self.digests.directories.are_healed.load(Ordering::Relaxed)
     }
 
-    /// Verifies the directory `gfid` if its total may be outdated.
+    /// Verifies the directory `gfid` if an unclean stop may have outdated its checksum, which is
+    /// then recomputed.
     pub(in crate::brick) fn settle_directory(&self, gfid: Gfid) -> Result<(), Errno> {
         if self
             .digests
@@ -381,7 +393,8 @@ impl OpenBrick {
         });
     }
 
-    /// Returns the total of the names in a directory, and their number. Fails with E2BIG above `entries_max`.
+    /// Reads a directory, and returns the checksum of its names and the number of its entries.
+    /// Fails with E2BIG above `entries_max` entries.
     fn scan_names(
         &self,
         (gfid, fd): (Gfid, &OwnedFd),
@@ -430,14 +443,15 @@ impl OpenBrick {
         }
     }
 
-    /// Returns the total of the names that the directory `gfid` has on the disk.
+    /// Computes the checksum of the names that the directory `gfid` has on the disk.
     pub(super) fn total_on_disk(&self, gfid: Gfid) -> Result<u64, Errno> {
         let (inode, fd) = self.dir(gfid)?;
         let _changing = inode.changing.lock();
         Ok(self.scan_names((gfid, &fd), Counted::WithGfid, u64::MAX)?.0)
     }
 
-    /// Makes the names of the directory `gfid` valid, if their total is `expected` or that is `None`.
+    /// Sets the checksum of the directory `gfid` to that of its present names. Does nothing if
+    /// `expected` is given and differs from that.
     pub(super) fn adopt_names(&self, gfid: Gfid, expected: Option<u64>) -> Result<(), Errno> {
         let (inode, fd) = self.dir(gfid)?;
         let changing = inode.changing.lock();
@@ -450,7 +464,7 @@ impl OpenBrick {
         Ok(())
     }
 
-    /// Makes the total of the directory `gfid` durable.
+    /// Makes the checksum of the directory `gfid` durable.
     pub(super) fn sync_total(&self, gfid: Gfid) -> Result<(), Errno> {
         let (inode, fd) = self.dir(gfid)?;
         self.write_back(&inode)?;

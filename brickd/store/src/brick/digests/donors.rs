@@ -1,4 +1,5 @@
-//! The other replicas, as sources for a repair, and what this brick gives to them.
+//! Fetches blocks for a repair from the other replicas (*donors*), and supplies this brick's blocks
+//! to them.
 
 use std::ops::Range;
 
@@ -11,17 +12,17 @@ use super::sums::{SMALL_BYTES_MAX, blocks_of, bytes_of, sum_of};
 use super::table::Lookup;
 use crate::brick::open_brick::OpenBrick;
 
-/// Maximum number of bytes in one fetch.
+/// Maximum number of bytes that a repair fetches from another replica at a time.
 pub(super) const FETCH_BYTES_MAX: u64 = SMALL_BYTES_MAX;
 
-/// What is known about another replica's copy of some blocks.
+/// How up to date another replica's copy of some blocks is.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Standing {
-    /// It may lack acknowledged changes.
+    /// The replica may lack acknowledged changes.
     Stale,
-    /// It has every acknowledged change, and may have applied later ones.
+    /// The replica has every acknowledged change, and may have applied later ones.
     InSync,
-    /// It has every acknowledged change, and has been sent no other.
+    /// The replica has every acknowledged change, and has been sent no other.
     Current,
 }
 
@@ -29,12 +30,13 @@ pub enum Standing {
 pub struct Donation {
     /// How current the copy is.
     pub standing: Standing,
-    /// The copy.
+    /// The blocks, each with whether it matches its checksum there.
     pub blocks: RawBlocks,
 }
 
 impl Donation {
-    /// Returns the block number `at` of those that were asked for, if the donor could read it.
+    /// Returns the block with the index `at` among those that were requested, or `None` if the
+    /// other replica could not read it.
     pub(super) fn block(&self, at: usize) -> Option<&RawBlock> {
         let block = self.blocks.blocks.get(at);
         block.filter(|it| it.state() != BlockState::BlockUnreadable)
@@ -43,15 +45,16 @@ impl Donation {
 
 /// Fetches blocks from the other replicas of the set.
 pub trait Donors: Send + Sync {
-    /// Returns the copies of `bytes` in the file `gfid` that the reachable replicas of at least the standing
-    /// `least` have. It is called with conflict keys held, and while changes are applied, so it must wait
-    /// for neither.
+    /// Returns the copies of the range `bytes` in the file `gfid` from all reachable replicas that
+    /// are at least as up to date as `least`. It is called with conflict keys held, and while
+    /// changes are applied, so it must wait for neither.
     fn fetch(&self, gfid: Gfid, bytes: Range<u64>, least: Standing) -> Vec<Donation>;
 }
 
 impl OpenBrick {
-    /// The caller holds the `changing` lock of `file`. In doubt, the sums may be as old as the bytes of a
-    /// stale replica, so none is asked.
+    /// Fetches the range `bytes` of `file` from the other replicas. The caller holds the file's
+    /// `changing` lock. If `is_in_doubt`, an unclean stop may have left checksums that are as old
+    /// as the bytes of a stale replica, so only in-sync replicas are asked.
     pub(super) fn fetch(
         &self,
         file: File<'_>,

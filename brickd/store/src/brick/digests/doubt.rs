@@ -1,8 +1,10 @@
-//! The doubt in which an unclean stop leaves the sums of recently changed files.
+//! Tracks the *doubt* after an unclean stop: the checksums (*sums*) of recently changed files may
+//! be outdated.
 //!
-//! Those files are in the dirty time spans. `.mortar/volume` keeps a copy of the spans, so that the doubt
-//! outlasts them, and further restarts. It is stored with the first epoch, before any span is dropped. The
-//! doubt ends with a sync, after every sum that may be outdated has been read or rewritten.
+//! Those files are in the dirty time spans. `.mortar/volume` keeps a copy of the spans, so that the
+//! doubt outlasts them, and further restarts. It is stored with the first epoch, before any span is
+//! dropped. The doubt ends with a sync, after every sum that may be outdated has been read or
+//! rewritten.
 
 use std::os::fd::AsFd;
 use std::path::Path;
@@ -27,45 +29,49 @@ use crate::brick::{PageCacheId, Span};
 /// Number of bytes that are verified at a time.
 const VERIFIED_BYTES: u64 = 1 << 20;
 
-/// The stored form of the doubt.
+/// The stored record of which files may have outdated checksums after unclean stops.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(in crate::brick) struct Doubt {
-    /// The codes of the spans whose files are in doubt.
+    /// The codes of the ranges of gfid timestamps (dirty spans) whose files may have outdated
+    /// checksums.
     #[prost(uint32, repeated, tag = "1")]
     spans: Vec<u32>,
-    /// One of the stops may have lost unsynced writes.
+    /// Whether one of the unclean stops may have lost unsynced writes.
     #[prost(bool, tag = "2")]
     may_lack_writes: bool,
-    /// The size of a file with at most this data counter was durable at all of them.
+    /// The size of a file with at most this data counter was durable at each of the unclean stops.
     #[prost(uint64, tag = "3")]
     synced: u64,
-    /// Even a directory that is not marked as changing may have an outdated digest.
+    /// Whether even a directory that is not marked as changing may have an outdated checksum.
     #[prost(bool, tag = "4")]
     includes_all_directories: bool,
 }
 
-/// How a brick stopped.
+/// Whether a brick's last stop is known to have lost unsynced writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LastStop {
-    /// Cleanly, or at least without a certain loss of its page cache.
+    /// The brick stopped cleanly, or at least without a certain loss of its page cache.
     MayHaveAllWrites,
-    /// With the loss of its page cache.
+    /// The brick stopped uncleanly, and has lost its page cache.
     PowerLoss,
 }
 
+/// A running brick's knowledge of which checksums may be outdated.
 pub(in crate::brick) struct DoubtState {
     pub(super) last_stop: LastStop,
-    /// The doubt stems from the last stop alone.
+    /// Whether only the last stop, and no earlier one, may have outdated checksums.
     is_new: AtomicBool,
     doubt: RwLock<Option<Doubt>>,
     /// Read-locked while a file changes its gfid, which may hide it from a walk, or is freed.
     renaming: RwLock<()>,
-    /// The gfids of such files, while a walk runs.
+    /// While the files with possibly outdated checksums are being verified: the old and new gfids
+    /// of those that have changed theirs.
     renamed: Mutex<Option<Vec<Gfid>>>,
 }
 
-/// Adds the effect of the last stop to `file`, before its crash recovery. `spans` are the dirty time spans, or
-/// `None` if they are unknown, as on a copied brick.
+/// Records in `file` which checksums the brick's last stop may have outdated, and returns that
+/// state. It must precede crash recovery. `spans` are the codes of the dirty time spans, or `None`
+/// if they are unknown, as on a copied brick.
 pub(in crate::brick) fn raise_doubt(
     file: &mut VolumeFile,
     path: &Path,
@@ -101,7 +107,8 @@ pub(in crate::brick) fn raise_doubt(
             doubt.spans = all();
         }
     }
-    // What a killed process has written may still have been unsynced, even after a restart without changes.
+    // What a killed process has written may still have been unsynced, even after a restart without
+    // changes.
     if let Some(doubt) = &mut file.doubt {
         doubt.may_lack_writes |= !has_page_cache;
     }
@@ -147,11 +154,13 @@ impl DoubtState {
 }
 
 impl OpenBrick {
+    /// Returns whether an unclean stop may have outdated the checksums of `gfid`.
     pub(in crate::brick) fn is_in_doubt(&self, gfid: Gfid) -> bool {
         self.digests.doubt.contains(handle_bucket(gfid))
     }
 
-    /// Returns whether the digest of the directory `gfid` may be outdated without being marked.
+    /// Returns whether the checksum of the directory `gfid` may be outdated although it is not
+    /// marked as changing.
     pub(super) fn may_lack_mark(&self, gfid: Gfid) -> bool {
         let doubt = self.digests.doubt.doubt.read();
         let doubt = doubt.as_ref().filter(|it| it.contains(handle_bucket(gfid)));
@@ -160,7 +169,9 @@ impl OpenBrick {
         })
     }
 
-    /// Returns the sums of a regular file that is loaded into the cache, and whether its size was adopted.
+    /// Returns the checksum state of a regular file that is being loaded into the cache. The flag
+    /// is true if `size_on_disk` has replaced the size in `stored`, which an unclean stop may have
+    /// outdated.
     pub(in crate::brick) fn sums_from_disk(
         &self,
         stored: &ObjectXattr,
@@ -195,8 +206,9 @@ impl OpenBrick {
         (BlockSums::of_digest(digest, doubt.is_some()), is_adopted)
     }
 
-    /// Queues the size that [`OpenBrick::sums_from_disk`] has adopted for write-back. It is not durable before the
-    /// next sync, which its counter must show after another power loss.
+    /// Queues for write-back the file size that [`OpenBrick::sums_from_disk`] has taken from the
+    /// disk. That size is not durable before the next sync, so the data counter is raised to show
+    /// this after another power loss.
     pub(in crate::brick) fn keep_adopted_size(&self, inode: &CachedInode) {
         let doubt = self.digests.doubt.doubt.read().as_ref().map(|it| it.synced);
         self.update(inode, |state| {
@@ -205,7 +217,9 @@ impl OpenBrick {
         });
     }
 
-    /// Runs `rename`, which moves a file between the `gfids`.
+    /// Runs `rename`, which gives a file the second of `gfids` in place of the first. It makes sure
+    /// that a concurrent pass over all files, which verifies or adds checksums, does not silently
+    /// miss that file.
     pub(in crate::brick) fn while_renaming<T>(
         &self,
         gfids: [Gfid; 2],
@@ -221,14 +235,15 @@ impl OpenBrick {
         rename()
     }
 
-    /// Runs `free`, which removes the array of a file before the file.
+    /// Runs `free`, which removes a file's checksums and then the file. [`OpenBrick::check_exists`]
+    /// waits for it, so that a reader does not take the missing checksums for damage.
     pub(in crate::brick) fn while_freeing<T>(&self, free: impl FnOnce() -> T) -> T {
         let _renaming = self.digests.doubt.renaming.read();
         free()
     }
 
-    /// Fails with ENOENT if `file` has been freed or kept under another gfid. A read does not prevent that, and must
-    /// not take its effects for damage.
+    /// Fails with ENOENT if `file` has been freed, or moved into a snapshot under another gfid.
+    /// That can happen during a read, which must not take the effects for damage.
     pub(super) fn check_exists(&self, file: File<'_>) -> Result<(), Errno> {
         drop(self.digests.doubt.renaming.write());
         match file.inode.state().freed {
@@ -237,8 +252,10 @@ impl OpenBrick {
         }
     }
 
-    /// Verifies the sums that a file in doubt may have had in its digest. A heal rewrites only the blocks that
-    /// have changed, but their move to the array may be lost as well.
+    /// Verifies the first [`SMALL_BYTES_MAX`] of `file`, if an unclean stop may have outdated its
+    /// checksums. The file may have outgrown that size, and the move of those checksums to a
+    /// checksum file may be lost. A heal would miss that, because it rewrites only the blocks that
+    /// have changed.
     pub(in crate::brick) fn settle_first_blocks(&self, file: File<'_>) -> Result<(), Errno> {
         if !self.is_in_doubt(file.gfid()) || is_planted("trust-moved-sums") {
             return Ok(());
@@ -246,7 +263,8 @@ impl OpenBrick {
         self.verify_range(file, 0..SMALL_BYTES_MAX)
     }
 
-    /// A block that stays unreadable is no error.
+    /// Verifies `range` of `file` against its checksums, and repairs it if needed. A block that
+    /// stays unreadable is no error.
     fn verify_range(&self, file: File<'_>, range: std::ops::Range<u64>) -> Result<(), Errno> {
         if file.inode.sums.lock().covered().is_none()
             || self
@@ -340,7 +358,7 @@ impl OpenBrick {
         }
     }
 
-    /// Durably puts all objects in doubt.
+    /// Durably records that the checksums of all objects may be outdated.
     pub(super) fn doubt_everything(&self) -> Result<(), BrickError> {
         let state = &self.digests.doubt;
         let earlier = state.doubt.read().clone();

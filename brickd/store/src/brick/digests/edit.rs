@@ -1,6 +1,8 @@
-//! Keeps the sums and the lost ranges of a file in step with the changes of its data.
+//! Keeps the block checksums (*sums*) and the lost ranges of a file in step with the changes of its
+//! data.
 //!
-//! A block that a change covers only in part is verified first. Otherwise damaged bytes would get a valid sum.
+//! A block that a change covers only in part is verified first. Otherwise damaged bytes would get a
+//! valid sum.
 
 use std::ops::Range;
 
@@ -31,7 +33,8 @@ pub(in crate::brick) enum Edit<'a> {
     Resize(u64),
 }
 
-/// The new content of a range: the sums of its whole blocks, and its bytes before and after them.
+/// The new content of a file range: the checksums of its whole blocks, and its bytes before and
+/// after them.
 pub(in crate::brick) struct NewBlocks {
     range: Range<u64>,
     head: Vec<u8>,
@@ -77,17 +80,17 @@ impl NewBlocks {
     }
 }
 
-/// The effect of an [`Edit`] on the sums.
+/// The effect of an [`Edit`] on a file's block checksums.
 struct Patch {
-    /// The covered bytes that are replaced.
+    /// The byte range whose checksums are replaced.
     range: Range<u64>,
-    /// The sums of the whole blocks in `range`; `None` for zeros.
+    /// The checksums of the whole blocks in `range`; `None` for zeros.
     whole: Option<Vec<Sum>>,
-    /// The blocks that `range` covers in part, with their new sums.
+    /// The indexes of the blocks that `range` covers in part, with their new checksums.
     edges: Vec<(u64, Sum)>,
-    /// The new size, if the sums then cover a whole file whose size may have changed.
+    /// The new size, if the checksums then cover a whole file whose size may have changed.
     size: Option<u64>,
-    /// The first sums of a large file that becomes small.
+    /// The checksums of the remaining blocks, if a large file becomes small.
     kept: Vec<Sum>,
 }
 
@@ -105,7 +108,7 @@ impl Patch {
 }
 
 impl Edit<'_> {
-    /// Returns the bytes that are replaced.
+    /// Returns the byte range that the edit replaces.
     fn range(&self) -> Range<u64> {
         match self {
             Edit::Write(offset, bytes) => *offset..offset.saturating_add(bytes.len() as u64),
@@ -126,7 +129,8 @@ impl Edit<'_> {
 }
 
 impl OpenBrick {
-    /// Runs `change`, which makes the `edit` on the disk. `number` is the file's new data counter, or 0.
+    /// Runs `change`, which applies `edit` to the data of `file` on the disk, and updates the
+    /// file's checksums and lost ranges to match. `number` is the file's new data counter, or 0.
     pub(in crate::brick) fn edit(
         &self,
         file: File<'_>,
@@ -169,7 +173,8 @@ impl OpenBrick {
                 let is_lost = lost.overlaps(&bytes_of(&(*index..index + 1), u64::MAX));
                 sums.set(*index, if is_lost { 0 } else { *sum });
             }
-            // A stored size is never newer than its counter, which says whether a power loss may undo it.
+            // A stored size is never newer than its counter, which says whether a power loss may
+            // undo it.
             state.data_counter = state.data_counter.max(number);
             state.mark_dirty(Dirty::Attributes);
             sums.is_over_limit()
@@ -181,7 +186,8 @@ impl OpenBrick {
         cleared
     }
 
-    /// Returns `None` if the file has no digest, or loses it.
+    /// Computes how `edit` will change the checksums of `file`. Returns `None` if the file has
+    /// none, or loses them now because checksums are off.
     fn prepare(&self, file: File<'_>, edit: Edit<'_>) -> Result<Option<Patch>, Errno> {
         let Some((len, extent)) = file.inode.sums.lock().covered() else {
             return Ok(None);
@@ -268,7 +274,8 @@ impl OpenBrick {
         })
     }
 
-    /// Gives a small file its sums. One that cannot be repaired is lost as a whole.
+    /// Computes the block checksums of a small file before it changes, and repairs the file if
+    /// needed. If that fails, the whole file is recorded as lost.
     fn load_for_change(&self, file: File<'_>) -> Result<(), Errno> {
         self.try_load(file)?;
         if file.inode.sums.lock().unloaded().is_none() {
@@ -285,7 +292,8 @@ impl OpenBrick {
         self.sync_sums(file)
     }
 
-    /// Returns the sum that a block has once `bytes` are written at `offset`, in a file of `size` bytes.
+    /// Returns the checksum that a block has once `bytes` are written at `offset`, in a file of
+    /// `size` bytes.
     fn sum_after_partial_write(
         &self,
         file: File<'_>,
@@ -312,8 +320,9 @@ impl OpenBrick {
         Ok(old_sum ^ sum_of(&block))
     }
 
-    /// Reads one block for a change. If it cannot be repaired, it stays lost, and gives up its sum: an
-    /// offline replica would match that with bytes from before the change.
+    /// Reads the old content of a `block` that a write covers in part, and repairs it if needed. If
+    /// that fails, the block stays lost, and its checksum is cleared: an offline replica would
+    /// match that with bytes from before the write.
     fn read_kept_bytes(
         &self,
         file: File<'_>,
@@ -336,7 +345,7 @@ impl OpenBrick {
         }
     }
 
-    /// Durably clears the sums of the blocks that `range` touches.
+    /// Durably clears the checksums of the blocks that `range` touches.
     fn forget_sums(&self, file: File<'_>, range: &Range<u64>) -> Result<(), Errno> {
         if self
             .find_sum(file.inode, blocks_of(range), Wanted::Nonzero)?
@@ -348,7 +357,8 @@ impl OpenBrick {
         self.sync_sums(file)
     }
 
-    /// Durably records `range` as lost, because its new content is unknown. The data is not modified.
+    /// Durably records `range` as lost, because its new content is unknown. The data is not
+    /// modified.
     pub(in crate::brick) fn lose(&self, file: File<'_>, range: Range<u64>) -> Result<(), Errno> {
         let _changing = file.inode.changing.lock();
         self.load_for_change(file)?;
@@ -359,8 +369,9 @@ impl OpenBrick {
         file.losses().record(range)
     }
 
-    /// Stores the smaller size before a truncation. So a file that is shorter than its digest is damaged, unless
-    /// a power loss has undone its growth.
+    /// Stores the new size with the file's checksums, if `patch` is for a truncation that is about
+    /// to happen. So a file that is shorter than its stored size is damaged, unless a power loss
+    /// has undone its growth.
     fn announce_shrinking(&self, file: File<'_>, patch: &Patch) -> Result<(), Errno> {
         let len = file.inode.sums.lock().covered().map_or(0, |it| it.0);
         let Some(size) = patch.size.filter(|it| *it < len) else {
@@ -373,7 +384,7 @@ impl OpenBrick {
         self.write_back_attributes(file.inode, &mut file.inode.state())
     }
 
-    /// Gives their new sums to the blocks that a failed change has reached.
+    /// Updates the checksums of those blocks that a failed change has nevertheless written.
     fn hash_partial_change(&self, file: File<'_>, patch: &Patch) -> Result<(), Errno> {
         let len = file.inode.sums.lock().covered().map_or(0, |it| it.0);
         let mut blocks = blocks_of(&(patch.range.start..patch.range.end.min(len)));
@@ -401,8 +412,9 @@ impl OpenBrick {
         Ok(())
     }
 
-    /// Returns what a copy of `range` in `source` writes at `offset` in `target`. Takes the sums of whole blocks
-    /// without reading them, so that a reflink stays fast: their damage then mismatches in the copy too.
+    /// Returns the checksums for a copy of `range` in `source` to `offset` in `target`. Where
+    /// possible, it takes those of whole blocks from the source without reading the data, so that a
+    /// reflink stays fast. A damaged block then fails its checksum in the copy too.
     pub(in crate::brick) fn blocks_to_copy(
         &self,
         source: File<'_>,

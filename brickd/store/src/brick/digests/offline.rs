@@ -12,8 +12,8 @@ use crate::brick::read::read_into;
 /// Number of blocks that are read at a time.
 const PIECE_BLOCKS: u64 = 256;
 
-/// Returns whether `file`, whose `trusted.mortar` is `stored`, matches its digest or has none. `private` is the
-/// brick's `.mortar`.
+/// Returns whether `file` matches its checksums, or has none. `stored` is its xattr
+/// `trusted.mortar`, and `private` is the brick's `.mortar`.
 pub(in crate::brick) fn matches_digest(
     private: BorrowedFd<'_>,
     file: &OwnedFd,

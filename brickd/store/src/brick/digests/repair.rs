@@ -1,9 +1,9 @@
-//! Replaces the blocks that do not match their sums.
+//! Replaces the blocks that do not match their checksums (*sums*).
 //!
-//! A repair changes only this replica, and only to what it should already have. So it needs no conflict
-//! key and no change number, and works in every role. Bytes that match a nonzero sum are right, whichever
-//! replica has them. Any other bytes need a replica that is current and verifies them. If there is neither,
-//! the primary may still order a write of what an in-sync replica has.
+//! A repair changes only this replica, and only to what it should already have. So it needs no
+//! conflict key and no change number, and works in every role. Bytes that match a nonzero sum are
+//! right, whichever replica has them. Any other bytes need a replica that is current and verifies
+//! them. If there is neither, the primary may still order a write of what an in-sync replica has.
 
 use std::ops::Range;
 use std::os::fd::AsFd;
@@ -30,14 +30,15 @@ use crate::steps::BLOCK_BYTES;
 const QUEUED_REPAIRS_MAX: usize = 1_024;
 const QUEUED_ATTEMPTS_MAX: u8 = 30;
 
-/// A block that cannot be returned as it is.
+/// A block that fails its checksum, is unreadable, or is recorded as lost.
 struct Suspect {
     index: u64,
     bytes: Range<u64>,
     sum: Sum,
-    /// Whether bytes that have this sum are right.
+    /// Whether bytes that match `sum` are certainly right. A checksum of 0 may only mean that none
+    /// was stored.
     is_sum_proof: bool,
-    /// `None` if the disk cannot read it.
+    /// The block's bytes on this brick; `None` if the disk cannot read them.
     own: Option<Bytes>,
     is_lost: bool,
 }
@@ -45,20 +46,22 @@ struct Suspect {
 /// What can show that another replica's bytes are right.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Evidence {
+    /// The bytes match the local checksum, or an up-to-date replica has verified them.
     SumOrDonor,
-    /// The sum may be the damaged part, and as old as the bytes of a stale replica.
+    /// Only an up-to-date replica's verification counts. The local checksum may be the damaged
+    /// part, and as old as the bytes of a stale replica.
     DonorOnly,
 }
 
-/// What becomes of a [`Suspect`].
+/// What a repair does with a [`Suspect`] block.
 enum Verdict {
-    /// Its own bytes match the sum after all.
+    /// The local bytes match the checksum after all.
     Intact,
     Replace(Bytes),
-    /// Its own bytes are newer than the sum.
+    /// The local bytes are taken to be newer than the checksum, which is replaced with this one.
     Adopt(Sum),
     Lose,
-    /// It stays unreadable.
+    /// The block stays unreadable.
     Leave,
 }
 
@@ -67,7 +70,8 @@ impl Suspect {
         (self.bytes.end - self.bytes.start) as usize
     }
 
-    /// Returns the bytes of this block, which is number `at` in `donation`, if they can be trusted.
+    /// Returns another replica's bytes for this block, which has the index `at` in `donation`.
+    /// Returns `None` if `evidence` does not show that they are right.
     fn take_from(
         &self,
         (donation, at): (&Donation, usize),
@@ -90,7 +94,8 @@ impl Suspect {
         (is_current || is_proven && !is_planted("repair-only-from-current")).then(|| bytes.into())
     }
 
-    /// Returns whether a replica that is not stale verifies other bytes than the sum expects.
+    /// Returns whether an in-sync replica has verified other bytes for this block than the local
+    /// checksum expects. `at` is the block's index in each of `donations`.
     fn is_contradicted(&self, donations: &[Donation], at: usize) -> bool {
         let fresh = donations.iter().filter(|it| it.standing > Standing::Stale);
         let mut blocks = fresh.filter_map(|it| it.block(at));
@@ -113,8 +118,9 @@ impl Suspect {
 }
 
 impl OpenBrick {
-    /// Repairs or adopts each block in `range` that does not match its sum, or else records it as lost. The
-    /// caller holds the file's `changing` lock.
+    /// Repairs each block in `range` of `file` that fails its checksum, from another replica.
+    /// Failing that, it recomputes a checksum that an unclean stop may have outdated, or else
+    /// records the block as lost. The caller holds the file's `changing` lock.
     pub(super) fn repair(&self, file: File<'_>, range: Range<u64>) -> Result<(), Errno> {
         self.restore_size(file)?;
         self.load_small_file(file)?;
@@ -128,7 +134,8 @@ impl OpenBrick {
         Ok(())
     }
 
-    /// Notes that `gfid` has lost blocks. The other replicas may be current for them a moment later.
+    /// Queues the file `gfid`, which has lost blocks, for further attempts at a repair. The other
+    /// replicas may be up to date for those blocks a moment later.
     pub(in crate::brick) fn queue_repair(&self, gfid: Gfid) {
         let mut queued = self.digests.repairs.lock();
         if queued.len() < QUEUED_REPAIRS_MAX {
@@ -149,7 +156,8 @@ impl OpenBrick {
         }
     }
 
-    /// Returns whether the file has no lost range any more. Stops at the first piece that stays lost.
+    /// Tries to repair the lost ranges of the file `gfid`, and returns whether none is left. Stops
+    /// at the first piece that stays lost.
     fn repair_losses(&self, gfid: Gfid) -> Result<bool, Errno> {
         let (inode, fd) = self.file(gfid)?;
         let (file, mut offset) = (File::new(&inode, &fd), 0);
@@ -164,8 +172,8 @@ impl OpenBrick {
         Ok(true)
     }
 
-    /// Extends a file that was truncated on the disk. Its missing data counts as lost, so that no doubt makes
-    /// the brick adopt the zeros.
+    /// Extends `file` to its recorded size, if it was truncated outside of Mortar. The missing data
+    /// is recorded as lost, so that the zeros do not get valid checksums after an unclean stop.
     pub(super) fn restore_size(&self, file: File<'_>) -> Result<(), Errno> {
         let Some((len, _)) = file.inode.sums.lock().covered() else {
             return Ok(());
@@ -258,7 +266,8 @@ impl OpenBrick {
         Ok(all.filter(is_suspect).collect())
     }
 
-    /// Durably overwrites the suspects. A crash on the way leaves a mismatch, as before.
+    /// Durably overwrites damaged blocks of `file` with the good bytes in `replaced`. A crash on
+    /// the way leaves a checksum mismatch, as before.
     fn replace_blocks(
         &self,
         file: File<'_>,
@@ -303,7 +312,8 @@ impl OpenBrick {
         Ok(())
     }
 
-    /// Runs `change` on the data of `file`, and restores the mtime and the capabilities that it clears.
+    /// Runs `change` on the data of `file`, and restores the mtime and the capabilities that it
+    /// clears.
     fn unseen(
         &self,
         file: File<'_>,

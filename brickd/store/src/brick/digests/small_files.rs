@@ -1,7 +1,8 @@
-//! Recovers the sums of a small file whose content does not match its digest.
+//! Recovers the block checksums (*sums*) of a small file whose content does not match its *digest*,
+//! the one checksum that is stored for it.
 //!
-//! The digest does not say which block is wrong. So the blocks of all replicas are combined until their sums
-//! match it. The blocks themselves are then repaired like those of a large file.
+//! The digest does not say which block is wrong. So the blocks of all replicas are combined until
+//! their sums match it. The blocks themselves are then repaired like those of a large file.
 
 use mortar_proto::data::BlockState;
 use rustix::io::Errno;
@@ -12,13 +13,15 @@ use super::sums::{Condition, Sum, blocks_of, bytes_of, crc_of, sum_of};
 use super::table::SmallDigest;
 use crate::brick::open_brick::OpenBrick;
 
-/// Maximum number of mixtures of the replicas that are tried. Each matches by chance once in 2^32 times.
+/// Maximum number of combinations of the replicas' blocks that are tried against a small file's
+/// checksum. Each matches by chance once in 2^32 times.
 const MIXTURES_MAX: usize = 1_024;
 
-/// The sums of one copy of a file. `None` stands for an unreadable block.
+/// The block checksums of one replica's copy of a file. `None` stands for an unreadable block.
 type Copy = Vec<Option<Sum>>;
 
-/// Returns the sums that match `digest`, each taken from one of the `copies`.
+/// Returns block checksums that together match the whole-file checksum `digest`, each taken from
+/// one of the `copies`. Returns `None` if it finds no such combination.
 fn find_mixture(digest: SmallDigest, copies: &[Copy]) -> Option<Vec<Sum>> {
     let matches = |sums: &Vec<Sum>| crc_of(digest.size, sums) == digest.crc;
     let mut whole = copies.iter().filter_map(|it| it.iter().copied().collect());
@@ -57,7 +60,8 @@ fn copy_of(donation: &Donation, size: u64) -> Copy {
     blocks.collect()
 }
 
-/// Returns the sums of the donor, if it is current and verifies the whole file.
+/// Returns the block checksums of another replica's copy of a file, or `None` unless that replica
+/// is up to date and has verified all `size` bytes.
 fn current_sums(donation: &Donation, size: u64) -> Option<Vec<Sum>> {
     let mut blocks = donation.blocks.blocks.iter();
     let is_current = donation.standing == Standing::Current
@@ -70,7 +74,10 @@ fn current_sums(donation: &Donation, size: u64) -> Option<Vec<Sum>> {
 }
 
 impl OpenBrick {
-    /// Gives a small file its sums, or else marks it as damaged. The caller holds the file's `changing` lock.
+    /// Determines the block checksums of a small file from its one stored checksum, with the other
+    /// replicas' blocks if needed, and repairs the file. If that fails, the file is marked as
+    /// damaged or, after an unclean stop, accepted as it is. The caller holds the file's `changing`
+    /// lock.
     pub(super) fn load_small_file(&self, file: File<'_>) -> Result<(), Errno> {
         let Some(digest) = file.inode.sums.lock().unloaded() else {
             return Ok(());
@@ -121,7 +128,8 @@ impl OpenBrick {
         Ok(())
     }
 
-    /// Repairs all blocks at once: their sums would be gone again when the inode leaves the cache.
+    /// Repairs all blocks of a small file against `sums`, its recovered block checksums. That must
+    /// happen at once, because those are lost again when the inode leaves the cache.
     fn repair_small_file(
         &self,
         file: File<'_>,
@@ -129,7 +137,8 @@ impl OpenBrick {
         sums: Vec<Sum>,
     ) -> Result<(), Errno> {
         if digest.condition == Condition::Damaged {
-            // Otherwise a doubt would adopt the blocks if the donor fails now.
+            // Otherwise the wrong blocks would be adopted after an unclean stop, if the donor fails
+            // now.
             let own = self.own_blocks(file, blocks_of(&(0..digest.size)), digest.size)?;
             let wrong = (0..).zip(own.iter().zip(&sums));
             let wrong = wrong

@@ -1,10 +1,11 @@
-//! The checksum of a block, and the digest that `trusted.mortar` holds for a file.
+//! The checksum of a block (its *sum*), and the *digest* that `trusted.mortar` holds for a file.
 
 use std::ops::Range;
 
 use crate::steps::BLOCK_BYTES;
 
-/// A file up to this size has no array.
+/// Maximum size of a file whose only stored checksum is in its xattr. A larger one has a checksum
+/// file (array) in `.mortar/digest`.
 pub(in crate::brick) const SMALL_BYTES_MAX: u64 = 128 << 10;
 pub(super) const BLOCK: usize = BLOCK_BYTES as usize;
 pub(super) const ZEROS: [u8; BLOCK] = [0; BLOCK];
@@ -17,8 +18,9 @@ const KIND_DIRECTORY: u8 = 4;
 const KIND_CHANGING_DIRECTORY: u8 = 5;
 const DAMAGED_BIT: u64 = 1 << 63;
 
-/// The CRC-32 of a block that is padded with zeros, xor that of a block of zeros. So a hole has the sum 0,
-/// and the sum of `a` xor `b` is the xor of their sums.
+/// The checksum of one block: the CRC-32 of the block padded with zeros, xor that of a block of
+/// zeros. So a hole has the checksum 0, and the checksum of `a` xor `b` is the xor of their
+/// checksums.
 pub(super) type Sum = u32;
 
 pub(super) fn sum_of(block: &[u8]) -> Sum {
@@ -32,7 +34,7 @@ pub(super) fn sums_of(bytes: &[u8]) -> impl Iterator<Item = Sum> {
     bytes.chunks(BLOCK).map(sum_of)
 }
 
-/// Returns the checksum of a small file.
+/// Returns the checksum of a whole small file, from its `size` and its block checksums.
 pub(super) fn crc_of(size: u64, sums: &[Sum]) -> u32 {
     let mut crc = crc32fast::Hasher::new();
     crc.update(&size.to_le_bytes());
@@ -48,7 +50,7 @@ pub(super) fn blocks_of(bytes: &Range<u64>) -> Range<u64> {
     }
 }
 
-/// Returns the bytes of `blocks` in a file of `size` bytes.
+/// Returns the byte range of `blocks` in a file of `size` bytes.
 pub(super) fn bytes_of(blocks: &Range<u64>, size: u64) -> Range<u64> {
     let offset = |index: u64| index.saturating_mul(BLOCK_BYTES).min(size);
     offset(blocks.start)..offset(blocks.end)
@@ -64,29 +66,33 @@ pub(super) fn pieces(blocks: Range<u64>, len: u64) -> impl Iterator<Item = Range
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::brick) enum Condition {
     Unknown,
-    /// It did not match outside of any doubt, so it is never adopted.
+    /// The mismatch was found when no unclean stop could explain it, so the content is never
+    /// accepted as it is.
     Damaged,
 }
 
-/// The part of `trusted.mortar` that vouches for a file's data or a directory's names.
+/// The checksum data in the xattr `trusted.mortar`, with which a file's data or a directory's names
+/// are verified.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::brick) enum Digest {
-    /// The first access computes the sums, and compares them with `crc`.
+    /// A small file. The first access computes its block checksums, and compares them with `crc`.
     Small {
         size: u64,
         crc: u32,
         condition: Condition,
     },
-    /// The array has the sums.
+    /// A large file, whose block checksums are in a checksum file.
     Large { size: u64 },
-    /// The array has the sums of the first `len` bytes, a multiple of the block size. The file is longer.
+    /// A large file whose checksum file covers only the first `len` bytes, a multiple of the block
+    /// size. The file is longer.
     Prefix { len: u64 },
-    /// See [`super::directories`].
+    /// A directory, with the checksum of its names: see [`super::directories`].
     Directory { total: u64, is_changing: bool },
 }
 
 impl Digest {
-    /// Returns the digest of a file of `size` bytes whose sums are unknown. It is valid only in doubt.
+    /// Returns a digest that records only a file's `size`, because its checksums are unknown. It is
+    /// valid only where an unclean stop would make the brick recompute them.
     pub fn of_size(size: u64) -> Self {
         match size {
             ..=SMALL_BYTES_MAX => Digest::Small {
@@ -98,7 +104,7 @@ impl Digest {
         }
     }
 
-    /// Returns the kind, which has three bits and is not 0, and the value.
+    /// Returns the digest's stored form: a nonzero kind of three bits, and a value.
     pub fn encode(self) -> (u8, u64) {
         match self {
             Digest::Small {
@@ -125,7 +131,8 @@ impl Digest {
         }
     }
 
-    /// Returns `None` for a value that [`Digest::encode`] cannot have returned.
+    /// Parses the result of [`Digest::encode`]. Returns `None` for a value that it cannot have
+    /// returned.
     pub fn decode(kind: u8, value: u64) -> Option<Self> {
         let is_offset = i64::try_from(value).is_ok();
         let small_size = (value & !DAMAGED_BIT) >> 32;

@@ -1,4 +1,4 @@
-//! The sums of one cached file, and their write-back.
+//! The block checksums (*sums*) of one cached file, and their write-back.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -16,36 +16,38 @@ use crate::brick::inode_cache::{CachedInode, Dirty};
 use crate::brick::open_brick::{OpenBrick, is_exhausted};
 use crate::steps::BLOCK_BYTES;
 
-/// A file with more unwritten sums is written back at once. The periodic syncs bound their total.
+/// Maximum number of unwritten block checksums of one file; with more, it is written back at once.
+/// The periodic syncs bound the total of all files.
 const PENDING_SUMS_MAX: usize = 65_536;
-/// The same for the number of cleared ranges.
+/// Maximum number of unwritten cleared ranges of one file; with more, it is written back at once.
 const CLEARED_MAX: usize = 64;
-/// Number of sums that a search reads at a time.
+/// Number of block checksums that a search reads at a time.
 const SEARCHED_SUMS: u64 = 1_024;
 
 /// The checksums of a file, which may be newer than on disk.
 #[derive(Default)]
 pub(in crate::brick) struct BlockSums {
     table: Table,
-    /// The number of bytes that are covered.
+    /// The number of bytes that have checksums.
     len: u64,
     /// The size to which the file is being truncated.
     shrinks_to: Option<u64>,
-    /// Whether an array may exist on disk.
+    /// Whether a checksum file may exist on disk.
     may_have_array: bool,
 }
 
 #[derive(Default)]
 enum Table {
-    /// The file has no digest.
+    /// The file has no checksums.
     #[default]
     Absent,
-    /// A small file that has not been read yet, or that does not match.
+    /// A small file that has not been read yet, or that does not match its stored checksum.
     Unloaded(SmallDigest),
     Inline(Vec<Sum>),
     Array(Extent, Unwritten),
 }
 
+/// The one checksum that is stored for a whole small file, with its size.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct SmallDigest {
     pub size: u64,
@@ -53,14 +55,14 @@ pub(super) struct SmallDigest {
     pub condition: Condition,
 }
 
-/// How much of a file its sums cover.
+/// Whether all of a file has checksums, or only its beginning.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Extent {
     Whole,
     Prefix,
 }
 
-/// The changes that an array lacks. They apply in the order of the fields.
+/// The changes that a checksum file still lacks. They apply in the order of the fields.
 struct Unwritten {
     /// The entries from this index on count as zeros.
     stored: u64,
@@ -69,11 +71,11 @@ struct Unwritten {
     sums: BTreeMap<u64, Sum>,
 }
 
-/// What an array has beyond its valid entries.
+/// What a checksum file has beyond its valid entries.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Tail {
     Nothing,
-    /// A crash may have undone its truncation.
+    /// There may be old entries, because a crash may have undone a truncation.
     Unknown,
     /// The file's size has changed, so the tail must go.
     Obsolete,
@@ -94,18 +96,19 @@ impl Unwritten {
     }
 }
 
-/// The state of a file's checksums at one moment.
+/// The result of looking up a file's block checksums: it has none, they have yet to be computed, or
+/// they were found.
 pub(super) enum Lookup {
     Absent,
     Unloaded(SmallDigest),
     Found(Expected),
 }
 
-/// The sums of consecutive blocks.
+/// The checksums that consecutive blocks of a file must have.
 pub(super) struct Expected {
     pub first: u64,
     pub sums: Vec<Sum>,
-    /// The number of bytes that the file's sums cover.
+    /// The number of bytes in the file that have checksums.
     pub len: u64,
     pub extent: Extent,
 }
@@ -115,7 +118,8 @@ impl Expected {
         self.first..self.first + self.sums.len() as u64
     }
 
-    /// Returns whether a sum of 0 proves that a block has only zeros. That of an array may be a lost write.
+    /// Returns whether a checksum of 0 proves that a block has only zeros. That holds only for a
+    /// small file: in a checksum file, 0 may be a lost write.
     pub fn vouches_for_zeros(&self) -> bool {
         self.extent == Extent::Whole && self.len <= SMALL_BYTES_MAX
     }
@@ -177,7 +181,8 @@ impl BlockSums {
         })
     }
 
-    /// Returns the number of covered bytes, or `None` without a digest.
+    /// Returns how many bytes of the file have checksums, and whether that is all of it. Returns
+    /// `None` if it has no checksums.
     pub(super) fn covered(&self) -> Option<(u64, Extent)> {
         match self.table {
             Table::Absent => None,
@@ -186,7 +191,8 @@ impl BlockSums {
         }
     }
 
-    /// Returns the size of the file, whatever has happened to its `size_on_disk`.
+    /// Returns the file's true size: the one that is recorded with its checksums, even if
+    /// `size_on_disk` differs. Without such a record, it is `size_on_disk`.
     pub fn size(&self, size_on_disk: u64) -> u64 {
         match self.covered() {
             None => size_on_disk,
@@ -202,7 +208,7 @@ impl BlockSums {
         }
     }
 
-    /// Returns whether this is a small file that is known not to match its digest.
+    /// Returns whether this is a small file that is known not to match its checksum.
     pub fn is_damaged(&self) -> bool {
         self.unloaded()
             .is_some_and(|it| it.condition == Condition::Damaged)
@@ -212,7 +218,8 @@ impl BlockSums {
         self.may_have_array
     }
 
-    /// Sets the sums of a small file, unless it has changed since it had the `digest`.
+    /// Sets the block checksums of a small file, unless it has changed since it had the whole-file
+    /// checksum `digest`.
     pub(super) fn load(&mut self, digest: SmallDigest, sums: Vec<Sum>) {
         if self.unloaded() == Some(digest) {
             self.table = Table::Inline(sums);
@@ -233,7 +240,8 @@ impl BlockSums {
         self.shrinks_to = size;
     }
 
-    /// Ignores a block that is not covered.
+    /// Sets the checksum of the block `index`. Does nothing if that block lies beyond the
+    /// checksummed part of the file.
     pub(super) fn set(&mut self, index: u64, sum: Sum) {
         match &mut self.table {
             _ if index >= self.len.div_ceil(BLOCK_BYTES) => {}
@@ -243,7 +251,7 @@ impl BlockSums {
         }
     }
 
-    /// Sets the sums of `blocks` to 0.
+    /// Sets the checksums of `blocks` to 0, the value of a hole.
     pub(super) fn clear(&mut self, blocks: Range<u64>) {
         let blocks = blocks.start..blocks.end.min(self.len.div_ceil(BLOCK_BYTES));
         match &mut self.table {
@@ -255,8 +263,8 @@ impl BlockSums {
         }
     }
 
-    /// Makes the sums cover a whole file of `size` bytes. New blocks are holes. If a large file becomes
-    /// small, `kept` must be its first sums.
+    /// Makes the checksums cover a whole file of `size` bytes. New blocks are holes. If a large
+    /// file becomes small, `kept` must have the checksums of its remaining blocks.
     pub(super) fn resize(&mut self, size: u64, kept: Vec<Sum>) {
         let blocks = size.div_ceil(BLOCK_BYTES);
         let inline = |mut sums: Vec<Sum>| {
@@ -287,14 +295,15 @@ impl BlockSums {
         self.len = size;
     }
 
-    /// Makes the sums of a large file cover `len` bytes. The array must have them, durably.
+    /// Records that the first `len` bytes of a large file have checksums. Its checksum file must
+    /// have them, durably.
     pub(super) fn extend(&mut self, len: u64, extent: Extent) {
         let unwritten = Unwritten::over(len.div_ceil(BLOCK_BYTES), Tail::Unknown);
         (self.table, self.len) = (Table::Array(extent, unwritten), len);
         self.may_have_array = true;
     }
 
-    /// Returns whether the array on disk is out of date.
+    /// Returns whether the checksum file on disk must be updated or removed.
     pub fn needs_write_back(&self) -> bool {
         match &self.table {
             Table::Array(_, unwritten) => !unwritten.is_empty(),
@@ -308,7 +317,7 @@ impl BlockSums {
     }
 }
 
-/// What a search among the sums looks for.
+/// Whether a search looks for a block checksum of 0, as a hole has, or for any other.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Wanted {
     Zero,
@@ -316,7 +325,8 @@ pub(super) enum Wanted {
 }
 
 impl OpenBrick {
-    /// Returns the sums of those `blocks` that are covered. An array that the disk cannot read counts as zeros.
+    /// Returns the checksums of those `blocks` of a file that have any. A checksum file that the
+    /// disk cannot read counts as zeros.
     pub(super) fn look_up(&self, inode: &CachedInode, blocks: Range<u64>) -> Result<Lookup, Errno> {
         let sums = inode.sums.lock();
         let count = sums.len.div_ceil(BLOCK_BYTES);
@@ -368,8 +378,8 @@ impl OpenBrick {
         found(wanted, extent)
     }
 
-    /// Returns the first of `blocks` that is covered and has the `wanted` kind of sum. A small file that does
-    /// not match its digest counts as data throughout.
+    /// Returns the first of `blocks` whose checksum is zero or nonzero, as `wanted`, or `None` if
+    /// there is none. A small file that does not match its checksum counts as data throughout.
     pub(super) fn find_sum(
         &self,
         inode: &CachedInode,
@@ -399,7 +409,8 @@ impl OpenBrick {
         Ok(None)
     }
 
-    /// Returns the first block from `first` on whose sum may be other than 0.
+    /// Returns the first block from `first` on whose checksum may be other than 0, or `u64::MAX` if
+    /// there is none.
     fn next_stored_sum(&self, inode: &CachedInode, first: u64) -> Result<u64, Errno> {
         let newer = match &inode.sums.lock().table {
             Table::Array(_, it) => it.sums.range(first..).next().map(|it| *it.0),
@@ -410,7 +421,7 @@ impl OpenBrick {
         Ok(newer.into_iter().chain(stored).min().unwrap_or(u64::MAX))
     }
 
-    /// Updates the sums of `inode`, and queues them for write-back.
+    /// Applies `change` to the block checksums of `inode`, and queues them for write-back.
     pub(super) fn change_sums(&self, inode: &CachedInode, change: impl FnOnce(&mut BlockSums)) {
         self.update(inode, |state| {
             change(&mut inode.sums.lock());
@@ -418,8 +429,9 @@ impl OpenBrick {
         });
     }
 
-    /// Brings the array of `gfid` up to date, without a sync. If the disk refuses that, the file loses its
-    /// digest instead: the brick could otherwise not be synced any more. Returns whether it has.
+    /// Writes `sums` back to the checksum file of `gfid`, without a sync. If the disk refuses that,
+    /// the file loses its checksums instead, and the result is `true`: the brick could otherwise
+    /// not be synced any more.
     pub(in crate::brick) fn write_back_sums(
         &self,
         gfid: Gfid,
@@ -467,7 +479,7 @@ impl OpenBrick {
         Ok(())
     }
 
-    /// Makes the data and the sums of `file` durable.
+    /// Makes the data and the checksums of `file` durable.
     pub(super) fn sync_sums(&self, file: File<'_>) -> Result<(), Errno> {
         self.write_back(file.inode)?;
         self.digests

@@ -1,4 +1,4 @@
-//! Reads and seeks that are checked against the sums.
+//! Reads and seeks that are verified against the block checksums.
 
 use std::ops::Range;
 
@@ -17,13 +17,14 @@ use crate::steps::BLOCK_BYTES;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::brick) enum Source {
     PageCache,
-    /// The disk itself, so that a bad block nearby cannot fail the read. It must not span blocks.
+    /// The disk itself, so that a bad block nearby cannot fail the read. Such a read must stay
+    /// within one block.
     Disk,
 }
 
 impl OpenBrick {
-    /// Appends the bytes in `range` to `into`, up to the end of the file. Repairs them first if necessary, and
-    /// fails with EIO if that is impossible.
+    /// Appends the bytes in `range` of `file` to `into`, up to the end of the file, and verifies
+    /// their checksums. Repairs them first if necessary, and fails with EIO if that is impossible.
     pub(in crate::brick) fn read_verified(
         &self,
         file: File<'_>,
@@ -44,7 +45,8 @@ impl OpenBrick {
         }
     }
 
-    /// Like [`OpenBrick::read_verified`], but any mismatch is EIO. A concurrent change can cause one.
+    /// Like [`OpenBrick::read_verified`], but repairs nothing: any checksum mismatch is EIO. A
+    /// concurrent change can cause one.
     pub(super) fn try_read(
         &self,
         file: File<'_>,
@@ -117,7 +119,8 @@ impl OpenBrick {
         Ok(())
     }
 
-    /// Returns the content of a small file and keeps its sums, if it matches its `digest`.
+    /// Reads a whole small file, and caches its block checksums. Returns `None` if the content does
+    /// not match `digest`, or is marked as damaged.
     fn read_small_file(
         &self,
         file: File<'_>,
@@ -135,7 +138,8 @@ impl OpenBrick {
         Ok(is_intact.then_some(content))
     }
 
-    /// Computes the sums of a small file that has none yet, if it is intact.
+    /// Computes the block checksums of a small file, unless they are cached. A damaged file stays
+    /// without them, which is no error.
     pub(super) fn try_load(&self, file: File<'_>) -> Result<(), Errno> {
         let unloaded = file.inode.sums.lock().unloaded();
         match unloaded.map(|it| self.read_small_file(file, it)) {
@@ -144,8 +148,8 @@ impl OpenBrick {
         }
     }
 
-    /// Returns each of `blocks` as it is on the disk, or `None` if the disk cannot read it. What the file lacks
-    /// of its `size` reads as zeros.
+    /// Returns each of `blocks` as it is on the disk, unverified, or `None` if the disk cannot read
+    /// it. If the file is shorter than `size`, the rest reads as zeros.
     pub(super) fn own_blocks(
         &self,
         file: File<'_>,
@@ -168,7 +172,8 @@ impl OpenBrick {
         Ok(chunks.map(|it| Some(all.slice_ref(it))).collect())
     }
 
-    /// Returns the first offset in `hole`, a hole on the disk, at which the sums expect data.
+    /// Returns the first offset in `hole`, a hole on the disk, at which the checksums show that
+    /// data is missing. Returns `None` if the hole is real.
     pub(in crate::brick) fn first_false_hole(
         &self,
         file: File<'_>,
@@ -182,7 +187,8 @@ impl OpenBrick {
         Ok(first.map(|it| (it * BLOCK_BYTES).max(hole.start)))
     }
 
-    /// Returns the first offset from `offset` on at which the sums expect no data.
+    /// Returns the first offset in `file` from `offset` on at which its checksums indicate no data:
+    /// a block of zeros, or their end.
     pub(in crate::brick) fn end_of_summed_data(
         &self,
         file: File<'_>,

@@ -1,8 +1,9 @@
-//! `.mortar/digest/log/GFID`: the sums of scattered writes. Each would otherwise rewrite a page of the array.
+//! `.mortar/digest/log/GFID`: a log of the block checksums (*sums*) of scattered writes. Each would
+//! otherwise rewrite a page of the file's checksum array.
 //!
-//! While a file has a log, every change of its array is appended there, and stays in memory until enough others
-//! share its page. Replaying an entry that the array already has is harmless. So the log is only shortened when most
-//! of it is obsolete, after a sync of the array.
+//! While a file has a log, every change of its array is appended there, and stays in memory until
+//! enough others share its page. Replaying an entry that the array already has is harmless. So the
+//! log is only shortened when most of it is obsolete, after a sync of the array.
 
 use std::ffi::CString;
 use std::ops::Range;
@@ -19,16 +20,18 @@ use crate::brick::durable::{self, OPEN};
 use crate::brick::read::read_into;
 
 const PAGE_SUMS: u64 = 1_024;
-/// A page of the array is written once this many of its sums wait.
+/// A page of a checksum file is written once this many of its checksums wait in the log.
 const MERGED_SUMS_MIN: usize = 10;
-/// A write-back begins a log if it would write more pages than this for fewer sums.
+/// A write-back of checksums begins a log if it would write more pages than this, with on average
+/// fewer than [`MERGED_SUMS_MIN`] checksums each.
 const SPARSE_PAGES_MAX: usize = 4;
-/// A log may have this many obsolete records beyond the number of its live ones.
+/// Number of obsolete records that a log may have beyond the number of its live ones, before it is
+/// shortened.
 const SLACK_RECORDS: u64 = 4_096;
 const RECORD_BYTES: usize = 24;
 const READ_RECORDS: u64 = 2_048;
 
-/// One change of an array.
+/// One logged change of a file's block checksums.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Record {
     Set(u64, Sum),
@@ -37,7 +40,8 @@ pub(super) enum Record {
 }
 
 impl Record {
-    /// The first index, the end of a range or else 0, the sum, and the CRC-32 of these. All are little-endian.
+    /// Appends the record's stored form to `into`: the first block index, the end of a range or
+    /// else 0, the checksum, and the CRC-32 of these. All are little-endian.
     fn encode(&self, into: &mut Vec<u8>) {
         let (start, (first, end, sum)) = (
             into.len(),
@@ -77,14 +81,15 @@ fn encode_all(records: impl Iterator<Item = Record>) -> Vec<u8> {
     bytes
 }
 
-/// Returns the pages of the array that hold `sums`.
+/// Returns the ranges of block indexes of those pages of a checksum file that hold `sums`.
 fn pages_of(sums: &Sums) -> Vec<Range<u64>> {
     let mut pages = Vec::from_iter(sums.keys().map(|it| it / PAGE_SUMS));
     pages.dedup();
     Vec::from_iter(pages.iter().map(|it| it * PAGE_SUMS..(it + 1) * PAGE_SUMS))
 }
 
-/// Returns whether `sums` are worth a log.
+/// Returns whether the block checksums `sums` are spread so thinly that logging them is cheaper
+/// than writing their pages.
 pub(super) fn are_scattered(sums: &Sums) -> bool {
     let pages = pages_of(sums).len();
     pages > SPARSE_PAGES_MAX && sums.len() < pages * MERGED_SUMS_MIN
@@ -94,19 +99,20 @@ pub(super) fn name_of(gfid: Gfid) -> Result<CString, Errno> {
     CString::new(gfid.to_string()).map_err(|_| Errno::INVAL)
 }
 
-/// The log of one file. Its changes must not run concurrently.
+/// The log of checksum updates for one file. Its changes must not run concurrently.
 #[derive(Default)]
 pub(super) struct Log {
-    /// The sums that the array may lack.
+    /// The logged checksums that the checksum file may lack.
     waiting: Mutex<Sums>,
     /// The number of records on the disk.
     records: Mutex<u64>,
-    /// Some were torn or unreadable when it was loaded.
+    /// Whether some records were torn or unreadable when the log was loaded.
     pub has_gaps: bool,
 }
 
 impl Log {
-    /// Reads the log of `gfid` in `directory`. Skips the records that are torn or unreadable.
+    /// Reads the checksum log of `gfid` in `directory`. Skips the records that are torn or
+    /// unreadable.
     pub fn load(directory: &OwnedFd, gfid: Gfid) -> Result<Self, Errno> {
         let file = rustix::fs::openat(directory, name_of(gfid)?, OPEN, Mode::empty())?;
         let len = rustix::fs::fstat(&file)?.st_size.cast_unsigned();
@@ -159,7 +165,8 @@ impl Log {
         Ok(())
     }
 
-    /// Returns the waiting sums of those pages of `written` that are worth a write.
+    /// Returns the logged checksums that are due to be written to the checksum file: those on the
+    /// pages that `written` touches, where enough of them wait.
     pub fn due_with(&self, written: &Sums) -> Sums {
         let waiting = self.waiting.lock();
         let pages = pages_of(written).into_iter().map(|it| waiting.range(it));
@@ -167,7 +174,7 @@ impl Log {
         due.flatten().map(|it| (*it.0, *it.1)).collect()
     }
 
-    /// Returns the first `count` waiting sums.
+    /// Returns the first `count` of the logged checksums that the checksum file may lack.
     pub fn first(&self, count: usize) -> Sums {
         let waiting = self.waiting.lock();
         waiting
@@ -177,7 +184,8 @@ impl Log {
             .collect()
     }
 
-    /// Notes that the array has `sums`.
+    /// Records that `sums` have been written to the checksum file, so that they no longer wait in
+    /// the log.
     pub fn mark_merged(&self, sums: &Sums) {
         let mut waiting = self.waiting.lock();
         sums.keys().for_each(|it| _ = waiting.remove(it));
@@ -188,7 +196,8 @@ impl Log {
         *self.records.lock() > 2 * live + SLACK_RECORDS
     }
 
-    /// Durably replaces the log with the waiting sums. The array must have the others, durably.
+    /// Durably rewrites the log with only the checksums that still wait. The checksum file must
+    /// have the others, durably.
     pub fn rewrite(&self, (directory, gfid): (&OwnedFd, Gfid)) -> Result<(), Errno> {
         let bytes = encode_all(
             self.waiting

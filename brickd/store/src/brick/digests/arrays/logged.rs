@@ -1,4 +1,5 @@
-//! The logs of a brick: when one begins, and when it is merged into its array. See [`super::log`].
+//! Manages a brick's logs of checksum updates: when one begins, and when it is merged into its
+//! checksum file. See [`super::log`].
 
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -15,17 +16,18 @@ use crate::brick::durable::{self, OPEN, OPEN_DIR};
 use crate::brick::handle::each_entry;
 
 const DIRECTORY: &[u8] = b"log";
-/// Maximum number of sums that wait in all logs. They take about 50 MiB of memory.
+/// Maximum number of block checksums that wait in all logs. They take about 50 MiB of memory.
 const WAITING_SUMS_MAX: usize = 2 << 20;
 const LOGS_MAX: usize = 256;
-/// Number of sums that are merged at a time to stay within those limits. A shorter log is not worth a rewrite.
+/// Number of checksums that are merged at a time to stay within [`WAITING_SUMS_MAX`] and
+/// [`LOGS_MAX`]. A log with no more than this is merged whole instead of being rewritten.
 const EVICTED_SUMS: usize = 256;
 
 #[derive(Default)]
 pub(super) struct Logs {
-    /// `None` until they are loaded.
+    /// The log of each file that has one; `None` until they are loaded from the disk.
     by_file: Mutex<Option<BTreeMap<Gfid, Arc<Log>>>>,
-    /// Held while a log, or the array of a log, changes.
+    /// Held while a log, or the checksum file that it belongs to, changes.
     changing: Mutex<()>,
 }
 
@@ -33,7 +35,8 @@ fn open_directory(private: BorrowedFd<'_>) -> Result<OwnedFd, Errno> {
     rustix::fs::openat(private, path_below(DIRECTORY)?, OPEN_DIR, Mode::empty())
 }
 
-/// Reads the log of `gfid`, on a disk that may be read-only.
+/// Reads the checksum log of `gfid`, on a disk that may be read-only. Returns `None` if the file
+/// has no log.
 pub(super) fn load_one(private: BorrowedFd<'_>, gfid: Gfid) -> Result<Option<Log>, Errno> {
     match open_directory(private).and_then(|it| Log::load(&it, gfid)) {
         Err(Errno::NOENT) => Ok(None),
@@ -59,7 +62,8 @@ fn load_all(private: BorrowedFd<'_>) -> Result<BTreeMap<Gfid, Arc<Log>>, Errno> 
 }
 
 impl Logs {
-    /// Returns the log of `gfid`. The first call loads all.
+    /// Returns the checksum log of `gfid`, if it has one. The first call loads all logs of the
+    /// brick.
     pub fn of(&self, private: BorrowedFd<'_>, gfid: Gfid) -> Result<Option<Arc<Log>>, Errno> {
         if self.by_file.lock().is_none() {
             let _changing = self.changing.lock();
@@ -75,7 +79,7 @@ impl Logs {
         access(self.by_file.lock().get_or_insert_default())
     }
 
-    /// Hands the log of `from`, if any, to `to`.
+    /// Makes the checksum log of `from`, if any, that of `to`.
     pub fn rename(&self, private: BorrowedFd<'_>, from: Gfid, to: Gfid) -> Result<(), Errno> {
         self.change_existing(private, from, |directory, log| {
             match rustix::fs::renameat(directory, name_of(from)?, directory, name_of(to)?) {
@@ -120,7 +124,8 @@ impl Logs {
         Ok(())
     }
 
-    /// Returns a log that must be merged, if the logs exceed their limits.
+    /// Returns a log that must be merged into its checksum file because the logs exceed their
+    /// limits, or `None` if they do not.
     fn to_evict(&self) -> Option<(Gfid, Arc<Log>)> {
         let logs = self.with(|it| it.clone());
         let sizes = Vec::from_iter(logs.into_iter().map(|it| (it.1.len(), it)));
@@ -135,7 +140,8 @@ impl Logs {
 }
 
 impl Arrays {
-    /// Applies `update` to `array`, through its log if that is worthwhile.
+    /// Applies `update` to the checksum file `array`. It goes through a log if the file has one, or
+    /// if the checksums are scattered.
     pub(super) fn store(
         &self,
         (private, gfid): (BorrowedFd<'_>, Gfid),

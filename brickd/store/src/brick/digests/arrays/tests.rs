@@ -17,7 +17,7 @@ fn write(arrays: &Arrays, private: &File, gfid: Gfid, sums: &Sums) {
     arrays.update(private.as_fd(), gfid, &update).unwrap();
 }
 
-/// Returns the sums that are not 0.
+/// Returns the nonzero checksums in `array`.
 fn content(array: &Array) -> Sums {
     let (mut all, mut next) = (Sums::new(), 0);
     while let Some(first) = array.next_stored(next).unwrap() {

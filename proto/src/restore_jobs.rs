@@ -160,12 +160,13 @@ mod tests {
 
     #[test]
     fn neither_an_ended_job_nor_an_earlier_attempt_returns() {
-        let (mut all, fence) = (JobFences::default(), |number: u32, run| JobFence {
+        let mut all = JobFences::default();
+        let fence = |number: u32, run| JobFence {
             id: number.into(),
             number,
             run,
             ..JobFence::default()
-        });
+        };
         all.raise(&fence(1, 5)).unwrap();
         (2..200).for_each(|it| all.lift(&fence(it, 0)));
         assert!((1..200).all(|it| all.raise(&fence(it, 4)).is_err()));

@@ -147,10 +147,8 @@ impl Reader<'_> {
             Entry::Hole => Content::Hole,
             Entry::Lost => Content::Lost,
             Entry::Data(_) => {
-                let (range, at) = (
-                    bytes_of(block, version.object().size),
-                    version.data_offset(block),
-                );
+                let range = bytes_of(block, version.object().size);
+                let at = version.data_offset(block);
                 let data = at..at + range.end - range.start;
                 match self.bytes(version.gfid, data.clone())? {
                     None => Content::Lost,
@@ -202,12 +200,15 @@ impl History<'_> {
             marks,
             ..
         } = writer;
-        let (mut copied, mut changed, mut end) = (0, None, first);
+        let mut copied = 0;
+        let mut changed = None;
+        let mut end = first;
         for (at, entry) in entries.iter_mut().enumerate() {
             if copied >= bytes_max {
                 break;
             }
-            let (block, range) = (end, bytes_of(end, version.object().size));
+            let block = end;
+            let range = bytes_of(end, version.object().size);
             end += 1;
             let Some(content) = (if *entry == Entry::Unsaved {
                 source(block)?
@@ -216,7 +217,8 @@ impl History<'_> {
             }) else {
                 continue;
             };
-            let (len, to_offset) = (range.end - range.start, version.data_offset(block));
+            let len = range.end - range.start;
+            let to_offset = version.data_offset(block);
             *entry = match content {
                 Content::Hole => Entry::Hole,
                 Content::Data(ref bytes, from, from_offset)

@@ -42,7 +42,8 @@ impl Cache {
     }
 
     pub(crate) fn add_listing(&self, version: (Gfid, u64), names: Names) -> Arc<Names> {
-        let (names, mut all) = (Arc::new(names), self.listings.lock());
+        let names = Arc::new(names);
+        let mut all = self.listings.lock();
         if all.entries + names.len() > ENTRIES_MAX {
             *all = Listings::default();
         }

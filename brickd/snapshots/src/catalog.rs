@@ -138,7 +138,8 @@ impl Catalog {
             match context.ensure_internal_dir(Gfid::ROOT, DIRECTORY.into(), Gfid::HISTORY) {
                 Err(PlanError::Prerequisite(ref it)) if let Prerequisite::Local(steps) = &**it => {
                     // Users do not see the directory, so the root keeps its time.
-                    let (gfid, mtime) = (Some(Gfid::ROOT), context.store.object(Gfid::ROOT)?.mtime);
+                    let gfid = Some(Gfid::ROOT);
+                    let mtime = context.store.object(Gfid::ROOT)?.mtime;
                     [
                         &steps[..],
                         &[Step::Setattr(SetAttrStep {

@@ -41,7 +41,8 @@ impl History<'_> {
                 Some(version) => self.entries(version, &window)?,
                 None => window.clone().map(|_| Entry::Unsaved).collect(),
             };
-            let (mut is_hole, mut costs) = (self.holes_of(gfid), Vec::new());
+            let mut is_hole = self.holes_of(gfid);
+            let mut costs = Vec::new();
             for (block, _) in window
                 .clone()
                 .zip(entries)
@@ -72,7 +73,8 @@ impl History<'_> {
     pub fn check_movable(&self, gfid: Gfid, range: &Range<u64>) -> Result<()> {
         self.lock(gfid, Mode::Use)?;
         let size = self.live(gfid)?.ok_or(FsError::Stale)?.size;
-        let (blocks, end) = (blocks_of(range, size), range.end.min(size));
+        let blocks = blocks_of(range, size);
+        let end = range.end.min(size);
         let free = self.context.space_for(ReserveUse::Removal)?.bytes;
         // The change may cover its first and its last block only in part.
         let mut growth = (blocks.end - blocks.start) * ENTRY_BYTES + 2 * BLOCK_BYTES;

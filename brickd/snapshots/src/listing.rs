@@ -66,11 +66,9 @@ impl Writer {
 impl Reader<'_> {
     /// Returns the directory entries that `version` has saved.
     pub(crate) fn names(&self, version: &Version) -> Result<Arc<Names>> {
-        let (key, mut records, mut names) = (
-            (version.gfid, version.counter),
-            version.records.clone(),
-            Names::new(),
-        );
+        let key = (version.gfid, version.counter);
+        let mut records = version.records.clone();
+        let mut names = Names::new();
         if records.is_empty() {
             return Ok(Arc::default());
         }
@@ -137,7 +135,8 @@ impl Reader<'_> {
         after: &Position,
         into: &mut Vec<DirEntry>,
     ) -> Result<Option<Position>> {
-        let (mut merged, mut ends) = (Names::new(), Vec::new());
+        let mut merged = Names::new();
+        let mut ends = Vec::new();
         for names in saved {
             let mut rest = names.range(after..).filter(|it| it.0 != after);
             let last = rest
@@ -197,17 +196,16 @@ impl History<'_> {
     /// Plans to save the current entry `name` of a directory in the version file of `writer`. All
     /// entries are saved if `name` is `None`, or if the directory is small enough.
     pub(crate) fn save_names(&self, writer: &mut Writer, name: Option<&Bytes>) -> Result<()> {
-        let (directory, saved) = (
-            writer.version.name.owner,
-            self.names(&writer.version)?.len(),
-        );
+        let directory = writer.version.name.owner;
+        let saved = self.names(&writer.version)?.len();
         // Counting the entries takes a listing, so it is repeated only when the limit has doubled.
         let limit = match saved * ENTRIES_PER_SAVED_NAME {
             0 => SMALL_ENTRIES,
             limit if limit > SMALL_ENTRIES && saved.is_power_of_two() => limit,
             _ => 0,
         };
-        let (mut all, mut cursor) = (Vec::new(), Some(Position::default()));
+        let mut all = Vec::new();
+        let mut cursor = Some(Position::default());
         while let Some(after) = cursor.take_if(|_| name.is_none() || all.len() < limit) {
             cursor = self.page(&[], Some(directory), &after, &mut all)?;
         }

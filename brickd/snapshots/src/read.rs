@@ -105,7 +105,8 @@ impl History<'_> {
         {
             return Err(FsError::Stale.into());
         }
-        let (confined_to, quotas) = (self.context.confined_to.0, &self.context.quotas);
+        let confined_to = self.context.confined_to.0;
+        let quotas = &self.context.quotas;
         self.answer(request, output, |project| {
             confined_to == 0
                 || quotas
@@ -166,8 +167,8 @@ impl Reader<'_> {
             }
             What::Changes(_) if chain.first.is_none() => Err(FsError::NoAttribute.into()),
             What::Changes(offset) => {
-                let (size, mut offsets) =
-                    (if object.is_file() { object.size } else { 0 }, Vec::new());
+                let size = if object.is_file() { object.size } else { 0 };
+                let mut offsets = Vec::new();
                 chain.each_saved(
                     blocks_of(&(*offset..offset.saturating_add(SEARCH_BYTES)), size),
                     |_, block, _| {
@@ -312,7 +313,8 @@ impl Chain<'_> {
     }
 
     fn list(&self, hash: u64) -> Result<ReadDirPage> {
-        let (mut versions, mut saved) = (self.versions(), Vec::new());
+        let mut versions = self.versions();
+        let mut saved = Vec::new();
         let live = loop {
             let Some(version) = versions.next().transpose()? else {
                 break Some(self.needed_base()?);
@@ -322,7 +324,8 @@ impl Chain<'_> {
                 break None;
             }
         };
-        let (mut entries, mut cursor) = (Vec::new(), Some((hash, Bytes::new())));
+        let mut entries = Vec::new();
+        let mut cursor = Some((hash, Bytes::new()));
         while let Some(after) = cursor.take_if(|_| entries.len() < PAGE_ENTRIES_MIN) {
             cursor = self.history.page(&saved, live, &after, &mut entries)?;
         }
@@ -339,7 +342,8 @@ impl Chain<'_> {
         window: Range<u64>,
         mut found: impl FnMut(&Version, u64, Entry) -> Result<()>,
     ) -> Result<Vec<u64>> {
-        let (mut versions, mut missing) = (self.versions(), Vec::from_iter(window.clone()));
+        let mut versions = self.versions();
+        let mut missing = Vec::from_iter(window.clone());
         while !missing.is_empty()
             && let Some(version) = versions.next().transpose()?
         {
@@ -392,7 +396,8 @@ impl Chain<'_> {
             return Err(FsError::NoDevice.into());
         }
         let end = size.min(seek.offset.saturating_add(SEARCH_BYTES));
-        let (wants_hole, mut first) = (seek.whence() == Whence::Hole, u64::MAX);
+        let wants_hole = seek.whence() == Whence::Hole;
+        let mut first = u64::MAX;
         let unsaved =
             self.each_saved(blocks_of(&(seek.offset..end), size), |_, block, entry| {
                 if (entry == Entry::Hole) == wants_hole {

@@ -39,14 +39,12 @@ impl History<'_> {
     /// The file is removed, or passed on to an older snapshot that needs it. `cursor` is 0, or the
     /// last [`Round::next`].
     pub fn reclaim(&self, name: HistoryName, cursor: u64) -> Result<Round> {
-        let (
-            HistoryName {
-                owner,
-                number,
-                kind,
-            },
-            mut round,
-        ) = (name, Round::default());
+        let HistoryName {
+            owner,
+            number,
+            kind,
+        } = name;
+        let mut round = Round::default();
         let Some(found @ (directory, file)) = self.find(name)? else {
             return Ok(round);
         };
@@ -139,7 +137,8 @@ impl History<'_> {
     /// Plans the next batch of steps that copy into the version file `older` what only `newer` has
     /// saved.
     fn merge(&self, newer: &Version, older: Version, cursor: u64) -> Result<Round> {
-        let (object, mut writer) = (older.object(), self.extend(older)?);
+        let object = older.object();
+        let mut writer = self.extend(older)?;
         if object.is_dir() && !writer.version.is_complete {
             writer.version.is_complete = newer.is_complete;
             writer.append_names(&Vec::from_iter(self.names(newer)?.values().cloned()));
@@ -155,10 +154,8 @@ impl History<'_> {
             .chain((0..cursor.min(count)).step_by(WINDOW_BLOCKS as usize))
         {
             let window = window_of(&(start..count));
-            let (from, to) = (
-                self.entries(newer, &window)?,
-                self.entries(&writer.version, &window)?,
-            );
+            let from = self.entries(newer, &window)?;
+            let to = self.entries(&writer.version, &window)?;
             if !from
                 .iter()
                 .zip(&to)

@@ -255,7 +255,8 @@ impl History<'_> {
             Part::Listing => self.save_names(&mut writer, None)?,
             Part::Bytes(range) | Part::Freed(range) | Part::Suspect(range) => {
                 let size = writer.version.object().size;
-                let (blocks, mut is_hole) = (blocks_of(range, size), self.holes_of(gfid));
+                let blocks = blocks_of(range, size);
+                let mut is_hole = self.holes_of(gfid);
                 // A save of several rounds does not begin unless all of them fit.
                 if cursor == 0
                     && reserve.is_none()

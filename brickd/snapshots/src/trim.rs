@@ -149,7 +149,8 @@ impl History<'_> {
     /// Plans to truncate the removed file `kept` towards the largest size that a snapshot shows.
     /// Returns `None` if nothing beyond that size can be freed.
     fn truncation(&self, kept: &Kept) -> Result<Option<Round>> {
-        let (size, allocated) = (kept.object.size, kept.object.blocks * 512);
+        let size = kept.object.size;
+        let allocated = kept.object.blocks * 512;
         let shown = kept.firsts.iter().map(|it| kept.size_at(*it)).max();
         let shown = shown.unwrap_or(size).next_multiple_of(PAGE_BYTES);
         let next = if size > shown {
@@ -181,7 +182,8 @@ impl History<'_> {
     /// Plans to punch holes into the removed file `kept` where no snapshot shows its data, from the
     /// block `cursor` on.
     fn punch_unseen(&self, kept: &Kept, cursor: u64) -> Result<Round> {
-        let (from, size) = (cursor * BLOCK_BYTES, kept.object.size);
+        let from = cursor * BLOCK_BYTES;
+        let size = kept.object.size;
         let data = match self.store.seek(kept.gfid, from, false) {
             Err(error) if error.fs_error() == FsError::NoDevice => size,
             other => other?,
@@ -199,7 +201,8 @@ impl History<'_> {
         let window = first..size.div_ceil(BLOCK_BYTES).min(first + WINDOW_BLOCKS);
         let tables = kept.versions.iter().map(|it| self.entries(it, &window));
         let tables = tables.collect::<Result<Vec<_>>>()?;
-        let (mut is_hole, mut freed) = (self.holes_of(kept.gfid), 0);
+        let mut is_hole = self.holes_of(kept.gfid);
+        let mut freed = 0;
         for (at, block) in window.enumerate() {
             if freed == ROUND_BLOCKS {
                 break;
@@ -239,7 +242,8 @@ impl History<'_> {
         entries: &[Entry],
         unchecked: &mut Unchecked,
     ) -> Result<u64> {
-        let (mut end, mut verified) = (block * BLOCK_BYTES, None);
+        let mut end = block * BLOCK_BYTES;
+        let mut verified = None;
         for first in kept.firsts.iter().copied() {
             let shown = bytes_of(block, kept.size_at(first));
             let source = (first..entries.len()).find(|it| entries[*it] != Entry::Unsaved);

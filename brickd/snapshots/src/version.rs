@@ -183,7 +183,8 @@ impl Reader<'_> {
     /// Reads the current attributes, xattrs and symlink target of `object`, in the form of a
     /// version file's header.
     pub(crate) fn header_of(&self, object: Object) -> Result<HealObjectStep> {
-        let (store, gfid) = (self.store, object.gfid.unwrap_or_default());
+        let store = self.store;
+        let gfid = object.gfid.unwrap_or_default();
         let mut header = HealObjectStep {
             object: Some(object),
             ..HealObjectStep::default()
@@ -261,10 +262,8 @@ impl History<'_> {
             number,
             kind: FileKind::Version,
         };
-        let (torn, mut header) = (
-            self.file(name)?.and_then(|it| it.gfid),
-            self.header_of(object)?,
-        );
+        let torn = self.file(name)?.and_then(|it| it.gfid);
+        let mut header = self.header_of(object)?;
         let removed_links = self.cache.notes.removed_links(owner, number);
         header.object = Some(Object {
             gfid: Some(owner),
@@ -321,7 +320,8 @@ impl History<'_> {
 impl Writer {
     /// Plans to append `record` to the version file, with its length and checksum.
     pub fn append(&mut self, record: &impl Message) {
-        let (message, offset) = (record.encode_to_vec(), self.version.records.end);
+        let message = record.encode_to_vec();
+        let offset = self.version.records.end;
         let bytes = [
             &(message.len() as u32).to_le_bytes()[..],
             &xxh3_64(&message).to_le_bytes(),

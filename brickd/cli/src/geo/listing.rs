@@ -31,7 +31,8 @@ pub fn cost_of(cost: GeoCost) -> String {
 /// Returns three fields of `status` for the session's checkpoint: when it was set, whether it is
 /// complete, and since when.
 fn checkpoint_of(session: &GeoSession) -> [String; 3] {
-    let (settings, report) = (session.settings(), session.report());
+    let settings = session.settings();
+    let report = session.report();
     let (word, secs) = match settings.checkpoint {
         0 => (UNKNOWN, 0),
         id if id == report.checkpoint => ("Yes", report.checkpoint_secs),
@@ -42,7 +43,8 @@ fn checkpoint_of(session: &GeoSession) -> [String; 3] {
 
 /// Returns the session's status as GlusterFS's XML, which has one `pair` element for each brick.
 fn xml_of(view: &View, volume: &Volume, session: &GeoSession) -> Element {
-    let ([set_at, completed, completed_at], report) = (checkpoint_of(session), session.report());
+    let [set_at, completed, completed_at] = checkpoint_of(session);
+    let report = session.report();
     let crawl = if report.resync >= session.settings().resync {
         "Changelog Crawl"
     } else {
@@ -142,12 +144,11 @@ pub async fn detail(
             .iter()
             .flat_map(|it| &it.folders)
             .filter(|folder| volume.rounds(it.id).any(|it| it.id == folder.id()));
-        let (bytes, count) = (
-            (sets.len() == volume.sets.len()).then(|| own.map(|it| it.bytes).sum::<u64>()),
-            volume.rounds(it.id).count(),
-        );
+        let bytes = (sets.len() == volume.sets.len()).then(|| own.map(|it| it.bytes).sum::<u64>());
+        let count = volume.rounds(it.id).count();
         output.json["sessions"][at]["snapshots"] = json!({ "count": count, "bytes": bytes });
-        let ([set_at, completed, _], report) = (checkpoint_of(it), it.report());
+        let [set_at, completed, _] = checkpoint_of(it);
+        let report = it.report();
         let fields = [
             (
                 "Session",

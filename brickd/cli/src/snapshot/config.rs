@@ -15,10 +15,8 @@ use crate::{Failure, Report, report_outcome};
 /// without pairs, the settings are shown.
 pub async fn run(view: &View, words: &[String], session: &Session<'_>) -> Result<Report, Failure> {
     let (volume, pairs) = words.split_at(words.len() % 2);
-    let (volume, mut settings) = (
-        volume.first().map(String::as_str),
-        view.snapshot_settings.unwrap_or_default(),
-    );
+    let volume = volume.first().map(String::as_str);
+    let mut settings = view.snapshot_settings.unwrap_or_default();
     let selected = volumes(view, volume).map_err(|it| {
         Failure(format!(
             "{}: give [VOLUME] and pairs of a setting and its value",
@@ -73,7 +71,8 @@ pub async fn run(view: &View, words: &[String], session: &Session<'_>) -> Result
 fn show(settings: SnapshotSettings, volumes: &[&Volume]) -> Report {
     let [deletes, activates] = [settings.auto_delete, !settings.starts_inactive]
         .map(|it| if it { "enable" } else { "disable" });
-    let (hard, percent) = (settings.pool_limit(), settings.percent());
+    let hard = settings.pool_limit();
+    let percent = settings.percent();
     let mut text = format!(
         "\nSnapshot System Configuration:\nsnap-max-hard-limit : {hard}\nsnap-max-soft-limit : {percent}%\nauto-delete : {deletes}\nactivate-on-create : {activates}\n\nSnapshot Volume Configuration:\n"
     );
@@ -82,14 +81,13 @@ fn show(settings: SnapshotSettings, volumes: &[&Volume]) -> Report {
         .field("softLimit", format!("{percent}%"))
         .field("autoDelete", deletes)
         .field("activateOnCreate", activates);
-    let (mut xml, mut each) = (Element::new("volumeConfig"), Vec::new());
+    let mut xml = Element::new("volumeConfig");
+    let mut each = Vec::new();
     for volume in volumes {
-        let (name, own, hard, soft) = (
-            &volume.name,
-            volume.snapshot_limit(),
-            settings.hard_limit_of(volume),
-            settings.soft_limit_of(volume),
-        );
+        let name = &volume.name;
+        let own = volume.snapshot_limit();
+        let hard = settings.hard_limit_of(volume);
+        let soft = settings.soft_limit_of(volume);
         text += &format!(
             "\nVolume : {name}\nsnap-max-hard-limit : {own}\nEffective snap-max-hard-limit : {hard}\nEffective snap-max-soft-limit : {soft} ({percent}%)\n"
         );

@@ -80,10 +80,8 @@ fn stall_of(volume: &Volume, job: &RestoreJob) -> String {
 }
 
 fn note_of(volume: &Volume, job: &RestoreJob) -> String {
-    let (mut notes, kept) = (
-        vec![job.refusal.clone(), stall_of(volume, job)],
-        job.safety_name(),
-    );
+    let mut notes = vec![job.refusal.clone(), stall_of(volume, job)];
+    let kept = job.safety_name();
     if let Some(damage) = &job.damage {
         notes.push(format!(
             "the snapshot cannot read {damage}, so those stay as they were, or else are missing or return EIO in part: take them from another snapshot or a backup"
@@ -170,7 +168,8 @@ async fn follow(
     wait: Wait,
     session: &Session<'_>,
 ) -> Result<(Volume, RestoreJob), Failure> {
-    let (mut shown, mut advanced_at) = (String::new(), mortar_sys::now());
+    let mut shown = String::new();
+    let mut advanced_at = mortar_sys::now();
     loop {
         let view = session
             .view()
@@ -187,10 +186,8 @@ async fn follow(
         if wait == Wait::ForStart || !job.is_running() {
             return Ok((volume.clone(), job.clone()));
         }
-        let (stall, line) = (
-            stall_of(volume, job),
-            format!("{}: {}", state_of(job), progress_of(job)),
-        );
+        let stall = stall_of(volume, job);
+        let line = format!("{}: {}", state_of(job), progress_of(job));
         if stall.is_empty() {
             advanced_at = mortar_sys::now();
         } else if advanced_at.elapsed() > STALL_MAX {
@@ -254,7 +251,8 @@ pub async fn restore(
     wait: Wait,
     session: &Session<'_>,
 ) -> Result<Report, Failure> {
-    let ((volume, snapshot), job) = (named(view, name)?, random_id());
+    let (volume, snapshot) = named(view, name)?;
+    let job = random_id();
     let request = RestoreRequest {
         job,
         snapshot: snapshot.id,
@@ -298,7 +296,9 @@ pub async fn clone(
     wait: Wait,
     session: &Session<'_>,
 ) -> Result<Report, Failure> {
-    let ((volume, snapshot), job, clone) = (named(view, name)?, random_id(), request.clone.clone());
+    let (volume, snapshot) = named(view, name)?;
+    let job = random_id();
+    let clone = request.clone.clone();
     let source = Some(RestoreRequest {
         job,
         snapshot: snapshot.id,

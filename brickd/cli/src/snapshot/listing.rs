@@ -68,24 +68,22 @@ pub fn names(selected: &Selection<'_>) -> Report {
 
 /// Returns the output of `snapshot info`.
 pub fn info(view: &View, selected: &Selection<'_>) -> Report {
-    let (mut text, mut xml) = (String::new(), Element::new("snapshots"));
+    let mut text = String::new();
+    let mut xml = Element::new("snapshots");
     for (volume, it) in selected {
-        let (uuid, created, origin) = (
-            format_task_id(it.id),
-            format_time(it.created_secs, "%Y-%m-%d %H:%M:%S +0000"),
-            &volume.name,
-        );
+        let uuid = format_task_id(it.id);
+        let created = format_time(it.created_secs, "%Y-%m-%d %H:%M:%S +0000");
+        let origin = &volume.name;
         let taken = volume
             .ready_snapshots()
             .filter(|other| other.has_scope_of(it))
             .count();
-        let (left, status) = (
-            view.snapshot_settings
-                .unwrap_or_default()
-                .hard_limit_of(volume)
-                .saturating_sub(taken),
-            if it.is_active { "Started" } else { "Stopped" },
-        );
+        let left = view
+            .snapshot_settings
+            .unwrap_or_default()
+            .hard_limit_of(volume)
+            .saturating_sub(taken);
+        let status = if it.is_active { "Started" } else { "Stopped" };
         let fields = [
             ("Snapshot", &it.name),
             ("Snap UUID", &uuid),
@@ -146,12 +144,10 @@ pub async fn status(
     words: &[String],
     session: &Session<'_>,
 ) -> Result<Report, Failure> {
-    let (mut rows, mut notes, mut json, mut xml) = (
-        Vec::new(),
-        String::new(),
-        Vec::new(),
-        Element::new("snapshots"),
-    );
+    let mut rows = Vec::new();
+    let mut notes = String::new();
+    let mut json = Vec::new();
+    let mut xml = Element::new("snapshots");
     for group in select(view, words)?.chunk_by(|one, other| one.0.name == other.0.name) {
         let volume = group[0].0;
         let lists: Vec<FolderList> = send(session, &volume.name, What::Measure(true)).await?.1;
@@ -166,10 +162,8 @@ pub async fn status(
                 })
             };
             let sets = Vec::from_iter(volume.sets.iter().map(|it| (it.index, bytes_in(it.index))));
-            let (total, shown) = (
-                sets.iter().map(|it| it.1).sum::<Option<u64>>(),
-                |bytes: Option<u64>| bytes.map_or("N/A".to_owned(), format_bytes),
-            );
+            let total = sets.iter().map(|it| it.1).sum::<Option<u64>>();
+            let shown = |bytes: Option<u64>| bytes.map_or("N/A".to_owned(), format_bytes);
             rows.push([
                 snapshot.name.clone(),
                 volume.name.clone(),

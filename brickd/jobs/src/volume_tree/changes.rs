@@ -38,7 +38,8 @@ impl Tree {
         limit: usize,
     ) -> Result<Option<Changed>, FsError> {
         let numbers = base.number..end.map_or(u32::MAX, |it| it.number);
-        let (mut changed, mut listed) = (Changed::new(), BTreeMap::new());
+        let mut changed = Changed::new();
+        let mut listed = BTreeMap::new();
         for _ in 0..SWEEPS_MAX {
             let mut is_settled = true;
             for set in self.layout()?.sets() {
@@ -101,7 +102,8 @@ impl Tree {
     /// Returns whether the volume is known to be unchanged since the snapshot `base`.
     pub fn is_unchanged_since(&self, base: &Snapshot) -> Result<bool, FsError> {
         // Every snapshot saves the root.
-        let (mut root, saved) = (Node::new(Gfid::ROOT), SnapshotTree::new(self.clone(), base));
+        let mut root = Node::new(Gfid::ROOT);
+        let saved = SnapshotTree::new(self.clone(), base);
         let mut is_root_unchanged = || {
             Ok(saved.changed_names(root)?.is_some_and(|it| it.is_empty())
                 && saved.header(&mut root)?.object.map(|it| it.attr_counter)

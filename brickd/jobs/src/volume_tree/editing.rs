@@ -34,7 +34,9 @@ impl Tree {
 
     /// Unlinks or rmdirs the entry `name` of `parent`, which must refer to `object`.
     pub fn remove(&self, parent: Node, name: &Bytes, object: &Object) -> Result<(), FsError> {
-        let (directory, name, gfid) = (Some(parent.gfid), name.clone(), object.gfid);
+        let directory = Some(parent.gfid);
+        let name = name.clone();
+        let gfid = object.gfid;
         let removal = match object.is_dir() {
             true => Op::Rmdir(RmDir {
                 parent: directory,
@@ -127,7 +129,8 @@ impl Tree {
     /// returns them.
     pub(super) fn header_of(&self, object: &Object) -> Result<HealObjectStep, FsError> {
         let node = Node::of(object);
-        let (client, mut xattrs) = (self.at(node), Vec::new());
+        let client = self.at(node);
+        let mut xattrs = Vec::new();
         let listed = client
             .call(Op::Listxattr(ListXattr { gfid: object.gfid }))?
             .into_bytes()?;
@@ -172,11 +175,9 @@ impl Tree {
         present: &Object,
         is_copied: fn(&[u8]) -> bool,
     ) -> Result<(), FsError> {
-        let (wanted, gfid, client) = (
-            header.object.ok_or(FsError::Io)?,
-            present.gfid,
-            self.at(Node::of(present)),
-        );
+        let wanted = header.object.ok_or(FsError::Io)?;
+        let gfid = present.gfid;
+        let client = self.at(Node::of(present));
         let at = |time: Option<Time>| {
             Some(SetTime {
                 when: Some(When::At(time?)),

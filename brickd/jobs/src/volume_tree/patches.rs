@@ -17,14 +17,16 @@ pub(super) static ZEROS: [u8; BLOCK_BYTES as usize] = [0; _];
 /// Returns the writes and holes that turn a file's blocks, whose checksums are `sums`, into the
 /// data `wanted`. Both begin at `offset`.
 pub(super) fn between(sums: &[u8], offset: u64, wanted: &[u8]) -> Vec<Patch> {
-    let (mut sums, mut patches) = (sums.as_chunks().0.iter(), Vec::<Patch>::new());
+    let mut sums = sums.as_chunks().0.iter();
+    let mut patches = Vec::<Patch>::new();
     for (at, block) in (0..).zip(wanted.chunks(ZEROS.len())) {
         let data = match sums.next() {
             Some(sum) if *sum == xxh3_128(block).to_le_bytes() => continue,
             Some(_) if ZEROS.starts_with(block) => &[],
             Some(_) | None => block,
         };
-        let (offset, len) = (offset + at * BLOCK_BYTES, block.len() as u64);
+        let offset = offset + at * BLOCK_BYTES;
+        let len = block.len() as u64;
         match patches
             .last_mut()
             .filter(|it| it.offset + it.len == offset && it.data.is_empty() == data.is_empty())
@@ -71,10 +73,8 @@ impl Tree {
     /// Applies `patches` to `file`: writes their data, or punches holes. Returns the file's new
     /// attributes, or `None` if there is no patch.
     pub(super) fn patch(&self, file: Node, patches: &[Patch]) -> Result<Option<Object>, FsError> {
-        let (gfid, mode) = (
-            Some(file.gfid),
-            (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE) as u32,
-        );
+        let gfid = Some(file.gfid);
+        let mode = (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE) as u32;
         patches.iter().try_fold(
             None,
             |_,

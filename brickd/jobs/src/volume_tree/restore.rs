@@ -247,7 +247,8 @@ impl Walk {
     /// Creates or updates in the target directory of `pair` each entry of its snapshot directory.
     /// Returns the subdirectories, which are to be visited next.
     fn add_entries(&mut self, pair: Pair) -> Result<Vec<Pair>, FsError> {
-        let (to, mut below) = (pair.to, Vec::new());
+        let to = pair.to;
+        let mut below = Vec::new();
         for (entry, mut from) in self.wanted(pair.from, to)? {
             self.subject = join(&pair.path, &entry.name);
             self.count(|it| it.objects += 1)?;
@@ -298,10 +299,8 @@ impl Walk {
         live: Option<Node>,
     ) -> Result<Node, FsError> {
         let parent = pair.to;
-        let (wanted, copy) = (
-            header.object.ok_or(FsError::Io)?,
-            self.copies.get(&from.gfid).copied(),
-        );
+        let wanted = header.object.ok_or(FsError::Io)?;
+        let copy = self.copies.get(&from.gfid).copied();
         let known = copy.map_or_else(|| self.survivor(from), |it| self.target.existing(it))?;
         let is_reusable = |it: &Object| {
             let gfid = Node::of(it).gfid;
@@ -386,7 +385,8 @@ impl Walk {
     /// Removes the entries of the target directory of `pair` that the snapshot lacks, and then
     /// copies the directory's attributes. Returns the subdirectories, which are to be visited next.
     fn finish_directory(&mut self, pair: Pair) -> Result<Vec<Pair>, FsError> {
-        let (mut from, to) = (pair.from, pair.to);
+        let mut from = pair.from;
+        let to = pair.to;
         let read = self.header(&mut from).and_then(|header| {
             let list = |header| Ok((header, self.wanted(from, to)?));
             header.map(list).transpose()

@@ -33,7 +33,8 @@ impl Tree {
         entries_max: usize,
     ) -> Result<BTreeMap<Gfid, String>, FsError> {
         let mut found = BTreeMap::new();
-        let (mut pending, mut budget) = (vec![(top, path.to_owned())], 0..entries_max);
+        let mut pending = vec![(top, path.to_owned())];
+        let mut budget = 0..entries_max;
         while let Some((directory, path)) = pending.pop() {
             for entry in self.at(directory).entries(ReadDir::first(directory.gfid)) {
                 let entry = match entry {

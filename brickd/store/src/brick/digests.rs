@@ -348,7 +348,8 @@ impl BrickDigests<'_> {
     /// Returns whether all files have checksums, whether some may be outdated, and the counts of
     /// repairs.
     pub fn state(self) -> ChecksumState {
-        let (inner, digests) = (&self.0.inner, &self.0.inner.digests);
+        let inner = &self.0.inner;
+        let digests = &self.0.inner.digests;
         let coverage = if !digests.is_allowed() {
             Coverage::None
         } else if !digests.are_kept() {

@@ -52,7 +52,8 @@ pub fn salvage_snapshot<H: OfflineHistory>(
     destination: &Path,
     report: &mut dyn FnMut(&str),
 ) -> Result<Summary, SalvageError> {
-    let (sources, mut bricks) = (open_sources(bricks)?, Vec::new());
+    let sources = open_sources(bricks)?;
+    let mut bricks = Vec::new();
     for (set, source) in &sources.by_set {
         let refuse = |why: String| SalvageError::Brick(source.path.clone(), why);
         let indexed = IndexedBrick::new(&source.brick).map_err(|it| refuse(it.to_string()))?;
@@ -180,7 +181,8 @@ impl<H: OfflineHistory> Walk<'_, H> {
     }
 
     fn open_level(&self, gfid: Gfid, metadata: Metadata, copy: OwnedFd) -> io::Result<Level> {
-        let (mut pending, mut from) = (BTreeMap::new(), Some(0));
+        let mut pending = BTreeMap::new();
+        let mut from = Some(0);
         while let Some(hash) = from {
             let Some(Answer::Readdir(page)) = self.ask(gfid, What::List(hash), &mut Vec::new())?
             else {
@@ -238,12 +240,11 @@ impl<H: OfflineHistory> Walk<'_, H> {
         name: &[u8],
     ) -> io::Result<Option<Level>> {
         check_entry_name(name).map_err(|_| unreadable())?;
-        let (name, (metadata, target), private) = (
-            &*CString::new(name)?,
-            self.metadata(gfid)?,
-            Mode::RUSR | Mode::WUSR,
-        );
-        let (object, mut missing) = (metadata.object, 0);
+        let name = &*CString::new(name)?;
+        let (metadata, target) = self.metadata(gfid)?;
+        let private = Mode::RUSR | Mode::WUSR;
+        let object = metadata.object;
+        let mut missing = 0;
         match FileType::from_raw_mode(object.mode) {
             FileType::Directory if !self.directories.insert(gfid) => {
                 return Err(io::Error::other("it is copied under another name"));
@@ -285,9 +286,11 @@ impl<H: OfflineHistory> Walk<'_, H> {
     /// Copies the data of the snapshot's file `gfid` to `copy`. Returns the number of unreadable
     /// bytes, which become zeros.
     fn copy_data(&self, gfid: Gfid, size: u64, copy: &File) -> io::Result<u64> {
-        let (mut offset, mut missing) = (0, 0);
+        let mut offset = 0;
+        let mut missing = 0;
         while offset < size {
-            let (len, mut data) = (BLOCK_BYTES.min(size - offset), Vec::new());
+            let len = BLOCK_BYTES.min(size - offset);
+            let mut data = Vec::new();
             missing += self
                 .ask(gfid, What::Data(Extent { offset, len }), &mut data)
                 .map_or(len, |_| 0);

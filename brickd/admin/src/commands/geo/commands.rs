@@ -110,20 +110,19 @@ impl AdminService {
         &self,
         request: VolumeGeoRequest,
     ) -> Result<String, Refusal> {
-        let (volume, force) = (self.current_volume(&request.volume).await?, request.force);
+        let volume = self.current_volume(&request.volume).await?;
+        let force = request.force;
         let blank = GeoSession {
             host: request.host,
             volume: request.other,
             ..GeoSession::default()
         };
         endpoint(&blank.host)?;
-        let (name, known) = (
-            &volume.name,
-            volume
-                .geo_sessions()
-                .iter()
-                .find(|it| it.other() == blank.other()),
-        );
+        let name = &volume.name;
+        let known = volume
+            .geo_sessions()
+            .iter()
+            .find(|it| it.other() == blank.other());
         let session = known.ok_or_else(|| Refusal(format!("Geo-replication session between {name} and {} does not exist: see 'mortar volume geo-replication status'", blank.other().escape_debug())));
         let mut message = String::new();
         let (verb, outcome) = match request
@@ -329,7 +328,8 @@ impl AdminService {
         force: bool,
     ) -> Result<GeoToken, Refusal> {
         self.check_new_session(volume, force).await?;
-        let (name, secret) = (&volume.name, Secret::generate().map_err(Refusal::new)?);
+        let name = &volume.name;
+        let secret = Secret::generate().map_err(Refusal::new)?;
         let old = known.cloned().unwrap_or(GeoSession {
             id: random_id(),
             ..blank.clone()
@@ -393,7 +393,9 @@ impl AdminService {
         GeoToken(token): GeoToken,
         force: bool,
     ) -> Result<String, Refusal> {
-        let (name, host, peer) = (&volume.name, &blank.host, endpoint(&blank.host)?);
+        let name = &volume.name;
+        let host = &blank.host;
+        let peer = endpoint(&blank.host)?;
         check_primary(volume).map_err(Refusal)?;
         require(
             force || known.is_none(),

@@ -34,10 +34,8 @@ impl Expiry {
                 .is_some_and(|it| volume.geo_session(it.session).is_none())
                 && is_unnamed(volume, it)
         });
-        let (mut expired, seen) = (
-            Vec::from_iter(ended.map(|it| it.id)),
-            std::mem::take(&mut self.0),
-        );
+        let mut expired = Vec::from_iter(ended.map(|it| it.id));
+        let seen = std::mem::take(&mut self.0);
         for session in volume.geo_sessions() {
             // The other site is known to have the newest copy, so no older round is needed as a
             // base.

@@ -154,13 +154,12 @@ impl Link {
     /// Runs `call` on a peer of the other site, and fails over to the next if that one cannot serve
     /// it. Tries each peer at most once.
     pub async fn send<T>(&self, call: &Call<'_, T>) -> Result<T, Status> {
-        let (mut turns, mut worst) = (self.turn.subscribe(), None);
+        let mut turns = self.turn.subscribe();
+        let mut worst = None;
         for _ in 0..self.clients.len() {
             let turn = *turns.borrow_and_update();
-            let (reply, failover) = (
-                call(self.clients[turn % self.clients.len()].clone()),
-                pin!(turns.changed()),
-            );
+            let reply = call(self.clients[turn % self.clients.len()].clone());
+            let failover = pin!(turns.changed());
             let status = match select(reply, failover).await {
                 Either::Left((Ok(reply), _)) => return Ok(reply.into_inner()),
                 Either::Left((Err(status), _)) => status,
@@ -196,12 +195,10 @@ impl Link {
         progress: &Arc<Progress>,
         on_damage: OnDamage,
     ) -> SnapshotTree {
-        let (link, progress, id, runtime) = (
-            self.clone(),
-            progress.clone(),
-            snapshot.id,
-            tokio::runtime::Handle::current(),
-        );
+        let link = self.clone();
+        let progress = progress.clone();
+        let id = snapshot.id;
+        let runtime = tokio::runtime::Handle::current();
         let reader = move |reads| {
             let request = GeoReadRequest {
                 call: Some(link.call.clone()),
@@ -209,16 +206,12 @@ impl Link {
                 reads,
                 accepts_damage: on_damage == OnDamage::Continue,
             };
-            let (link, progress, (send, reply)) = (
-                link.clone(),
-                progress.clone(),
-                std::sync::mpsc::sync_channel(1),
-            );
+            let link = link.clone();
+            let progress = progress.clone();
+            let (send, reply) = std::sync::mpsc::sync_channel(1);
             runtime.spawn(async move {
-                let (read, cancelled) = (
-                    pin!(link.read(&request, &progress)),
-                    pin!(cancellation(&progress)),
-                );
+                let read = pin!(link.read(&request, &progress));
+                let cancelled = pin!(cancellation(&progress));
                 if let Either::Left((answers, _)) = select(read, cancelled).await {
                     drop(send.send(answers));
                 }

@@ -28,11 +28,9 @@ impl AdminService {
             .flat_map(|it| &it.fences)
             .flat_map(|it| &it.raised)
             .any(|it| it.is_secondary);
-        let ((volume, session), secs, report) = (
-            self.current_session(name, id).await?,
-            now_secs(),
-            request.report.clone().unwrap_or_default(),
-        );
+        let (volume, session) = self.current_session(name, id).await?;
+        let secs = now_secs();
+        let report = request.report.clone().unwrap_or_default();
         let settings = session.settings();
         let last = match (session.role(), request.role()) {
             // The bricks still have a secondary's fence, so they may be in the middle of a round.
@@ -113,15 +111,13 @@ impl AdminService {
         };
         // On a full disk, this makes room for the next attempt.
         self.delete_snapshots(name, unused).await?;
-        let (wanted, mut quotas) = (
-            wanted?,
-            if last.is_some() {
-                session.quotas
-            } else {
-                volume.quotas.clone()
-            }
-            .unwrap_or_default(),
-        );
+        let wanted = wanted?;
+        let mut quotas = if last.is_some() {
+            session.quotas
+        } else {
+            volume.quotas.clone()
+        }
+        .unwrap_or_default();
         if self.volume(name)?.quotas != volume.quotas {
             quotas
                 .projects

@@ -167,19 +167,15 @@ impl GeoService {
 #[tonic::async_trait]
 impl Geo for GeoService {
     async fn pair(&self, request: Request<GeoPairRequest>) -> Reply<GeoDescription> {
-        let (caller, request, view) = (
-            transport_of(&request),
-            request.into_inner(),
-            self.admin.registry.view(),
-        );
-        let (digest, site) = (
-            request
-                .secret
-                .parse::<Secret>()
-                .ok()
-                .map(|it| it.digest().to_string()),
-            request.site.unwrap_or_default(),
-        );
+        let caller = transport_of(&request);
+        let request = request.into_inner();
+        let view = self.admin.registry.view();
+        let digest = request
+            .secret
+            .parse::<Secret>()
+            .ok()
+            .map(|it| it.digest().to_string());
+        let site = request.site.unwrap_or_default();
         // The call may be repeated, but only for the same volume.
         let fits = |it: &GeoSession| {
             Some(&it.token) == digest.as_ref()
@@ -229,11 +225,9 @@ impl Geo for GeoService {
     }
 
     async fn offer(&self, request: Request<GeoOfferRequest>) -> Reply<GeoOffer> {
-        let (caller, request, admin) = (
-            transport_of(&request),
-            request.into_inner(),
-            self.admin.clone(),
-        );
+        let caller = transport_of(&request);
+        let request = request.into_inner();
+        let admin = self.admin.clone();
         let (volume, session) = self
             .admit_current(&request.call.clone().unwrap_or_default(), caller)
             .await?;
@@ -251,15 +245,13 @@ impl Geo for GeoService {
     }
 
     async fn read(&self, request: Request<GeoReadRequest>) -> Reply<GeoReadReply> {
-        let (
-            caller,
-            GeoReadRequest {
-                call,
-                snapshot,
-                reads,
-                accepts_damage,
-            },
-        ) = (transport_of(&request), request.into_inner());
+        let caller = transport_of(&request);
+        let GeoReadRequest {
+            call,
+            snapshot,
+            reads,
+            accepts_damage,
+        } = request.into_inner();
         let call = call.unwrap_or_default();
         let find = |volume: &Volume| {
             volume
@@ -294,19 +286,15 @@ impl Geo for GeoService {
                 "the request is too large: run the same release at both sites",
             ));
         }
-        let (permit, gfids) = (
-            self.calls.clone().acquire_owned().await,
-            Vec::from_iter(
-                reads
-                    .iter()
-                    .map(|it| it.read.as_ref().and_then(|it| it.gfid).unwrap_or_default()),
-            ),
+        let permit = self.calls.clone().acquire_owned().await;
+        let gfids = Vec::from_iter(
+            reads
+                .iter()
+                .map(|it| it.read.as_ref().and_then(|it| it.gfid).unwrap_or_default()),
         );
         let reply = self.admin.with_tree(&volume, "/", move |tree| {
-            let (_permit, answers) = (
-                permit,
-                SnapshotTree::new(tree.clone(), &round).ask_all(&reads),
-            );
+            let _permit = permit;
+            let answers = SnapshotTree::new(tree.clone(), &round).ask_all(&reads);
             Ok(answers.map(|answers| GeoReadReply {
                 answers,
                 operations: tree.operations(),

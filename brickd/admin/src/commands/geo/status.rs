@@ -40,7 +40,8 @@ pub(super) fn outdated_files(damage: &Damage) -> String {
 /// Returns a message with the reason why the geo-replication `session` does not advance and the
 /// remedy, or `None` if it is not stalled.
 pub fn stall_of(volume: &Volume, session: &GeoSession) -> Option<String> {
-    let (name, failure) = (&volume.name, session.report().failure);
+    let name = &volume.name;
+    let failure = session.report().failure;
     let why = match (session.role(), session.other_role()) {
         _ if volume.status() != VolumeStatus::VolumeStarted => {
             format!("the volume is stopped: run 'mortar volume start {name}'")
@@ -113,7 +114,9 @@ pub fn json_of_damage(damage: &Damage) -> Value {
 
 /// Returns the session as `--json` prints it.
 pub fn json_of(volume: &Volume, session: &GeoSession) -> Value {
-    let (settings, report, age) = (session.settings(), session.report(), age_secs(session));
+    let settings = session.settings();
+    let report = session.report();
+    let age = age_secs(session);
     let checkpoint = (settings.checkpoint != 0).then(|| json!({ "secs": settings.checkpoint_secs, "completed": report.checkpoint == settings.checkpoint }));
     json!({
         "volume": volume.name, "other": session.other(), "role": role_of(session),

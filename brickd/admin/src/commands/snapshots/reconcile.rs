@@ -36,7 +36,8 @@ fn folder_of<'a>(list: &'a FolderList, snapshot: &Snapshot) -> Option<&'a Folder
 /// Returns the commands that bring a replica set, whose snapshot folders are `list`, in line with
 /// the registry's `volume`. `volume` must have been read after that list.
 fn orders_for(list: &FolderList, volume: &Volume) -> Vec<SnapshotOrder> {
-    let (all, mut orders) = (volume.all_snapshots(), Vec::new());
+    let all = volume.all_snapshots();
+    let mut orders = Vec::new();
     orders.extend(
         all.iter()
             .filter(|it| it.state() == SnapshotDeleting && folder_of(list, it).is_some())
@@ -81,10 +82,8 @@ fn orders_for(list: &FolderList, volume: &Volume) -> Vec<SnapshotOrder> {
 /// `volume` must have been read before those. `abandoned` has the ids of pending snapshots on which
 /// nobody is working any more.
 fn corrected(view: &View, volume: &Volume, replies: &Replies, abandoned: &[u64]) -> Vec<Snapshot> {
-    let (lists, mut all) = (
-        Vec::from_iter(replies.iter().flat_map(|it| &it.1)),
-        volume.all_snapshots().to_vec(),
-    );
+    let lists = Vec::from_iter(replies.iter().flat_map(|it| &it.1));
+    let mut all = volume.all_snapshots().to_vec();
     let sealed = lists
         .iter()
         .flat_map(|it| &it.folders)

@@ -131,7 +131,8 @@ impl AdminService {
         below: Option<String>,
         job: &mut RestoreJob,
     ) -> Result<(), Refusal> {
-        let (snapshot, hint) = (snapshot.clone(), job.path.clone());
+        let snapshot = snapshot.clone();
+        let hint = job.path.clone();
         let (from, moved_to) = self
             .with_tree(volume, &job.path, move |tree| {
                 let moved_to = if below.is_none() {
@@ -201,7 +202,8 @@ impl AdminService {
         request: &RestoreRequest,
     ) -> Result<String, Refusal> {
         let (volume, job) = self.plan_restore(name, request).await?;
-        let (path, kept) = (&job.path, job.safety_name());
+        let path = &job.path;
+        let kept = job.safety_name();
         let mut text = format!(
             "{path} of volume {name} returns to the state of {}. ",
             job.source_name
@@ -245,18 +247,14 @@ impl AdminService {
         if job.kind() == RestoreInPlace {
             return Ok(self.register_job(name, job).await?);
         }
-        let (parent, id, path) = (
-            Node::new(job.parent.parse().unwrap_or_default()),
-            job.id,
-            job.path.clone(),
-        );
+        let parent = Node::new(job.parent.parse().unwrap_or_default());
+        let id = job.id;
+        let path = job.path.clone();
         let target = path.clone();
         let copy = self
             .with_tree(&volume, &path, move |tree| {
-                let (name, live) = (
-                    Tree::transient_name(id),
-                    if_directory(tree.resolve(&target))?,
-                );
+                let name = Tree::transient_name(id);
+                let live = if_directory(tree.resolve(&target))?;
                 tree.attributes(tree.ensure_directory_near(parent, &name, 0o700, live)?)
             })
             .await?;
@@ -284,8 +282,8 @@ impl AdminService {
         name: &str,
         request: &RestoreRequest,
     ) -> Result<(), Refusal> {
-        let (volume, RestoreRequest { path, origin, .. }) =
-            (self.current_volume(name).await?, request.clone());
+        let volume = self.current_volume(name).await?;
+        let RestoreRequest { path, origin, .. } = request.clone();
         let quota = quotas(&volume)
             .find(|it| it.path == path && it.is_provisioned)
             .ok_or_else(|| Refusal(format!("{path} is no claim")))?;
@@ -323,20 +321,16 @@ impl AdminService {
         &self,
         request: SnapshotCloneRequest,
     ) -> Result<(), Refusal> {
-        let (volume, name, view) = (
-            self.current_volume(&request.volume).await?,
-            request.clone,
-            self.registry.view(),
-        );
+        let volume = self.current_volume(&request.volume).await?;
+        let name = request.clone;
+        let view = self.registry.view();
         let (snapshot, job) = draft(&volume, &request.source.unwrap_or_default())?;
-        let (snapshot, job) = (
-            snapshot.clone(),
-            RestoreJob {
-                kind: RestoreClone.into(),
-                stops_volume: true,
-                ..job
-            },
-        );
+        let snapshot = snapshot.clone();
+        let job = RestoreJob {
+            kind: RestoreClone.into(),
+            stops_volume: true,
+            ..job
+        };
         if let Some(taken) = self
             .with_tree(&volume, "/", move |tree| {
                 reserved_name(&SnapshotTree::new(tree.clone(), &snapshot))

@@ -397,8 +397,9 @@ impl Attempt<'_> {
         open_files: BTreeSet<Gfid>,
         work: fn(&mut Walk) -> Result<T, FsError>,
     ) -> Result<(T, RestoreProgress), Refusal> {
-        let (admin, target, (source, snapshot)) =
-            (self.admin, self.volume.clone(), self.source().await?);
+        let admin = self.admin;
+        let target = self.volume.clone();
+        let (source, snapshot) = self.source().await?;
         let from = if self.job.is_aborted {
             &self.job.to
         } else {
@@ -498,7 +499,8 @@ impl Attempt<'_> {
         if let Some(why) = self.late_conflict().await? {
             return self.give_up(why).await;
         }
-        let (mut damage, mut done) = (None, RestoreProgress::default());
+        let mut damage = None;
+        let mut done = RestoreProgress::default();
         if self.job.kind() != RestoreInPlace || self.ensure_safety_snapshot().await? {
             let open_files = self.open_files(SnapshotHolders).await?;
             (damage, done) = self
@@ -548,7 +550,8 @@ impl Attempt<'_> {
     /// exists. Returns `false` if the job was aborted before it had that snapshot, and so has
     /// changed nothing.
     async fn ensure_safety_snapshot(&self) -> Result<bool, Refusal> {
-        let (name, job) = (&self.volume.name, &self.job);
+        let name = &self.volume.name;
+        let job = &self.job;
         let own = |volume: &Volume| {
             Vec::from_iter(
                 volume
@@ -596,7 +599,8 @@ impl Attempt<'_> {
     /// Ends a failed clone job by deleting its volume. The job's fence stays raised, so no mount
     /// can use the volume in between.
     async fn discard_clone(&self) -> Result<(), Refusal> {
-        let (admin, name) = (self.admin, &self.volume.name);
+        let admin = self.admin;
+        let name = &self.volume.name;
         let bricks = Provisioning::of_existing_bricks(&admin.registry.view(), &self.volume)?;
         admin.stop_volume(name).await?;
         admin
@@ -676,13 +680,16 @@ impl Attempt<'_> {
     /// Updates the quotas after the job: marks a Kubernetes volume as filled, or gives restored
     /// directories their former quotas back.
     async fn update_quotas(&self) -> Result<(), Refusal> {
-        let (admin, name, job) = (self.admin, &self.volume.name, &self.job);
+        let admin = self.admin;
+        let name = &self.volume.name;
+        let job = &self.job;
         let mut quotas = admin
             .refresh_where(name, |it| Path::new(&it.path).starts_with(&job.path))
             .await?;
         quotas.sort_by(|one, other| one.path.cmp(&other.path));
         for quota in quotas {
-            let (volume, path) = (admin.current_volume(name).await?, quota.path.clone());
+            let volume = admin.current_volume(name).await?;
+            let path = quota.path.clone();
             if job.kind() == RestoreClaim && !job.is_aborted && job.projects == [quota.id] {
                 admin
                     .update_quota(name, quota, |it| it.origin = job.origin)

@@ -41,10 +41,8 @@ impl Provisioner {
         id: &str,
         name: &str,
     ) -> Result<(Volume, Snapshot), Status> {
-        let (quota, description) = (
-            self.act(id, secret, QuotaAction::QuotaGet, None).await?,
-            format!("of the claim {id}"),
-        );
+        let quota = self.act(id, secret, QuotaAction::QuotaGet, None).await?;
+        let description = format!("of the claim {id}");
         let mut volume = match id.contains('/') {
             true => self.volume(secret, volume_of(id)).await?,
             false => return Err(not_found(id)),

@@ -42,7 +42,9 @@ impl Walk {
         if !wanted.is_file() {
             return Ok(Ok(present));
         }
-        let (to, size, old_size) = (Node::of(&present), wanted.size, present.size);
+        let to = Node::of(&present);
+        let size = wanted.size;
+        let old_size = present.size;
         let resize = || self.target.resize(to, size);
         if old_size > size || gaps == Gaps::MarkAsLost && old_size < size {
             present = resize()?;

@@ -34,7 +34,8 @@ impl Walk {
     }
 
     fn end(&mut self, method: Method) -> Result<(), FsError> {
-        let (parent, transient) = (node_of(&self.job.parent)?, self.transient_name());
+        let parent = node_of(&self.job.parent)?;
+        let transient = self.transient_name();
         let copy = node_of(&self.job.to)?;
         if let Some(made) = unless_removed(self.target.find(parent, &transient))?
             .filter(|it| it.gfid == Some(copy.gfid))

@@ -71,13 +71,12 @@ impl Walk {
 
     fn find_shortage(&mut self) -> Result<Option<String>, FsError> {
         // A survivor needs space in its own set. A new object can be in any.
-        let (mut by_set, mut needed, mut free) = (
-            BTreeMap::new(),
-            self.space_to_take_over()?,
-            DiskSpace::default(),
-        );
-        let (mut linked, mut largest, mut roomiest) =
-            (BTreeSet::new(), DiskSpace::default(), 0_u64);
+        let mut by_set = BTreeMap::new();
+        let mut needed = self.space_to_take_over()?;
+        let mut free = DiskSpace::default();
+        let mut linked = BTreeSet::new();
+        let mut largest = DiskSpace::default();
+        let mut roomiest = 0_u64;
         let mut pending = vec![(node_of(&self.job.from)?, self.job.path.clone())];
         while let Some((directory, path)) = pending.pop() {
             let mut subject = path.clone();
@@ -115,10 +114,8 @@ impl Walk {
             counted.inspect_err(|_| self.subject = subject)?;
         }
         for set in self.target.layout()?.sets() {
-            let (own, (left, sharers)) = (
-                by_set.remove(&Some(set)).unwrap_or(BASE),
-                self.target.free_space(set)?,
-            );
+            let own = by_set.remove(&Some(set)).unwrap_or(BASE);
+            let (left, sharers) = self.target.free_space(set)?;
             if let Some(why) = shortage(&format!("replica set {}", set.0), own, left)
                 .filter(|_| self.is_in_place())
             {
@@ -145,7 +142,8 @@ impl Walk {
     /// Returns the space needed to move a staging copy's files into the live directories. It is
     /// zero for other kinds of job.
     fn space_to_take_over(&self) -> Result<DiskSpace, FsError> {
-        let (mut needed, mut pending) = (DiskSpace::default(), Vec::new());
+        let mut needed = DiskSpace::default();
+        let mut pending = Vec::new();
         if self.is_beside() {
             pending.extend(self.live_top()?);
         }
@@ -194,14 +192,12 @@ impl Tree {
         let Some(Answer::Statfs(disk)) = self.call_set(set, &Op::Statfs(StatFsOp {}))?.ok else {
             return Err(FsError::Io);
         };
-        let (sharers, inodes) = (
-            u64::from(disk.sharers.max(1)),
-            if disk.files == 0 {
-                u64::MAX
-            } else {
-                disk.files_free
-            },
-        );
+        let sharers = u64::from(disk.sharers.max(1));
+        let inodes = if disk.files == 0 {
+            u64::MAX
+        } else {
+            disk.files_free
+        };
         Ok((
             DiskSpace {
                 bytes: disk.blocks_available * disk.block_size,

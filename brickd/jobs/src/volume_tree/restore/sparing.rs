@@ -85,10 +85,8 @@ impl Walk {
     /// the job.
     fn revert(&self, safety: &SnapshotTree, mut file: Node) -> Result<(), FsError> {
         let header = safety.header(&mut file)?;
-        let (wanted, present) = (
-            header.object.ok_or(FsError::Io)?,
-            self.target.attributes(file)?,
-        );
+        let wanted = header.object.ok_or(FsError::Io)?;
+        let present = self.target.attributes(file)?;
         let reverted = self.copy_data((safety, file, &wanted), present, Gaps::MarkAsLost)?;
         self.target
             .copy_attributes(&header, &reverted.map_err(|_| FsError::Io)?, is_user_xattr)

@@ -37,10 +37,8 @@ impl Walk {
     /// Returns a message with the cause of the job's `error` and its remedy, or `None` if the error
     /// has nothing to do with the job's files.
     pub fn explain(&self, error: FsError) -> Option<String> {
-        let (subject, is_ending) = (
-            &self.subject,
-            self.job.state() == RestoreState::RestoreEnding,
-        );
+        let subject = &self.subject;
+        let is_ending = self.job.state() == RestoreState::RestoreEnding;
         let force = if self.job.is_aborted || is_ending {
             " force"
         } else {

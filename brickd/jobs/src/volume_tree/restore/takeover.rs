@@ -150,7 +150,8 @@ impl Walk {
     }
 
     fn move_levels(&mut self, copy: Object, live: Object) -> Result<(), FsError> {
-        let (from, kept_name) = (node_of(&self.job.from)?, self.transient_name());
+        let from = node_of(&self.job.from)?;
+        let kept_name = self.transient_name();
         if self.live_directory(Node::of(&copy), &kept_name)?.is_some() {
             let path = self.job.path.clone();
             self.refill_if_incomplete(from, &copy, Some(&live), path)?;
@@ -280,7 +281,8 @@ impl Walk {
     /// Completes the live directory of `level` after its subdirectories: moves the old entries out
     /// and the restored ones in, restores its attributes, and syncs it.
     fn finish_level(&mut self, level: &Level) -> Result<(), FsError> {
-        let (copy, live) = (Node::of(&level.copy), Node::of(&level.live));
+        let copy = Node::of(&level.copy);
+        let live = Node::of(&level.live);
         self.subject.clone_from(&level.path);
         let wanted = self.wanted(level.from, live)?;
         let names = BTreeSet::from_iter(wanted.into_iter().map(|it| it.0.name));
@@ -305,7 +307,8 @@ impl Walk {
     /// Moves `restored` from the staging copy to `name` in the live directory of `level`, and first
     /// sets aside what has that name.
     fn move_in(&mut self, restored: &Object, name: &Bytes, level: &Level) -> Result<(), FsError> {
-        let (copy, live) = (Node::of(&level.copy), Node::of(&level.live));
+        let copy = Node::of(&level.copy);
+        let live = Node::of(&level.live);
         for _ in 0..RACES_MAX {
             self.move_out(live, name, level.kept)?;
             let how = (RenameNoreplace, None);

@@ -24,7 +24,8 @@ const RUN_BYTES: u64 = 32 * PIECE_BYTES;
 /// Packs the file ranges `pieces` into copy tasks of up to [`PIECE_BYTES`], and queues them so that
 /// the first range is copied first.
 pub(super) fn add_pieces(pieces: Vec<(Arc<Pair>, Range<u64>)>, tasks: &Tasks<Task>) {
-    let (mut batch, mut bytes) = (Vec::new(), 0);
+    let mut batch = Vec::new();
+    let mut bytes = 0;
     for piece in pieces.into_iter().rev() {
         let len = piece.1.end - piece.1.start;
         bytes += len;
@@ -206,10 +207,8 @@ impl Pass<'_> {
                     .map(|it| it.len.min(PIECE_BYTES) + it.data.len() as u64)
                     .sum(),
             )?;
-            let (mut patched, size) = (
-                self.target.patch(pair.to(), &answer.patches)?,
-                pair.wanted().size,
-            );
+            let mut patched = self.target.patch(pair.to(), &answer.patches)?;
+            let size = pair.wanted().size;
             if size <= PIECE_BYTES && patched.unwrap_or(pair.present).size < size {
                 patched = Some(self.target.resize(pair.to(), size)?);
             }

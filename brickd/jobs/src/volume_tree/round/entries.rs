@@ -92,7 +92,8 @@ impl Pass<'_> {
         pair: &Arc<Pair>,
         tasks: &Tasks<Task>,
     ) -> Result<(), FsError> {
-        let ([theirs, ours], to) = (self.changed_names(pair)?, pair.to());
+        let [theirs, ours] = self.changed_names(pair)?;
+        let to = pair.to();
         let names = theirs
             .zip(ours.as_ref())
             .map(|(theirs, ours)| &theirs | ours);
@@ -144,10 +145,8 @@ impl Pass<'_> {
         tasks: &Tasks<Task>,
     ) -> Result<(), FsError> {
         let headers = self.source.headers(entries.iter().map(|it| it.from))?;
-        let (found, mut pairs) = (
-            self.locate(entries.iter().map(|it| it.from.gfid))?,
-            Vec::new(),
-        );
+        let found = self.locate(entries.iter().map(|it| it.from.gfid))?;
+        let mut pairs = Vec::new();
         for (entry, wanted) in entries.iter().zip(headers) {
             if matches!(wanted, Header::Unreadable) {
                 self.skip(
@@ -191,10 +190,8 @@ impl Pass<'_> {
         wanted: (Node, HealObjectStep),
         existing: Option<Object>,
     ) -> Result<Option<Pair>, FsError> {
-        let (parent, is_named) = (
-            directory.to(),
-            existing.is_some() && *found == Some(from.gfid),
-        );
+        let parent = directory.to();
+        let is_named = existing.is_some() && *found == Some(from.gfid);
         directory.is_modified.fetch_or(!is_named, Relaxed);
         if !is_named
             && found.is_some()
@@ -238,7 +235,8 @@ impl Pass<'_> {
         name: &Bytes,
         (gfid, header): (Gfid, &HealObjectStep),
     ) -> Result<Object, FsError> {
-        let (wanted, layout) = (header.object.ok_or(FsError::Io)?, self.target.layout()?);
+        let wanted = header.object.ok_or(FsError::Io)?;
+        let layout = self.target.layout()?;
         let mut sets = Vec::from_iter(layout.sets().filter(|it| layout.accepts_objects(*it)));
         let near = parent
             .home

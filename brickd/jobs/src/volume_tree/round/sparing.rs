@@ -97,7 +97,8 @@ impl Pass<'_> {
     /// unreadable block, or `None` if it finds none. It reads only the last round's damaged block
     /// or, in an undo, the changed blocks.
     pub(super) fn find_damage(&self, pair: &Pair) -> Result<Option<u64>, FsError> {
-        let (mut from, size) = (pair.from, pair.wanted().size);
+        let mut from = pair.from;
+        let size = pair.wanted().size;
         let is_damaged = |offset: u64| {
             let len = BLOCK_BYTES.min(size.saturating_sub(offset));
             let read = self.source.read(&mut { pair.from }, offset, len);

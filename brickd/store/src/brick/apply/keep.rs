@@ -62,12 +62,11 @@ impl OpenBrick {
     }
 
     fn stage_and_install(&self, stamp: ChangeStamp, step: &KeepStep) -> Result<(), Errno> {
-        let (gfid, kept, folder) = (
-            required_gfid(step.gfid)?,
-            required_gfid(step.kept)?,
-            required_gfid(step.folder)?,
-        );
-        let (handle, name) = (HandleName::of(gfid), EntryName::new(folder, &step.name)?);
+        let gfid = required_gfid(step.gfid)?;
+        let kept = required_gfid(step.kept)?;
+        let folder = required_gfid(step.folder)?;
+        let handle = HandleName::of(gfid);
+        let name = EntryName::new(folder, &step.name)?;
         let staged = [format!("{PREFIX}{kept} {folder} ").as_bytes(), name.bytes()].concat();
         let staged = CString::new(staged).map_err(|_| Errno::INVAL)?;
         let (folder_inode, _) = self.dir(folder)?;
@@ -97,7 +96,8 @@ impl OpenBrick {
     /// `staged` in `txn/`. Returns `None` if `staged` is no such name.
     pub(in crate::brick) fn finish_keep(&self, staged: &CStr) -> Option<Result<(), Errno>> {
         let mut words = staged.to_str().ok()?.strip_prefix(PREFIX)?.splitn(3, ' ');
-        let (kept, folder) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
+        let kept = words.next()?.parse().ok()?;
+        let folder = words.next()?.parse().ok()?;
         Some(self.install_kept(
             staged,
             kept,
@@ -113,10 +113,8 @@ impl OpenBrick {
         folder: Gfid,
         name: &EntryName,
     ) -> Result<(), Errno> {
-        let (file, mut buffer) = (
-            XattrTarget::Entry(self.txn.as_fd(), staged),
-            [0; XATTR_BYTES_MAX],
-        );
+        let file = XattrTarget::Entry(self.txn.as_fd(), staged);
+        let mut buffer = [0; XATTR_BYTES_MAX];
         let len = xattr::get(file, XATTR, &mut buffer)?;
         let stored = ObjectXattr::decode(&buffer[..len], self.number_at_open).ok_or(Errno::IO)?;
         if stored.digest.is_some_and(Digest::has_array) {
@@ -125,7 +123,8 @@ impl OpenBrick {
                 .rename(self.private.as_fd(), stored.gfid, gfid)?;
         }
         xattr::set(file, XATTR, ObjectXattr { gfid, ..stored }.encode().bytes())?;
-        let (handle, (_, dir)) = (HandleName::of(gfid), self.dir(folder)?);
+        let handle = HandleName::of(gfid);
+        let (_, dir) = self.dir(folder)?;
         let _creating = self.link_locks.begin_transition(gfid);
         // As in a create, the handle precedes the entry.
         match self.in_bucket(&handle, || {

@@ -149,7 +149,8 @@ impl Arrays {
         let fd = match open.iter().rposition(|it| it.0 == gfid) {
             Some(at) => open.remove(at).1,
             None => {
-                let (flags, mode) = (flags | OPEN | OFlags::RDWR, Mode::from_raw_mode(0o600));
+                let flags = flags | OPEN | OFlags::RDWR;
+                let mode = Mode::from_raw_mode(0o600);
                 let fd = rustix::fs::openat(private, &*path_of(gfid)?, flags, mode)?;
                 Arc::new(fd)
             }
@@ -188,7 +189,8 @@ impl Arrays {
             create_bucket(private, to)?;
         }
         self.open.lock().retain(|it| it.0 != from);
-        let (old, new) = (path_of(from)?, path_of(to)?);
+        let old = path_of(from)?;
+        let new = path_of(to)?;
         match rustix::fs::renameat_with(private, &*old, private, &*new, RenameFlags::NOREPLACE) {
             Err(Errno::EXIST) => self.remove(private, from),
             renamed => renamed,
@@ -251,7 +253,8 @@ impl Array {
     fn write(&self, sums: &Sums) -> Result<(), Errno> {
         let mut indexes = sums.keys().copied().peekable();
         while let Some(first) = indexes.next() {
-            let (mut last, mut count) = (first, 1);
+            let mut last = first;
+            let mut count = 1;
             while let Some(next) =
                 indexes.next_if(|it| it - last <= GAP_SUMS_MAX && it - first < WRITE_SUMS_MAX)
             {

@@ -159,7 +159,8 @@ impl OpenBrick {
             return Ok(());
         }
         self.retry_with_ballast(BallastUse::UserData, || {
-            let (arrays, private) = (&self.digests.arrays, self.private.as_fd());
+            let arrays = &self.digests.arrays;
+            let private = self.private.as_fd();
             let update = Update {
                 truncate_to: Some(first),
                 cleared: &[],

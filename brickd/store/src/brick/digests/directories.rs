@@ -288,7 +288,8 @@ impl OpenBrick {
             Occasion::Lookup if has_foreign_mtime(&inode, &fd)? => Occasion::Listing,
             Occasion::Lookup | Occasion::Listing | Occasion::Decision => occasion,
         };
-        let (directories, schedule) = (&self.digests.directories, &inode.schedule);
+        let directories = &self.digests.directories;
+        let schedule = &inode.schedule;
         let is_listed = || directories.damaged.lock().contains_key(&gfid);
         if inode.state().names.is_none() || !schedule.is_due(occasion, self.now_ms()) {
             return Ok(!is_listed());
@@ -350,7 +351,8 @@ impl OpenBrick {
     }
 
     fn record_damaged_directory(&self, directory: &CachedInode, entries: u64) {
-        let (gfid, mut damaged) = (directory.gfid, self.digests.directories.damaged.lock());
+        let gfid = directory.gfid;
+        let mut damaged = self.digests.directories.damaged.lock();
         if damaged.len() < DIRECTORIES_MAX && !damaged.contains_key(&gfid) {
             damaged.insert(gfid, Prospect::Unknown);
             tracing::warn!(brick = %self.path.display(), %gfid, "a directory does not match its checksum on this brick: an entry was removed or damaged \
@@ -401,7 +403,8 @@ impl OpenBrick {
         counted: Counted,
         entries_max: u64,
     ) -> Result<(u64, u64), Errno> {
-        let (mut total, mut entries) = (0u64, 0);
+        let mut total = 0u64;
+        let mut entries = 0;
         each_entry(fd, &mut |name, _| {
             entries += 1;
             if entries > entries_max {

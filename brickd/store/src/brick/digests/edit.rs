@@ -301,9 +301,11 @@ impl OpenBrick {
         offset: u64,
         bytes: &[u8],
     ) -> Result<Sum, Errno> {
-        let (index, at) = (offset / BLOCK_BYTES, (offset % BLOCK_BYTES) as usize);
+        let index = offset / BLOCK_BYTES;
+        let at = (offset % BLOCK_BYTES) as usize;
         let old = bytes_of(&(index..index + 1), size);
-        let (mut block, mut old_sum) = (Vec::with_capacity(BLOCK), 0);
+        let mut block = Vec::with_capacity(BLOCK);
+        let mut old_sum = 0;
         if old.is_empty() || at == 0 && offset + bytes.len() as u64 >= old.end {
             // No old byte stays.
         } else if offset >= old.end
@@ -398,7 +400,8 @@ impl OpenBrick {
             blocks.start = piece.end;
             let own = self.own_blocks(file, piece.clone(), len)?;
             let reached = piece.zip(own).filter_map(|(index, own)| {
-                let (sum, bytes) = (sum_of(&own?), bytes_of(&(index..index + 1), len));
+                let sum = sum_of(&own?);
+                let bytes = bytes_of(&(index..index + 1), len);
                 // The file was cut back to its old size.
                 let is_cut = bytes.end == len && patch.range.end > len && patch.range.start < len;
                 ((sum == patch.new_sum(index) || is_cut) && !lost.overlaps(&bytes))
@@ -421,7 +424,8 @@ impl OpenBrick {
         range: Range<u64>,
         (target, offset): (File<'_>, u64),
     ) -> Result<NewBlocks, Errno> {
-        let (mut blocks, mut rest) = (NewBlocks::at(offset), range.clone());
+        let mut blocks = NewBlocks::at(offset);
+        let mut rest = range.clone();
         if source.size_on_disk()? < range.end {
             let _changing = source.inode.changing.lock();
             self.restore_size(source)?;

@@ -21,7 +21,8 @@ pub(in crate::brick) fn matches_digest(
 ) -> Result<bool, Errno> {
     let size_on_disk = rustix::fs::fstat(file)?.st_size.cast_unsigned();
     let sums_in = |blocks, len| {
-        let (range, mut bytes) = (bytes_of(&blocks, len), Vec::new());
+        let range = bytes_of(&blocks, len);
+        let mut bytes = Vec::new();
         read_into(
             file,
             range.start,

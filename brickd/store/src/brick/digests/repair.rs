@@ -160,7 +160,8 @@ impl OpenBrick {
     /// at the first piece that stays lost.
     fn repair_losses(&self, gfid: Gfid) -> Result<bool, Errno> {
         let (inode, fd) = self.file(gfid)?;
-        let (file, mut offset) = (File::new(&inode, &fd), 0);
+        let file = File::new(&inode, &fd);
+        let mut offset = 0;
         while let Some(lost) = file.losses().ranges()?.first_in(&(0..u64::MAX)) {
             if lost.start < offset {
                 return Ok(false);
@@ -207,11 +208,14 @@ impl OpenBrick {
             return Ok(());
         };
         self.check_exists(file)?;
-        let (gfid, is_in_doubt) = (file.gfid(), self.is_in_doubt(file.gfid()));
+        let gfid = file.gfid();
+        let is_in_doubt = self.is_in_doubt(file.gfid());
         let donations = self.fetch(file, first.bytes.start..last.bytes.end, is_in_doubt);
         let has_sound_sums = !self.digests.arrays.has_gaps(self.private.as_fd(), gfid)?;
-        let (mut replaced, mut regained, mut lost, mut adopted) =
-            (Vec::new(), Vec::new(), Vec::new(), 0);
+        let mut replaced = Vec::new();
+        let mut regained = Vec::new();
+        let mut lost = Vec::new();
+        let mut adopted = 0;
         for suspect in &suspects {
             let at = (suspect.index - first.index) as usize;
             let evidence = match has_sound_sums && !suspect.is_contradicted(&donations, at) {
@@ -302,7 +306,8 @@ impl OpenBrick {
                 return Err(Errno::IO);
             }
         }
-        let (brick, blocks) = (self.path.display(), replaced.len() as u64);
+        let brick = self.path.display();
+        let blocks = replaced.len() as u64;
         if is_in_doubt && unreadable.is_empty() && replaced.iter().all(|it| !it.0.is_lost) {
             tracing::info!(%brick, %gfid, blocks, "replaced blocks that an unclean stop had left unverified with those of another replica");
         } else {

@@ -49,10 +49,8 @@ fn find_mixture(digest: SmallDigest, copies: &[Copy]) -> Option<Vec<Sum>> {
 
 fn copy_of(donation: &Donation, size: u64) -> Copy {
     let blocks = blocks_of(&(0..size)).map(|index| {
-        let (data, bytes) = (
-            &donation.block(index as usize)?.data,
-            bytes_of(&(index..index + 1), size),
-        );
+        let data = &donation.block(index as usize)?.data;
+        let bytes = bytes_of(&(index..index + 1), size);
         Some(sum_of(
             &data[..data.len().min((bytes.end - bytes.start) as usize)],
         ))
@@ -82,7 +80,8 @@ impl OpenBrick {
         let Some(digest) = file.inode.sums.lock().unloaded() else {
             return Ok(());
         };
-        let (size, blocks) = (digest.size, blocks_of(&(0..digest.size)));
+        let size = digest.size;
+        let blocks = blocks_of(&(0..digest.size));
         let own = self.own_blocks(file, blocks.clone(), size)?;
         let own = Copy::from_iter(own.iter().map(|it| it.as_deref().map(sum_of)));
         let lost = file.losses().ranges()?;

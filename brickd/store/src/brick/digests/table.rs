@@ -331,7 +331,8 @@ impl OpenBrick {
         let sums = inode.sums.lock();
         let count = sums.len.div_ceil(BLOCK_BYTES);
         let blocks = blocks.start.min(count)..blocks.end.min(count);
-        let (first, len) = (blocks.start, sums.len);
+        let first = blocks.start;
+        let len = sums.len;
         let found = |sums, extent| {
             Ok(Lookup::Found(Expected {
                 first,

@@ -77,7 +77,8 @@ impl OpenBrick {
             }
             Lookup::Found(expected) => expected,
         };
-        let (kept, covered) = (into.len(), bytes_of(&expected.blocks(), expected.len));
+        let kept = into.len();
+        let covered = bytes_of(&expected.blocks(), expected.len);
         if range.start < covered.end {
             self.read_plain(file, covered.clone(), source, into)?;
             if ((into.len() - kept) as u64) < covered.end - covered.start {
@@ -157,7 +158,8 @@ impl OpenBrick {
         size: u64,
     ) -> Result<Vec<Option<Bytes>>, Errno> {
         let read = |blocks: &Range<u64>, source| {
-            let (range, mut bytes) = (bytes_of(blocks, size), Vec::new());
+            let range = bytes_of(blocks, size);
+            let mut bytes = Vec::new();
             match self.read_plain(file, range.clone(), source, &mut bytes) {
                 Ok(()) => bytes.resize((range.end - range.start) as usize, 0),
                 Err(Errno::IO) => return Ok(None),

@@ -43,13 +43,11 @@ impl Record {
     /// Appends the record's stored form to `into`: the first block index, the end of a range or
     /// else 0, the checksum, and the CRC-32 of these. All are little-endian.
     fn encode(&self, into: &mut Vec<u8>) {
-        let (start, (first, end, sum)) = (
-            into.len(),
-            match self {
-                Record::Set(index, sum) => (*index, 0, *sum),
-                Record::Forget(blocks) => (blocks.start, blocks.end, 0),
-            },
-        );
+        let start = into.len();
+        let (first, end, sum) = match self {
+            Record::Set(index, sum) => (*index, 0, *sum),
+            Record::Forget(blocks) => (blocks.start, blocks.end, 0),
+        };
         into.extend([first, end].into_iter().flat_map(u64::to_le_bytes));
         into.extend(sum.to_le_bytes());
         into.extend(crc32fast::hash(&into[start..]).to_le_bytes());
@@ -59,7 +57,8 @@ impl Record {
         let (content, crc) = bytes.split_last_chunk()?;
         let (first, rest) = content.split_first_chunk()?;
         let (end, sum) = rest.split_first_chunk()?;
-        let (first, end) = (u64::from_le_bytes(*first), u64::from_le_bytes(*end));
+        let first = u64::from_le_bytes(*first);
+        let end = u64::from_le_bytes(*end);
         match end {
             _ if crc32fast::hash(content) != u32::from_le_bytes(*crc) => None,
             0 => Some(Record::Set(first, Sum::from_le_bytes(*sum.first_chunk()?))),
@@ -116,8 +115,10 @@ impl Log {
     pub fn load(directory: &OwnedFd, gfid: Gfid) -> Result<Self, Errno> {
         let file = rustix::fs::openat(directory, name_of(gfid)?, OPEN, Mode::empty())?;
         let len = rustix::fs::fstat(&file)?.st_size.cast_unsigned();
-        let (records, mut waiting) = (len.div_ceil(RECORD_BYTES as u64), Sums::new());
-        let (mut bytes, piece_bytes) = (Vec::new(), READ_RECORDS as usize * RECORD_BYTES);
+        let records = len.div_ceil(RECORD_BYTES as u64);
+        let mut waiting = Sums::new();
+        let mut bytes = Vec::new();
+        let piece_bytes = READ_RECORDS as usize * RECORD_BYTES;
         let mut intact = 0;
         for offset in (0..len).step_by(piece_bytes) {
             bytes.clear();
@@ -156,7 +157,8 @@ impl Log {
         let flags = OPEN | OFlags::WRONLY | OFlags::CREATE;
         let mode = Mode::from_raw_mode(0o600);
         let file = rustix::fs::openat(directory, name_of(gfid)?, flags, mode)?;
-        let (bytes, first) = (encode_all(records.clone()), *self.records.lock());
+        let bytes = encode_all(records.clone());
+        let first = *self.records.lock();
         // A part of a failed append may be on the disk, so the next one must follow it.
         *self.records.lock() += (bytes.len() / RECORD_BYTES) as u64;
         durable::write_all(&file, first * RECORD_BYTES as u64, &bytes)?;

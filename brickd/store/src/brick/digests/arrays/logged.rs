@@ -189,7 +189,8 @@ impl Arrays {
 
     fn evict(&self, private: BorrowedFd<'_>, directory: &OwnedFd) -> Result<(), Errno> {
         while let Some((gfid, log)) = self.logs.to_evict() {
-            let (array, place) = (self.create(private, gfid)?, (directory, gfid));
+            let array = self.create(private, gfid)?;
+            let place = (directory, gfid);
             if log.len() <= EVICTED_SUMS {
                 self.end_log(place, &array, &log)?;
             } else {

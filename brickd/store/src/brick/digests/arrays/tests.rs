@@ -19,7 +19,8 @@ fn write(arrays: &Arrays, private: &File, gfid: Gfid, sums: &Sums) {
 
 /// Returns the nonzero checksums in `array`.
 fn content(array: &Array) -> Sums {
-    let (mut all, mut next) = (Sums::new(), 0);
+    let mut all = Sums::new();
+    let mut next = 0;
     while let Some(first) = array.next_stored(next).unwrap() {
         let mut page = [0; 1_024];
         array.read(first, &mut page).unwrap();
@@ -42,7 +43,9 @@ proptest! {
     ) {
         let directory = tempfile::tempdir().unwrap();
         let private = File::open(directory.path()).unwrap();
-        let (mut arrays, mut expected, mut gfid) = (Arrays::default(), scattered(1, 0), FILE);
+        let mut arrays = Arrays::default();
+        let mut expected = scattered(1, 0);
+        let mut gfid = FILE;
         write(&arrays, &private, gfid, &expected);
         for (kind, at, count) in steps {
             let sums = match kind {
@@ -74,7 +77,8 @@ proptest! {
 #[test]
 fn a_log_is_merged_when_too_many_files_have_logs() {
     let directory = tempfile::tempdir().unwrap();
-    let (private, arrays) = (File::open(directory.path()).unwrap(), Arrays::default());
+    let private = File::open(directory.path()).unwrap();
+    let arrays = Arrays::default();
     let files = Vec::from_iter((0..260).map(|lo| (Gfid { hi: 1, lo }, scattered(8, lo))));
     for (gfid, sums) in &files {
         write(&arrays, &private, *gfid, sums);

@@ -67,7 +67,12 @@ pub enum HistoryError {
     Unreadable(Gfid, Range<u64>),
     /// These ranges of a version file fail their checksum. The caller must repair them or add the
     /// last to [`Reader::lost`], and call again.
-    #[error("the bytes {2:?} of the saved state of {owner} in snapshot folder {number} fail their checksum", owner = .0.owner, number = .0.number)]
+    #[error(
+        "the bytes {2:?} of the saved state of {owner} in snapshot folder {number} fail their \
+         checksum",
+        owner = .0.owner,
+        number = .0.number
+    )]
     Mismatch(HistoryName, Gfid, Vec<Range<u64>>),
     /// This version file is corrupt beyond repair, so it is unknown what it has saved. Before its
     /// object may change, the caller must [mark it as lost](History::give_up).

@@ -49,7 +49,8 @@ pub async fn run(view: &View, words: &[String], session: &Session<'_>) -> Result
             ("activate-on-create", None) => settings.starts_inactive = !switch()?,
             (key, _) => {
                 return Err(Failure(format!(
-                    "cannot set '{}': a volume has only snap-max-hard-limit, and 'mortar snapshot config' lists the settings of the pool",
+                    "cannot set '{}': a volume has only snap-max-hard-limit, and 'mortar \
+                     snapshot config' lists the settings of the pool",
                     key.escape_debug()
                 )));
             }
@@ -74,7 +75,9 @@ fn show(settings: SnapshotSettings, volumes: &[&Volume]) -> Report {
     let hard = settings.pool_limit();
     let percent = settings.percent();
     let mut text = format!(
-        "\nSnapshot System Configuration:\nsnap-max-hard-limit : {hard}\nsnap-max-soft-limit : {percent}%\nauto-delete : {deletes}\nactivate-on-create : {activates}\n\nSnapshot Volume Configuration:\n"
+        "\nSnapshot System Configuration:\nsnap-max-hard-limit : {hard}\nsnap-max-soft-limit : \
+         {percent}%\nauto-delete : {deletes}\nactivate-on-create : {activates}\n\nSnapshot \
+         Volume Configuration:\n"
     );
     let system = Element::new("systemConfig")
         .field("hardLimit", hard)
@@ -89,7 +92,8 @@ fn show(settings: SnapshotSettings, volumes: &[&Volume]) -> Report {
         let hard = settings.hard_limit_of(volume);
         let soft = settings.soft_limit_of(volume);
         text += &format!(
-            "\nVolume : {name}\nsnap-max-hard-limit : {own}\nEffective snap-max-hard-limit : {hard}\nEffective snap-max-soft-limit : {soft} ({percent}%)\n"
+            "\nVolume : {name}\nsnap-max-hard-limit : {own}\nEffective snap-max-hard-limit : \
+             {hard}\nEffective snap-max-soft-limit : {soft} ({percent}%)\n"
         );
         xml = xml.child(
             Element::new("volume")

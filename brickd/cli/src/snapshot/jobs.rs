@@ -84,7 +84,8 @@ fn note_of(volume: &Volume, job: &RestoreJob) -> String {
     let kept = job.safety_name();
     if let Some(damage) = &job.damage {
         notes.push(format!(
-            "the snapshot cannot read {damage}, so those stay as they were, or else are missing or return EIO in part: take them from another snapshot or a backup"
+            "the snapshot cannot read {damage}, so those stay as they were, or else are missing \
+             or return EIO in part: take them from another snapshot or a backup"
         ));
     }
     if volume.ready_snapshots().any(|it| it.name == kept) {
@@ -96,8 +97,9 @@ fn note_of(volume: &Volume, job: &RestoreJob) -> String {
             job.path
         )),
         (RestoreKind::RestoreBeside, "aborted") => notes.push(format!(
-            "{0} is unchanged, unless 'abort force' has stopped the replacement of its files. Then it \
-             mixes old and restored files: the replaced ones are in {0}.{kept}, and the rest of the copy is in .restoring-{1:016x} beside it",
+            "{0} is unchanged, unless 'abort force' has stopped the replacement of its files. \
+             Then it mixes old and restored files: the replaced ones are in {0}.{kept}, and the \
+             rest of the copy is in .restoring-{1:016x} beside it",
             job.path, job.id
         )),
         (RestoreKind::RestoreClone, "failed" | "aborted") if job.is_aborted => notes.push(format!(
@@ -107,7 +109,10 @@ fn note_of(volume: &Volume, job: &RestoreJob) -> String {
         _ => {}
     }
     if let count @ 1.. = job.progress.unwrap_or_default().skipped {
-        notes.push(format!("{count} entries were dangling, or have had a hard link in another quota: they were left as they are, or became separate files"));
+        notes.push(format!(
+            "{count} entries were dangling, or have had a hard link in another quota: they were \
+             left as they are, or became separate files"
+        ));
     }
     notes.retain(|it| !it.is_empty());
     escape_controls(&notes.join("; ")).to_string()
@@ -115,8 +120,9 @@ fn note_of(volume: &Volume, job: &RestoreJob) -> String {
 
 fn json_of(volume: &Volume, job: &RestoreJob) -> Value {
     json!({
-        "volume": volume.name, "job": job.number, "snapshot": job.source_name, "directory": job.path,
-        "state": state_of(job), "progress": job.progress, "total": job.total, "message": note_of(volume, job),
+        "volume": volume.name, "job": job.number, "snapshot": job.source_name,
+        "directory": job.path, "state": state_of(job), "progress": job.progress,
+        "total": job.total, "message": note_of(volume, job),
         "damage": job.damage.as_ref().map(brickd_admin::commands::geo::status::json_of_damage),
     })
 }
@@ -361,12 +367,20 @@ pub async fn abort(
         }
         _ => {
             return Err(Failure(format!(
-                "volume {name} has several jobs: add --job with a number from 'mortar snapshot jobs'"
+                "volume {name} has several jobs: add --job with a number from 'mortar snapshot \
+                 jobs'"
             )));
         }
     };
     if order.leaves_changes {
-        session.prompter().confirm("snapshot abort", &format!("{} is left as a mix of two states, and mounts can use it. Do you want to continue?", job.path))?;
+        session.prompter().confirm(
+            "snapshot abort",
+            &format!(
+                "{} is left as a mix of two states, and mounts can use it. Do you want to \
+                 continue?",
+                job.path
+            ),
+        )?;
     }
     send(
         session,

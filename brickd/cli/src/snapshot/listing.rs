@@ -42,7 +42,14 @@ fn json_of((volume, it): &(&Volume, &Snapshot)) -> Value {
 
 fn add_damage(text: &mut String, snapshot: &Snapshot) {
     if !snapshot.damaged_sets.is_empty() {
-        Dialect::current().add_note(text, &format!("{} is damaged: files of the replica sets {:?} may return EIO. Copy what you need, and delete it.", snapshot.name, snapshot.damaged_sets));
+        Dialect::current().add_note(
+            text,
+            &format!(
+                "{} is damaged: files of the replica sets {:?} may return EIO. Copy what you \
+                 need, and delete it.",
+                snapshot.name, snapshot.damaged_sets
+            ),
+        );
     }
 }
 
@@ -219,7 +226,8 @@ pub async fn status(
             .sum()
         {
             notes += &format!(
-                "Deleted snapshots of {} still hold {}, which is being freed or passed to older ones.\n",
+                "Deleted snapshots of {} still hold {}, which is being freed or passed to older \
+                 ones.\n",
                 volume.name,
                 format_bytes(bytes)
             );

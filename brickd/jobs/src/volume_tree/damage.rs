@@ -68,7 +68,8 @@ impl Findings {
         if self.seen.contains(&gfid) {
             return;
         }
-        tracing::warn!(%gfid, path, "a job has not copied a file or directory, because it is damaged in the snapshot");
+        tracing::warn!(%gfid, path,
+            "a job has not copied a file or directory, because it is damaged in the snapshot");
         if self.seen.len() < COUNTED_MAX {
             self.seen.insert(gfid);
         }

@@ -103,7 +103,8 @@ impl Tree {
     /// it.
     pub fn conflict_message(&self, path: &str) -> String {
         format!(
-            "{path} is in a split-brain conflict: choose a version of each file that 'mortar volume heal {0} info split-brain' lists, with 'mortar volume heal {0} split-brain'",
+            "{path} is in a split-brain conflict: choose a version of each file that 'mortar \
+             volume heal {0} info split-brain' lists, with 'mortar volume heal {0} split-brain'",
             self.name
         )
     }

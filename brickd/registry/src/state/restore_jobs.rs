@@ -78,8 +78,7 @@ fn list(all: &mut Vec<RestoreJob>, new: &RestoreJob) {
 }
 
 /// Deletes the volume `clone`, whose clone job `id` has failed, and lists that job with the source
-/// volume instead. Fails once the job has ended, because only until then no mount can have used the
-/// volume.
+/// volume instead. Fails if the job has ended, because mounts may have used the volume since.
 pub(super) fn discard_clone(view: &mut View, clone: &Volume, id: u64) -> Result<(), String> {
     let job = clone
         .restore_job(id)

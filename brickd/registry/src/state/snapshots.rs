@@ -58,7 +58,8 @@ pub(super) fn change(view: &mut View, command: &ChangeSnapshots) -> Result<(), S
                 .find(|it| named.ids.contains(&it.id) && view.user_of(it).is_some()) =>
         {
             return Err(format!(
-                "a restore or clone needs {}: wait for its end, or abort it; see 'mortar snapshot jobs'",
+                "a restore or clone needs {}: wait for its end, or abort it; see 'mortar \
+                 snapshot jobs'",
                 used.name
             ));
         }
@@ -152,7 +153,8 @@ pub(super) fn check_none(volume: &Volume) -> Result<(), String> {
     let name = &volume.name;
     if let (None, Some(session)) = (volume.as_secondary(), volume.geo_sessions().first()) {
         return Err(format!(
-            "volume {name} is replicated: run 'mortar volume geo-replication {name} {} delete' first",
+            "volume {name} is replicated: run 'mortar volume geo-replication {name} {} delete' \
+             first",
             session.other()
         ));
     }
@@ -242,7 +244,8 @@ fn check_new(view: &View, volume: &Volume, new: &Snapshot) -> Result<(), String>
     .find(|it| it.0 >= it.1)
     {
         Some((_, limit, path)) => Err(format!(
-            "{}{path} has reached the limit of {limit} snapshots: delete one with 'mortar snapshot delete'",
+            "{}{path} has reached the limit of {limit} snapshots: delete one with 'mortar \
+             snapshot delete'",
             volume.name
         )),
         None => Ok(()),

@@ -162,7 +162,8 @@ impl OpenBrick {
     }
 
     fn count_adoption(&self, gfid: Gfid, blocks: u64) {
-        tracing::debug!(%gfid, blocks, "hashed blocks again whose checksums an unclean stop had outdated");
+        tracing::debug!(%gfid, blocks,
+            "hashed blocks again whose checksums an unclean stop had outdated");
         self.digests.counters.lock().totals.adopted_blocks += blocks;
     }
 }

@@ -87,7 +87,8 @@ fn check_successor(session: &GeoSession) -> Result<(), Refusal> {
     require(
         stall.is_empty() || mortar_sys::is_planted("demote-despite-stall"),
         format!(
-            "{stall}. Demote the volume once a round has succeeded, or add 'force' to make it read-only although {} cannot take over",
+            "{stall}. Demote the volume once a round has succeeded, or add 'force' to make it \
+             read-only although {} cannot take over",
             session.other()
         ),
     )
@@ -123,7 +124,13 @@ impl AdminService {
             .geo_sessions()
             .iter()
             .find(|it| it.other() == blank.other());
-        let session = known.ok_or_else(|| Refusal(format!("Geo-replication session between {name} and {} does not exist: see 'mortar volume geo-replication status'", blank.other().escape_debug())));
+        let session = known.ok_or_else(|| {
+            Refusal(format!(
+                "Geo-replication session between {name} and {} does not exist: see 'mortar \
+                 volume geo-replication status'",
+                blank.other().escape_debug()
+            ))
+        });
         let mut message = String::new();
         let (verb, outcome) = match request
             .what
@@ -257,7 +264,8 @@ impl AdminService {
         check_started(volume)?;
         require(
             force || self.registry.view().security.is_some(),
-            "this pool is not secured, so the data would travel in plaintext: run 'mortar pool secure' in both pools, or add 'force'",
+            "this pool is not secured, so the data would travel in plaintext: run 'mortar pool \
+             secure' in both pools, or add 'force'",
         )?;
         self.check_first_snapshot(&volume.name, force).await
     }
@@ -344,7 +352,8 @@ impl AdminService {
         require(
             force || old.site.is_none(),
             format!(
-                "volume {name} has a session with {}: add 'force' to revoke its token and get a new one",
+                "volume {name} has a session with {}: add 'force' to revoke its token and get a \
+                 new one",
                 old.other()
             ),
         )?;
@@ -362,7 +371,8 @@ impl AdminService {
             require(
                 force || is_empty,
                 format!(
-                    "volume {name} is not empty: use a new volume, or add 'force' to replace its files and keep them in a snapshot"
+                    "volume {name} is not empty: use a new volume, or add 'force' to replace its \
+                     files and keep them in a snapshot"
                 ),
             )?;
             self.check_no_conflict(volume).await?;
@@ -400,7 +410,8 @@ impl AdminService {
         require(
             force || known.is_none(),
             format!(
-                "Session between {name} and {} is already created: add 'force' to give it a new token",
+                "Session between {name} and {} is already created: add 'force' to give it a new \
+                 token",
                 blank.other()
             ),
         )?;
@@ -408,11 +419,17 @@ impl AdminService {
         self.check_new_session(volume, force).await?;
         let mut trust = None;
         if token.authority != Fingerprint::of(b"") {
-            let certificate = Dialer::fetch_authority(&peer).await.map_err(|why| Refusal(format!("{host} gives no CA: check the network, and that it is a secured peer with Mortar 0.4 or later (the error was: {why})")))?;
+            let certificate = Dialer::fetch_authority(&peer).await.map_err(|why| {
+                Refusal(format!(
+                    "{host} gives no CA: check the network, and that it is a secured peer with \
+                     Mortar 0.4 or later (the error was: {why})"
+                ))
+            })?;
             require(
                 Fingerprint::of(certificate.as_bytes()) == token.authority,
                 format!(
-                    "the token is not from the pool of {host}: check the host, or run 'accept' there for a new token"
+                    "the token is not from the pool of {host}: check the host, or run 'accept' \
+                     there for a new token"
                 ),
             )?;
             trust = Some(certificate.parse().map_err(Refusal::new)?);
@@ -519,7 +536,8 @@ impl AdminService {
         let number = self.next_fence_number(volume).await?;
         require(
             session.report().content != 0 || session.other_role() == GeoPrimary,
-            "the first copy is incomplete: wait until 'status' shows when the secondary was last synced",
+            "the first copy is incomplete: wait until 'status' shows when the secondary was last \
+             synced",
         )?;
         if session.role() == GeoPrimary {
             if !force {
@@ -576,7 +594,8 @@ impl AdminService {
                 .is_some_and(|it| it.is_copy);
         require(
             has_copy || session.role() != GeoSecondary && force,
-            "the first copy is incomplete: wait for it, or run 'promote as-is' to use the files that have arrived",
+            "the first copy is incomplete: wait for it, or run 'promote as-is' to use the files \
+             that have arrived",
         )?;
         if !force {
             let now = self.refreshed(&volume.name, session).await?;
@@ -590,7 +609,8 @@ impl AdminService {
             match (now.role(), now.other_role()) {
                 (_, GeoPrimary | GeoPromoting | GeoOpening) => {
                     return Err(Refusal(format!(
-                        "{} is still the primary: run 'demote' there first, or add 'force' for a drill",
+                        "{} is still the primary: run 'demote' there first, or add 'force' for a \
+                         drill",
                         now.other()
                     )));
                 }
@@ -600,14 +620,16 @@ impl AdminService {
                 (_, GeoDemoting) => return Ok(()),
                 (own, other) if own == other => {
                     return Err(Refusal::new(
-                        "each site has a state that the other lacks: run 'promote force' at the one whose data you want, and the other then follows it",
+                        "each site has a state that the other lacks: run 'promote force' at the \
+                         one whose data you want, and the other then follows it",
                     ));
                 }
                 (_, GeoDemoted | GeoSecondary) => {}
             }
             if let Some(damage) = now.report().damage {
                 return Err(Refusal(format!(
-                    "{} cannot read {damage}: bring its bricks online and wait for a round, or add 'force' to go on with the older copies",
+                    "{} cannot read {damage}: bring its bricks online and wait for a round, or \
+                     add 'force' to go on with the older copies",
                     now.other()
                 )));
             }

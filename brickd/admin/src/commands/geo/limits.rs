@@ -33,7 +33,8 @@ pub(super) fn warning(primary: Limits, secondary: Limits) -> String {
         return String::new();
     }
     format!(
-        "Warning: the secondary's file systems store less than the primary's. A file with more than {} stops all rounds until you change it; 'status' then names it.",
+        "Warning: the secondary's file systems store less than the primary's. A file with more \
+         than {} stops all rounds until you change it; 'status' then names it.",
         lower.join(", or ")
     )
 }

@@ -31,7 +31,8 @@ const WINDOW_BYTES: u32 = 16 << 20;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-pub(super) const NEW_TOKEN: &str = "run 'accept' with 'force' on the secondary for a new token, and 'create --token TOKEN force' on the primary";
+pub(super) const NEW_TOKEN: &str = "run 'accept' with 'force' on the secondary for a new token, \
+                                    and 'create --token TOKEN force' on the primary";
 
 /// The connection of a geo-replication session to the peers of the other site.
 pub(super) struct Link {
@@ -108,7 +109,8 @@ impl AdminService {
             (Some(key), Some(trust)) => Dialer::secured(key, trust).map_err(Refusal::new),
             (None, None) => Ok(Dialer::default()),
             (Some(_), None) | (None, Some(_)) => Err(Refusal(format!(
-                "both pools must be secured before the token is made, or neither: run 'mortar pool secure' in both, then {NEW_TOKEN}"
+                "both pools must be secured before the token is made, or neither: run 'mortar \
+                 pool secure' in both, then {NEW_TOKEN}"
             ))),
         }
     }

@@ -62,7 +62,8 @@ impl AdminService {
             // The loss of a replica set must not be replicated as a deletion.
             (true, None) => {
                 return Err(Refusal::new(
-                    "the sites have no sound snapshot in common, so one of them may have lost data: check the primary's files, and then run 'start force' there",
+                    "the sites have no sound snapshot in common, so one of them may have lost \
+                     data: check the primary's files, and then run 'start force' there",
                 ));
             }
         };

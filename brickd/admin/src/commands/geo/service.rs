@@ -96,8 +96,9 @@ impl GeoService {
         }) {
             Some((volume, session)) => Ok((volume.clone(), session.clone())),
             None => Err(Status::permission_denied(format!(
-                "the session was deleted, or its token was revoked: {NEW_TOKEN}. If the other site has been \
-                 promoted, it is the primary now: first run 'delete force' at the former one"
+                "the session was deleted, or its token was revoked: {NEW_TOKEN}. If the other \
+                 site has been promoted, it is the primary now: first run 'delete force' at the \
+                 former one"
             ))),
         }
     }
@@ -188,7 +189,8 @@ impl Geo for GeoService {
         };
         let wrong = || {
             Refusal::new(
-                "the token was revoked or used, or is for other volumes: check their names, or run 'accept' on the secondary for a new token",
+                "the token was revoked or used, or is for other volumes: check their names, or \
+                 run 'accept' on the secondary for a new token",
             )
         };
         let found = view.volumes.get(&request.volume).and_then(|volume| {

@@ -26,14 +26,16 @@ pub fn age_secs(session: &GeoSession) -> Option<i64> {
 /// registry lists it as the primary.
 pub(super) fn lost_role(name: &str) -> String {
     format!(
-        "the registry is older than the bricks, which were being overwritten: if this volume was the secondary, run 'stop', 'mortar snapshot abort {name} force' and 'demote'"
+        "the registry is older than the bricks, which were being overwritten: if this volume was \
+         the secondary, run 'stop', 'mortar snapshot abort {name} force' and 'demote'"
     )
 }
 
 /// Returns the failure message for a transfer that has left out the unreadable objects in `damage`.
 pub(super) fn outdated_files(damage: &Damage) -> String {
     format!(
-        "the last round was incomplete, because the primary cannot read {damage}: see 'mortar doctor' there. Everything else is copied, and later rounds try again"
+        "the last round was incomplete, because the primary cannot read {damage}: see 'mortar \
+         doctor' there. Everything else is copied, and later rounds try again"
     )
 }
 
@@ -47,7 +49,8 @@ pub fn stall_of(volume: &Volume, session: &GeoSession) -> Option<String> {
             format!("the volume is stopped: run 'mortar volume start {name}'")
         }
         (GeoDemoting, _) if !failure.is_empty() => format!(
-            "{failure}. Mounts cannot use the volume meanwhile; to take the demotion back, run 'promote force'"
+            "{failure}. Mounts cannot use the volume meanwhile; to take the demotion back, run \
+             'promote force'"
         ),
         (GeoPromoting, _) if !failure.is_empty() && !failure.contains("promote as-is") => format!(
             "{failure}. To admit writers without undoing the incomplete round, run 'promote as-is'"
@@ -76,7 +79,8 @@ pub fn stall_of(volume: &Volume, session: &GeoSession) -> Option<String> {
         && (session.report().damage.is_none() || !session.link_failure.is_empty())
         && volume.rounds(session.id).next().is_some();
     let release = format!(
-        ". Meanwhile the primary keeps what is overwritten or removed; to give up the session and release that space, run 'mortar volume geo-replication {name} {} delete force'",
+        ". Meanwhile the primary keeps what is overwritten or removed; to give up the session \
+         and release that space, run 'mortar volume geo-replication {name} {} delete force'",
         session.other()
     );
     (!why.is_empty()).then(|| why + if pins { &release } else { "" })
@@ -117,7 +121,12 @@ pub fn json_of(volume: &Volume, session: &GeoSession) -> Value {
     let settings = session.settings();
     let report = session.report();
     let age = age_secs(session);
-    let checkpoint = (settings.checkpoint != 0).then(|| json!({ "secs": settings.checkpoint_secs, "completed": report.checkpoint == settings.checkpoint }));
+    let checkpoint = (settings.checkpoint != 0).then(|| {
+        json!({
+            "secs": settings.checkpoint_secs,
+            "completed": report.checkpoint == settings.checkpoint
+        })
+    });
     json!({
         "volume": volume.name, "other": session.other(), "role": role_of(session),
         "status": status_of(volume, session), "stall": stall_of(volume, session),

@@ -108,13 +108,16 @@ impl AdminService {
             && volume.running_restores().next().is_none()
         {
             return Err(Refusal(format!(
-                "Volume ({name}) has been started. Volume needs to be stopped before restoring a snapshot. To restore one directory while it runs, name a subdirectory with --directory"
+                "Volume ({name}) has been started. Volume needs to be stopped before restoring a \
+                 snapshot. To restore one directory while it runs, name a subdirectory with \
+                 --directory"
             )));
         }
         job.stops_volume = job.path == "/";
         if let Some(busy) = quotas(&volume).find(|it| it.needs_walk() && it.overlaps(&job.path)) {
             return Err(Refusal(format!(
-                "{} is being scanned or deleted: let the volume run until 'mortar volume quota {name} list' no longer says so",
+                "{} is being scanned or deleted: let the volume run until 'mortar volume quota \
+                 {name} list' no longer says so",
                 busy.path
             )));
         }
@@ -149,7 +152,16 @@ impl AdminService {
                 ))
             })
             .await?;
-        job.from = from.ok_or_else(|| Refusal(format!("{} has no directory {}: give its path at that time from the volume's root, and copy single files from .snaps", job.source_name, job.path)))?.gfid.to_string();
+        job.from = from
+            .ok_or_else(|| {
+                Refusal(format!(
+                    "{} has no directory {}: give its path at that time from the volume's root, \
+                     and copy single files from .snaps",
+                    job.source_name, job.path
+                ))
+            })?
+            .gfid
+            .to_string();
         job.path = normalize(moved_to.as_ref().unwrap_or(&job.path)).map_err(|_| {
             Refusal::new("the directory's path is no longer known: use 'mortar snapshot clone'")
         })?;
@@ -210,17 +222,20 @@ impl AdminService {
         );
         if job.kind() == RestoreBeside {
             text += &format!(
-                "What is there now, if anything, moves to {path}.{kept}. It keeps its open files, and counts in the quotas above until you remove it. "
+                "What is there now, if anything, moves to {path}.{kept}. It keeps its open \
+                 files, and counts in the quotas above until you remove it. "
             );
             text += if self.can_take_over() {
                 "The files are replaced one by one, so stop the programs that use them."
             } else {
-                "A peer runs release 0.4, so mounts of this directory or of one below it move there too: mount them again before they write."
+                "A peer runs release 0.4, so mounts of this directory or of one below it move \
+                 there too: mount them again before they write."
             };
             return Ok(text);
         }
         text += &format!(
-            "The snapshot {kept} keeps what is there now. Mounts cannot use it meanwhile, and files that are open there return EIO for good."
+            "The snapshot {kept} keeps what is there now. Mounts cannot use it meanwhile, and \
+             files that are open there return EIO for good."
         );
         if !job.stops_volume {
             let holders = BTreeSet::from_iter(
@@ -338,7 +353,8 @@ impl AdminService {
             .await?
         {
             return Err(Refusal(format!(
-                "the root of a volume cannot have the name {taken}: mount the snapshot, and copy its files"
+                "the root of a volume cannot have the name {taken}: mount the snapshot, and copy \
+                 its files"
             )));
         }
         let ids = volume

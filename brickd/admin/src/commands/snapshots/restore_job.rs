@@ -74,10 +74,22 @@ struct Attempt<'a> {
 pub fn explain(volume: &str, error: FsError) -> Refusal {
     Refusal(match error {
         FsError::NoSpace => "a disk is full: delete old snapshots, or make room on it".to_owned(),
-        FsError::Io => "a file is unreadable or in split-brain, or the snapshot is damaged: see 'mortar doctor'".to_owned(),
-        FsError::Stale => "a directory that it writes to has been removed: abort it, and begin again".to_owned(),
-FsError::TooBig => "too many files are open: stop the programs that use the directory".to_owned(),
-        FsError::TimedOut | FsError::SetDown | FsError::Again | FsError::Interrupted | FsError::Busy => format!("a replica set is unavailable: see 'mortar volume status {volume}'"),
+        FsError::Io => "a file is unreadable or in split-brain, or the snapshot is damaged: see \
+                        'mortar doctor'"
+            .to_owned(),
+        FsError::Stale => "a directory that it writes to has been removed: abort it, and begin \
+                           again"
+            .to_owned(),
+        FsError::TooBig => {
+            "too many files are open: stop the programs that use the directory".to_owned()
+        }
+        FsError::TimedOut
+        | FsError::SetDown
+        | FsError::Again
+        | FsError::Interrupted
+        | FsError::Busy => {
+            format!("a replica set is unavailable: see 'mortar volume status {volume}'")
+        }
         error => format!("a change has failed ({error}): see 'mortar doctor'"),
     })
 }
@@ -245,7 +257,8 @@ impl Attempt<'_> {
         };
         may_give_up.then(|| match error {
             FsError::NoSpace => format!(
-                "a disk is full, at {path}, so the copy was removed: delete other snapshots, or files that are in none"
+                "a disk is full, at {path}, so the copy was removed: delete other snapshots, or \
+                 files that are in none"
             ),
             error => format!("{path} cannot be copied ({error}): see 'mortar doctor'"),
         })
@@ -313,10 +326,17 @@ impl Attempt<'_> {
                 .flat_map(|it| &it.lifted)
                 .map(|it| it.number)
                 .fold(self.job.number, u32::max);
-            return self.update(|it| {
-                it.failure.clear(); if it.state() != RestoreEnding { it.refusal = "the registry was rolled back, and has lost its outcome: check the files".to_owned(); }
-                (it.state, it.number) = (RestoreDone.into(), highest);
-            }).await;
+            return self
+                .update(|it| {
+                    it.failure.clear();
+                    if it.state() != RestoreEnding {
+                        it.refusal = "the registry was rolled back, and has lost its outcome: \
+                                      check the files"
+                            .to_owned();
+                    }
+                    (it.state, it.number) = (RestoreDone.into(), highest);
+                })
+                .await;
         }
         let run = all
             .iter()
@@ -333,7 +353,9 @@ impl Attempt<'_> {
                 if self.job.kind() == RestoreUnknown =>
             {
                 Err(Refusal::new(
-                    "the registry has lost it: abort it with 'force', and then restore the wanted snapshot, such as before-restore-* or, if the volume was a secondary, the newest unknown-geo-*",
+                    "the registry has lost it: abort it with 'force', and then restore the \
+                     wanted snapshot, such as before-restore-* or, if the volume was a \
+                     secondary, the newest unknown-geo-*",
                 ))
             }
             RestoreChecking if !is_raised => self.check().await,
@@ -448,7 +470,8 @@ impl Attempt<'_> {
                 }
                 self.failed = Some((FsError::Io, snapshot.name.clone()));
                 return Err(Refusal(format!(
-                    "{} lacks objects, and may be damaged: if this lasts, abort the job, and choose another snapshot",
+                    "{} lacks objects, and may be damaged: if this lasts, abort the job, and \
+                     choose another snapshot",
                     snapshot.name
                 )));
             }

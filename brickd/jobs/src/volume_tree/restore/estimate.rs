@@ -54,7 +54,8 @@ fn shortage(place: &str, needed: DiskSpace, free: DiskSpace) -> Option<String> {
         (false, false) => return None,
     };
     Some(format!(
-        "it needs {needed} {unit} in {place}, and only {free} {unit} are free: delete other snapshots, or files that are in none"
+        "it needs {needed} {unit} in {place}, and only {free} {unit} are free: delete other \
+         snapshots, or files that are in none"
     ))
 }
 

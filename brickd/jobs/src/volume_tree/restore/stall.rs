@@ -50,36 +50,43 @@ impl Walk {
                 format!("a disk is full, at {subject}: delete other snapshots, or {abort}")
             }
             FsError::NoSpace => format!(
-                "a disk is full, at {subject}: delete other snapshots, or files outside {} that are in none, or {abort}",
+                "a disk is full, at {subject}: delete other snapshots, or files outside {} that \
+                 are in none, or {abort}",
                 self.job.path
             ),
             FsError::Io => match self.find_conflict() {
                 Ok(Some(path)) if self.job.excludes_clients() => format!(
-                    "{path} is in a split-brain conflict, which cannot be resolved while the job runs: {abort}, resolve it, and restore again"
+                    "{path} is in a split-brain conflict, which cannot be resolved while the job \
+                     runs: {abort}, resolve it, and restore again"
                 ),
                 Ok(Some(path)) => self.target.conflict_message(&path),
                 Ok(None) | Err(_) => format!(
-                    "{subject} is unreadable, in the volume or in the snapshot: bring all replicas in sync (see 'mortar doctor'), or {abort}"
+                    "{subject} is unreadable, in the volume or in the snapshot: bring all \
+                     replicas in sync (see 'mortar doctor'), or {abort}"
                 ),
             },
             FsError::CrossDevice => format!(
-                "{subject} has been given a quota, or its quota is being scanned: remove that quota or wait for the scan, or {abort}"
+                "{subject} has been given a quota, or its quota is being scanned: remove that \
+                 quota or wait for the scan, or {abort}"
             ),
             FsError::NotEmpty | FsError::Exists => {
                 format!("a program keeps changing {subject}: stop it, or {abort}")
             }
             FsError::Stale | FsError::NotFound => format!(
-                "{subject} or a directory above it has been removed: if this lasts, {abort}, and begin again"
+                "{subject} or a directory above it has been removed: if this lasts, {abort}, and \
+                 begin again"
             ),
             FsError::TooBig => format!(
-                "the xattrs of {subject} are too large for the volume's bricks: {abort}, and copy the files from .snaps"
+                "the xattrs of {subject} are too large for the volume's bricks: {abort}, and \
+                 copy the files from .snaps"
             ),
             FsError::FileTooLarge
             | FsError::NameTooLong
             | FsError::TooManyLinks
             | FsError::NotPermitted
             | FsError::NotSupported => format!(
-                "the volume cannot store {subject} ({error}): {abort}, and copy the files from .snaps"
+                "the volume cannot store {subject} ({error}): {abort}, and copy the files from \
+                 .snaps"
             ),
             _ => return None,
         })

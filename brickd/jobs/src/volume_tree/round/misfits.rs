@@ -111,7 +111,8 @@ impl Round {
             .find_conflict(Node::new(Gfid::ROOT), "/")
             .ok()??;
         Some(format!(
-            "{path} is in a split-brain conflict on the secondary: there, run 'promote as-is', resolve it with 'mortar volume heal {} split-brain', and run 'demote'",
+            "{path} is in a split-brain conflict on the secondary: there, run 'promote as-is', \
+             resolve it with 'mortar volume heal {} split-brain', and run 'demote'",
             self.target.name
         ))
     }

@@ -355,8 +355,9 @@ impl OpenBrick {
         let mut damaged = self.digests.directories.damaged.lock();
         if damaged.len() < DIRECTORIES_MAX && !damaged.contains_key(&gfid) {
             damaged.insert(gfid, Prospect::Unknown);
-            tracing::warn!(brick = %self.path.display(), %gfid, "a directory does not match its checksum on this brick: an entry was removed or damaged \
-                 outside of Mortar");
+            tracing::warn!(brick = %self.path.display(), %gfid,
+                "a directory does not match its checksum on this brick: an entry was removed or \
+                 damaged outside of Mortar");
         }
         if damaged.contains_key(&gfid) {
             directory.schedule.postpone(self.now_ms(), entries);

@@ -394,7 +394,8 @@ impl OpenBrick {
     fn end_doubt(&self) -> Result<(), BrickError> {
         self.sync_all()?;
         self.store_doubt(None)?;
-        tracing::info!(brick = %self.path.display(), "the checksums are up to date again after the unclean stop");
+        tracing::info!(brick = %self.path.display(),
+            "the checksums are up to date again after the unclean stop");
         Ok(())
     }
 }

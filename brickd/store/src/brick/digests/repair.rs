@@ -184,7 +184,8 @@ impl OpenBrick {
             return Ok(());
         }
         self.check_exists(file)?;
-        tracing::warn!(brick = %self.path.display(), gfid = %file.gfid(), size = len, size_on_disk, "a file was truncated on this brick, outside of Mortar");
+        tracing::warn!(brick = %self.path.display(), gfid = %file.gfid(), size = len, size_on_disk,
+            "a file was truncated on this brick, outside of Mortar");
         let mut missing = blocks_of(&(size_on_disk..len));
         let mut lost = Vec::new();
         if file.inode.sums.lock().unloaded().is_some() {
@@ -309,9 +310,13 @@ impl OpenBrick {
         let brick = self.path.display();
         let blocks = replaced.len() as u64;
         if is_in_doubt && unreadable.is_empty() && replaced.iter().all(|it| !it.0.is_lost) {
-            tracing::info!(%brick, %gfid, blocks, "replaced blocks that an unclean stop had left unverified with those of another replica");
+            tracing::info!(%brick, %gfid, blocks,
+                "replaced blocks that an unclean stop had left unverified with those of another \
+                 replica");
         } else {
-            tracing::warn!(%brick, %gfid, blocks, "damaged blocks of a file were repaired from another replica: check this brick's disk");
+            tracing::warn!(%brick, %gfid, blocks,
+                "damaged blocks of a file were repaired from another replica: check this brick's \
+                 disk");
             self.count_repair(gfid, blocks, unreadable.len() as u64);
         }
         Ok(())

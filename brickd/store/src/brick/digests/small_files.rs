@@ -117,8 +117,9 @@ impl OpenBrick {
                 self.change_sums(file.inode, |it| it.load(digest, sums));
             }
             None if unreadable.is_empty() && digest.condition == Condition::Unknown => {
-                tracing::warn!(brick = %self.path.display(), gfid = %file.gfid(), "a file does not match its checksum on this brick: reads fail with EIO \
-                     until it is repaired or overwritten");
+                tracing::warn!(brick = %self.path.display(), gfid = %file.gfid(),
+                    "a file does not match its checksum on this brick: reads fail with EIO until \
+                     it is repaired or overwritten");
                 self.change_sums(file.inode, |it| it.mark_damaged());
                 self.sync_sums(file)?;
             }

@@ -449,8 +449,9 @@ impl OpenBrick {
                 Ok(()) => return Ok(false),
                 Err(error) if is_exhausted(error) => return Err(error),
                 Err(error) => {
-                    tracing::warn!(brick = %self.path.display(), %gfid, %error, "cannot store the checksums of a file: it is not verified \
-                         until the next scrub");
+                    tracing::warn!(brick = %self.path.display(), %gfid, %error,
+                        "cannot store the checksums of a file: it is not verified until the next \
+                         scrub");
                     sums.remove();
                     self.note_uncovered();
                     is_removed = true;

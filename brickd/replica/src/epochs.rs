@@ -26,6 +26,7 @@ impl Replica {
             number: epoch.number,
             id: epoch.id,
         };
+        self.report_redundancy(&epoch);
         // The replica cannot act in an epoch until it is stored. On a full disk, wait: stopping the
         // replica would not free any space.
         let stored = self.retry_while_disk_full(|| {

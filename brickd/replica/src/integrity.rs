@@ -125,9 +125,21 @@ impl Replica {
         }
     }
 
+    /// Tells the brick whether `epoch` lists all replicas of the set as in sync.
+    pub(crate) fn report_redundancy(&self, epoch: &mortar_proto::registry::Epoch) {
+        let redundancy = match epoch.in_sync.len() >= self.ports.bricks().len() {
+            true => brickd_store::brick::Redundancy::Full,
+            false => brickd_store::brick::Redundancy::Degraded,
+        };
+        if let Some(digests) = self.store.digests() {
+            digests.set_redundancy(redundancy);
+        }
+    }
+
     /// Runs every second.
     pub(crate) fn maintain_checksums(self: &Arc<Self>) {
         self.forget_idle_donors();
+        self.report_redundancy(&self.role().1);
         let Some(digests) = self.store.digests().filter(|_| self.serves()) else {
             return;
         };

@@ -87,7 +87,8 @@ use volume_file::StateFile;
 use write_behind::WriteBehindQueue;
 
 pub use digests::{
-    BrickDigests, COVERED, Checksumming, Donation, Donors, LastStop, Prospect, Standing, total_of,
+    BrickDigests, COVERED, Checksumming, Donation, Donors, LastStop, Prospect, Redundancy,
+    Standing, total_of,
 };
 pub use objects::Objects;
 pub use open_brick::SharedDisk;

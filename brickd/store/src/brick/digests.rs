@@ -69,6 +69,16 @@ pub enum Checksumming {
     Off,
 }
 
+/// Whether all replicas of the brick's set are in sync.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Redundancy {
+    /// They are, so new checksums of scattered writes may stay in a log alone.
+    Full,
+    /// One is not. If such a log were lost, the older checksums would match that replica's stale
+    /// blocks, and a repair would overwrite the current ones with them.
+    Degraded,
+}
+
 /// An open regular file.
 #[derive(Clone, Copy)]
 pub(super) struct File<'a> {
@@ -200,6 +210,12 @@ impl BrickDigests<'_> {
     pub fn set_checksumming(self, wanted: Checksumming) {
         let is_enabled = &self.0.inner.digests.is_enabled;
         is_enabled.store(wanted == Checksumming::On, Ordering::Relaxed);
+    }
+
+    /// Tells the brick whether all replicas of its set are in sync.
+    pub fn set_redundancy(self, redundancy: Redundancy) {
+        let is_degraded = &self.0.inner.digests.arrays.is_degraded;
+        is_degraded.store(redundancy == Redundancy::Degraded, Ordering::Relaxed);
     }
 
     /// Sets the other replicas from which the brick fetches blocks to repair those that fail their

@@ -19,6 +19,7 @@ use crate::world::World;
 scenarios! {
     a_damaged_log_brings_back_no_stale_block { ending: Ending::Damaged }
     a_damaged_log_brings_back_no_stale_block as three_replicas { replicas: 3 }
+    a_lost_log_brings_back_no_stale_block {}
     a_stale_replica_supplies_only_what_matches_the_checksum { ending: Ending::Damaged }
     a_crash_lets_no_stale_replica_undo_a_write {}
     a_power_loss_of_the_backup_undoes_no_write {}
@@ -62,6 +63,32 @@ fn a_damaged_log_brings_back_no_stale_block(world: &World, _: &mut Random) {
         2 => drop(read()),
         _ => eventually("the block is read", read),
     }
+}
+
+/// The primary's data is intact, and the backup's matches the checksums from before the log.
+fn a_lost_log_brings_back_no_stale_block(world: &World, _: &mut Random) {
+    let pool = &world.pool;
+    let file = world.apps()[0].open(IMAGE, O_CREAT | O_RDWR).unwrap();
+    let write = |pages: std::ops::Range<u64>, seed| {
+        pages.for_each(|it| file.write(it << 22, &content(seed, 4_096)).unwrap());
+        file.fsync().unwrap();
+        sleep(Duration::from_secs(35));
+    };
+    // So few pages of checksums need no log.
+    write(0..4, 1);
+    write(4..8, 1);
+    let replicas = pool.replicas_of(0);
+    pool.while_stopped(&[replicas[1].host], || {
+        write(0..8, 2);
+        pool.while_stopped(&[replicas[0].host], || {
+            match fs::remove_dir_all(replicas[0].path.join(".mortar/digest/log")) {
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+                removed => removed.unwrap(),
+            }
+        });
+    });
+    pool.wait_healed();
+    assert!(read_image(world, 7 << 22, 4_096).unwrap() == content(2, 4_096));
 }
 
 const IMAGE: &str = "/top/image";

@@ -11,6 +11,7 @@ use std::ffi::CString;
 use std::ops::Range;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use mortar_common::Gfid;
 use mortar_sys::Mutex;
@@ -38,6 +39,8 @@ const WRITE_SUMS_MAX: u64 = 65_536;
 pub(in crate::brick) struct Arrays {
     open: Mutex<Vec<(Gfid, Arc<OwnedFd>)>>,
     logs: logged::Logs,
+    /// Whether another replica is out of sync. See [`super::Redundancy`].
+    pub is_degraded: AtomicBool,
 }
 
 /// The open checksum file of one large file, with the log of updates that it may still lack.

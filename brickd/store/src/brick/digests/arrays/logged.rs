@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use mortar_common::Gfid;
 use mortar_sys::{Mutex, is_planted};
@@ -141,14 +142,16 @@ impl Logs {
 
 impl Arrays {
     /// Applies `update` to the checksum file `array`. It goes through a log if the file has one, or
-    /// if the checksums are scattered.
+    /// if the checksums are scattered. While a replica is out of sync, `array` gets them at once.
     pub(super) fn store(
         &self,
         (private, gfid): (BorrowedFd<'_>, Gfid),
         array: &Array,
         update: &Update<'_>,
     ) -> Result<(), Errno> {
-        if array.log.is_none() && !are_scattered(update.sums) {
+        let may_defer =
+            !self.is_degraded.load(Ordering::Relaxed) || is_planted("defer-sums-while-degraded");
+        if array.log.is_none() && !(may_defer && are_scattered(update.sums)) {
             return array.apply(update, update.sums);
         }
         let _changing = self.logs.changing.lock();
@@ -164,7 +167,10 @@ impl Arrays {
         let voided = voided.filter(|_| !is_planted("keep-cleared-sums-in-log"));
         let sums = update.sums.iter().map(|it| Record::Set(*it.0, *it.1));
         log.append((&directory, gfid), voided.map(Record::Forget).chain(sums))?;
-        let due = log.due_with(update.sums);
+        let due = match may_defer {
+            true => log.due_with(update.sums),
+            false => update.sums.clone(),
+        };
         array.apply(update, &due)?;
         log.mark_merged(&due);
         // The log has the sums, so a full disk only postpones this.

@@ -279,18 +279,18 @@ impl AdminService {
         Ok(())
     }
 
-    /// Returns the mark that protects absent originals from the forced epoch `next`, if its primary is a restored
-    /// backup. There is none if an original is running: the administrator has chosen against it.
+    /// Returns the mark that protects newer originals from the forced epoch `next`, if its primary is a
+    /// restored backup. There is none if an original that was in sync last is running: the administrator has
+    /// chosen against its changes, and no other disk has more.
     async fn restore_mark(&self, name: &str, set: &ReplicaSet, next: &Epoch) -> Option<Epoch> {
         let states = self.brick_states(&self.registry.view(), name).await;
         let first_missing = states.get(&next.primary)?.first_change_missing_in_copy;
-        let mut running = set
-            .bricks
-            .iter()
-            .filter_map(|it| states.get(it))
-            .filter(|it| it.incarnation != 0);
-        let are_copies = running.all(|it| it.first_change_missing_in_copy != 0);
-        (are_copies && first_missing != 0).then(|| RestoreMark::entry(next, first_missing))
+        let members = set.epoch.iter().flat_map(|it| &it.in_sync);
+        let is_original_running = members
+            .filter_map(|it| states.get(&it.brick))
+            .any(|it| it.incarnation != 0 && it.first_change_missing_in_copy == 0);
+        (first_missing != 0 && !is_original_running)
+            .then(|| RestoreMark::entry(next, first_missing))
     }
 
     /// Polls `peer` until its `brick` of volume `name` is running, and returns the id of that

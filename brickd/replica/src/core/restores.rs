@@ -10,14 +10,26 @@ use mortar_proto::restore_marks::RestoreMark;
 use super::{Core, RegistryView};
 
 impl Core {
-    /// Returns the number from which this brick may lack changes, if it is a copy that is not in sync.
+    /// Returns the number from which this brick may lack changes, if it is a restored backup that is not in
+    /// sync.
     pub fn first_change_missing_in_copy(&self) -> Option<u64> {
-        // Any other copy may have read a file before its last change.
-        let has_last_change = u64::from(self.copy_of_stop_at_start);
-        let is_copy = self.copied_at_start
+        let is_restored = (self.copied_at_start || self.is_outdated_image())
             && !self.is_member()
             && !mortar_sys::is_planted("heal-original-from-backup");
-        is_copy.then(|| (self.applied_at_start + has_last_change).max(1))
+        is_restored.then(|| self.first_change_missing(self.applied_at_start).max(1))
+    }
+
+    /// Returns whether the epoch lists this brick, although its disk is from before the previous epoch, as
+    /// after the restore of a disk image. A crash can keep a member from entering the current one.
+    fn is_outdated_image(&self) -> bool {
+        self.epoch.lists(self.me.0) && self.entered.number + 1 < self.epoch.number
+    }
+
+    /// Returns the first change that this brick may lack, if the last one that it records is `applied`.
+    fn first_change_missing(&self, applied: u64) -> u64 {
+        // The copy of a running brick may have read a file before that change.
+        let has_last_change = !self.copied_at_start || self.copy_of_stop_at_start;
+        applied.saturating_add(has_last_change.into())
     }
 
     /// Returns the mark with which this restarted replica must propose `next`, if it is a copy.
@@ -46,10 +58,10 @@ impl Core {
         let newest = self.storing.as_ref().map_or(&self.epoch, |it| &it.epoch);
         let is_ahead = |mark: &RestoreMark| {
             newest.number < mark.epoch
-                && applied >= mark.first_missing_change
+                && self.first_change_missing(applied) > mark.first_missing_change
                 && !mark.later_records.contains(&self.epoch_ref())
         };
-        !self.copied_at_start && !self.emptied_at_start && view.restores.iter().any(is_ahead)
+        !self.emptied_at_start && view.restores.iter().any(is_ahead)
     }
 
     /// Returns whether the replica set has continued from other disks since this one was in sync. No heal

@@ -442,3 +442,24 @@ fn outdated_registry_is_updated_and_never_followed() {
     );
     assert_eq!(a.core.epoch_ref(), ref_of(&second));
 }
+
+#[test]
+fn takeover_by_an_outdated_disk_image_leaves_a_restore_mark() {
+    let marks_in_epoch = |current: u64| {
+        let epochs = Vec::from_iter((1..=current).map(|it| epoch(it, it, &[1, 2], 1)));
+        let (last, earlier) = epochs.split_last().unwrap();
+        let stored = StoredState {
+            epoch: Some(epochs[0].clone()),
+            applied: 7,
+            ..StoredState::default()
+        };
+        let mut a = Harness::restarted_with(1, 2, VotingMode::Quorum, &stored);
+        a.learn(last, &Vec::from_iter(earlier.iter().map(ref_of)));
+        let mut commands = a.report_state(2, Incarnation(902), FIRST, &[]);
+        commands.extend(a.advance(500));
+        let (_, _, marks) = proposal(&commands).expect("a takeover");
+        Vec::from_iter(marks.iter().map(|it| it.id))
+    };
+    assert_eq!(marks_in_epoch(2), [0; 0], "a crash explains one epoch");
+    assert_eq!(marks_in_epoch(3), [8]);
+}

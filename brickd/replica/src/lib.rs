@@ -66,13 +66,13 @@ use crate::link::StopFlag;
 
 pub use self::ports::Ports;
 pub use self::primary::heal_driver::BrickMove;
-pub use self::primary::history::HistoryFailure;
 pub use self::primary::leases::SilentHolder;
 pub use self::primary::quota::{Freshness, OtherUsage};
 pub use self::primary::serve::{
     Attempt, Executed, NotServed, Operation, Pipeline, PrimaryProof, RequestHandler, Summons,
     error_result,
 };
+pub use self::primary::snapshots::HistoryFailure;
 pub use self::primary::space::SelfStopReason;
 pub use self::primary::tenure::Tenure;
 

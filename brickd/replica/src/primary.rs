@@ -23,11 +23,11 @@
 pub(crate) mod ack_reader;
 pub mod conflict_scheduler;
 pub(crate) mod heal_driver;
-pub(crate) mod history;
 pub(crate) mod leases;
 pub(crate) mod lock_grace;
 pub(crate) mod order;
 pub(crate) mod pending;
+pub(crate) mod snapshots;
 
 pub(crate) mod quota;
 pub(crate) mod recover;

@@ -20,9 +20,9 @@ use mortar_sys::now_ms;
 use tracing::{debug, info};
 
 use super::conflict_scheduler::KeyGuard;
-use super::history::HistoryFailure;
 use super::order::ChangeError;
 use super::serve::NotServed;
+use super::snapshots::HistoryFailure;
 use crate::Replica;
 use crate::core::{Role, WaitFor};
 

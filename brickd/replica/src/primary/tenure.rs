@@ -28,7 +28,7 @@ pub struct Tenure {
     pub(super) buffered_projects: Mutex<HashSet<ProjectId>>,
     pub(super) delegations: Mutex<super::leases::Recalls>,
     pub(super) damaged: Arc<DamagedFiles>,
-    pub(super) history: super::history::HistoryState,
+    pub(super) history: super::snapshots::HistoryState,
 }
 
 impl Tenure {

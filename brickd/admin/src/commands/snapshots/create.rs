@@ -1,5 +1,5 @@
 //! Takes a snapshot: registers it as pending, leads all replica sets through the barrier
-//! (`brickd/replica/src/primary/history/barrier.rs`), and marks it ready.
+//! (`brickd/replica/src/primary/snapshots/barrier.rs`), and marks it ready.
 
 use std::time::Duration;
 

@@ -23,11 +23,11 @@ use super::{NotServed, READY_TIMEOUT, brick_failed};
 use crate::Replica;
 use crate::core::WaitFor;
 use crate::primary::conflict_scheduler::KeyGuard;
-use crate::primary::history::{Delay, HistoryFailure, Pass, Saves};
 use crate::primary::leases::{Recalled, author_of};
 use crate::primary::order::{ChangeError, Provenance};
 use crate::primary::quota::{Admission, OtherUsage, Verdict};
 use crate::primary::refusals::restoring_step;
+use crate::primary::snapshots::{Delay, HistoryFailure, Pass, Saves};
 
 /// Maximum number of repairs before one change. A bad block can make reads of its intact neighbours
 /// fail repeatedly.

@@ -1,4 +1,4 @@
-//! Completes a truncation or a hole that has lost its first piece (`history/saves.rs`), on any primary.
+//! Completes a truncation or a hole that has lost its first piece (`snapshots/saves.rs`), on any primary.
 //!
 //! | rule | the failure that it prevents |
 //! |---|---|

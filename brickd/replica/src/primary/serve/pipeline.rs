@@ -20,10 +20,10 @@ use super::{Operation, READY_TIMEOUT};
 use crate::Replica;
 use crate::core::{NotServing, WaitFor};
 use crate::primary::conflict_scheduler::KeyGuard;
-use crate::primary::history::{HistoryFailure, Pass};
 use crate::primary::leases::Recalled;
 use crate::primary::order::{ChangeError, Provenance};
 use crate::primary::pending::Waiter;
+use crate::primary::snapshots::{HistoryFailure, Pass};
 use crate::primary::space::Charge;
 use crate::primary::streams::OrderedChange;
 

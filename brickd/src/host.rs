@@ -352,7 +352,7 @@ impl BrickHost {
         let may_run = |id: BrickId| wanted.iter().any(|(_, brick)| brick.id == id.0);
         let mut stopped = self.running_replicas();
         stopped.retain(|replica| !may_run(replica.setting().me) || replica.can_restart());
-        stopped.iter().for_each(Replica::drain_write_leases);
+        stopped.iter().for_each(|it| it.drain_write_leases());
         // A concurrent shutdown stops the bricks that it has removed.
         stopped.retain(|replica| self.lock_running().remove(&replica.setting().me).is_some());
         for replica in stopped {

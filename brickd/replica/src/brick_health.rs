@@ -1,8 +1,6 @@
 //! Detects a brick that was removed or emptied externally, so that another replica takes over and
 //! heals this one. If none is in sync, the set waits for the administrator's choice.
 
-use std::sync::Arc;
-
 use brickd_store::brick::{BrickError, DeletionCheck};
 
 use super::Replica;
@@ -12,7 +10,7 @@ impl Replica {
     /// Checks that the brick is still usable and that no files were deleted directly from it, and
     /// takes the replica offline otherwise. Runs periodically, to detect a lost brick even when it
     /// is idle. Does nothing if the replica has already stopped.
-    pub(super) fn check_brick_health(self: &Arc<Self>) {
+    pub(super) fn check_brick_health(&self) {
         if matches!(self.role().0, Role::Stopped(_)) {
             return;
         }

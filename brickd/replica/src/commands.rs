@@ -1,7 +1,5 @@
 //! Delivers events to the core state machine and executes the commands that it returns.
 
-use std::sync::Arc;
-
 use mortar_common::BrickId;
 use mortar_sys::now_ms;
 use tracing::{info, warn};
@@ -13,14 +11,14 @@ use super::primary::pending::Stage;
 impl Replica {
     /// Delivers an event by calling `happened` with the locked core state machine and the current
     /// time, then executes the returned commands outside the lock.
-    pub(super) fn event(self: &Arc<Self>, happened: impl FnOnce(&mut Core, u64) -> Vec<Command>) {
+    pub(super) fn event(&self, happened: impl FnOnce(&mut Core, u64) -> Vec<Command>) {
         let commands = happened(&mut self.lock_core(), now_ms());
         self.run_commands(commands);
     }
 
     /// Executes the `commands` of the replication state machine in order, then wakes the threads
     /// that wait for its state to change. Wakes none if `commands` is empty.
-    pub(super) fn run_commands(self: &Arc<Self>, commands: Vec<Command>) {
+    pub(super) fn run_commands(&self, commands: Vec<Command>) {
         if commands.is_empty() {
             return;
         }
@@ -30,7 +28,7 @@ impl Replica {
         self.core_changed.notify_all();
     }
 
-    fn execute_command(self: &Arc<Self>, command: Command) {
+    fn execute_command(&self, command: Command) {
         match command {
             Command::Apply(number) => self.pending.advance(number, Stage::MayApply),
             Command::Reply(number) => {
@@ -107,7 +105,7 @@ impl Replica {
         }
     }
 
-    fn role_changed(self: &Arc<Self>, role: &Role) {
+    fn role_changed(&self, role: &Role) {
         if matches!(role, Role::Backup | Role::Recovering) {
             self.follower.end_join();
         }

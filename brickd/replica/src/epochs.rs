@@ -16,12 +16,7 @@ impl Replica {
     /// Durably stores `epoch`, its ancestors (`ancestry`) and whether it was created without quorum
     /// (`standalone`), then notifies the state machine. Does nothing if a newer epoch is already
     /// stored. Blocks while the disk is full; any other disk error stops the replica.
-    pub(super) fn store_epoch(
-        self: &Arc<Self>,
-        epoch: Epoch,
-        ancestry: Vec<EpochRef>,
-        standalone: bool,
-    ) {
+    pub(super) fn store_epoch(&self, epoch: Epoch, ancestry: Vec<EpochRef>, standalone: bool) {
         let reference = EpochRef {
             number: epoch.number,
             id: epoch.id,
@@ -171,7 +166,7 @@ impl Replica {
     /// Stores in `.mortar/volume` the change number up to which each other replica has synced, if
     /// any has changed. The numbers later reveal a replica whose disk was rolled back. A write
     /// error stops this replica, unless it is a lack of resources such as free space.
-    pub(super) fn store_recorded_syncs(self: &Arc<Self>) {
+    pub(super) fn store_recorded_syncs(&self) {
         if self.store.stored_state().recorded != self.heal_tracker.recorded_syncs() {
             self.store_progress();
         }
@@ -179,14 +174,14 @@ impl Replica {
 
     /// Records in `.mortar/volume` that a heal is about to modify this brick. A full disk does not
     /// prevent the heal, which may be what frees space.
-    pub(super) fn store_heal_start(self: &Arc<Self>) {
+    pub(super) fn store_heal_start(&self) {
         let stored = self.store.stored_state().healed_in;
         if stored != self.lock_core().healed_in() {
             self.store_progress();
         }
     }
 
-    pub(super) fn store_progress(self: &Arc<Self>) {
+    pub(super) fn store_progress(&self) {
         if let Err(failure) = self.store_synced(0)
             && !failure.is_out_of_resources()
         {
@@ -199,12 +194,12 @@ impl Replica {
     /// Stops trying once the replication state machine abandons the proposal. This keeps a replica
     /// that a split-brain has fenced from registering its diverged epochs.
     pub(super) fn propose(
-        self: &Arc<Self>,
+        &self,
         expect: EpochRef,
         next: &Epoch,
         unregistered_ancestors: &[Epoch],
     ) -> ProposalOutcome {
-        let replica = Arc::downgrade(self);
+        let replica = self.this.clone();
         let id = next.id;
         let wanted = move || {
             let replica = replica.upgrade();

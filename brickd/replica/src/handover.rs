@@ -1,6 +1,5 @@
 //! Starts the handover of the primary role, which `core/handover.rs` carries out.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use mortar_common::BrickId;
@@ -13,7 +12,7 @@ use super::Replica;
 impl Replica {
     /// Hands the primary role to the backup `to` in the background, if all bricks have been in sync
     /// for `stable`. Does nothing during a scrub, which would have to start over, or while a refusal is undecided.
-    pub fn hand_over(self: &Arc<Self>, to: BrickId, stable: Duration) {
+    pub fn hand_over(&self, to: BrickId, stable: Duration) {
         let stable_ms = stable.as_millis() as u64;
         let may_hand_over = self.lock_core().may_hand_over(to, stable_ms, now_ms());
         if !may_hand_over

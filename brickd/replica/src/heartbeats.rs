@@ -3,8 +3,6 @@
 //! No disk I/O may happen here while the core is locked. A temporary guard lives until the end of
 //! its statement, so each read of the core is a separate statement.
 
-use std::sync::Arc;
-
 use mortar_common::BrickId;
 use mortar_proto::data::{
     Beacon, BeaconAnswer, CopyState, CopySynced, EpochRef, StateQuery, link_message,
@@ -21,7 +19,7 @@ impl Replica {
     /// Handles a control message from another replica: a heartbeat, a state query, or a reply to
     /// either. Replies to a state query at once, and passes the others to the replication state
     /// machine. Ignores out-of-order state replies, and shutdown notices, which the host handles.
-    pub fn handle_link_message(self: &Arc<Self>, message: link_message::What) {
+    pub fn handle_link_message(&self, message: link_message::What) {
         match message {
             link_message::What::Beacon(heartbeat) => {
                 let (from, epoch) = (

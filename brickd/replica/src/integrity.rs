@@ -6,7 +6,6 @@ mod donors;
 
 use std::collections::HashMap;
 use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -51,7 +50,7 @@ pub(crate) struct Integrity {
 
 impl Replica {
     /// Sets whether changes keep checksums (`features.bitrot`). They begin to once all peers can read them.
-    pub fn set_bitrot(self: &Arc<Self>, wanted: Bitrot) {
+    pub fn set_bitrot(&self, wanted: Bitrot) {
         let Some(digests) = self.store.digests() else {
             return;
         };
@@ -137,7 +136,7 @@ impl Replica {
     }
 
     /// Runs every second.
-    pub(crate) fn maintain_checksums(self: &Arc<Self>) {
+    pub(crate) fn maintain_checksums(&self) {
         self.forget_idle_donors();
         self.report_redundancy(&self.role().1);
         let Some(digests) = self.store.digests().filter(|_| self.serves()) else {
@@ -168,11 +167,7 @@ impl Replica {
     }
 
     /// Runs `work` in the background, unless the `flag` shows that it is running.
-    fn run_alone(
-        self: &Arc<Self>,
-        flag: fn(&Integrity) -> &AtomicBool,
-        work: fn(&Arc<Self>, BrickDigests<'_>),
-    ) {
+    fn run_alone(&self, flag: fn(&Integrity) -> &AtomicBool, work: fn(&Self, BrickDigests<'_>)) {
         if flag(&self.integrity).swap(true, Ordering::SeqCst) {
             return;
         }
@@ -184,7 +179,7 @@ impl Replica {
         });
     }
 
-    fn settle_doubt(self: &Arc<Self>, digests: BrickDigests<'_>) {
+    fn settle_doubt(&self, digests: BrickDigests<'_>) {
         if *self.integrity.arrival.lock() == Arrival::Healed || is_planted("end-doubt-unread") {
             self.tolerate_full_disk(digests.end_doubt_after_heal());
         }
@@ -194,7 +189,7 @@ impl Replica {
     }
 
     /// The work is repeated if it has lacked space or descriptors.
-    fn tolerate_full_disk(self: &Arc<Self>, outcome: Result<(), BrickError>) {
+    fn tolerate_full_disk(&self, outcome: Result<(), BrickError>) {
         match outcome {
             Err(failure @ BrickError::Disk { .. })
                 if !matches!(self.role().0, Role::Stopped(_)) =>

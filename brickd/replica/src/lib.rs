@@ -28,8 +28,8 @@ pub mod split_brain;
 mod timers;
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use brickd_namespace::session_state::SessionTable;
@@ -101,6 +101,8 @@ pub struct ReplicaSettings {
 
 /// A running replica: one brick in its role as a member of a replica set.
 pub struct Replica {
+    /// The replica itself, for the work that it passes to other threads.
+    this: Weak<Replica>,
     setting: ReplicaSettings,
     store: Arc<dyn HealSource>,
     ports: Arc<dyn Ports>,
@@ -183,7 +185,8 @@ impl Replica {
         let names = Arc::clone(&ports);
         let absent = HealTracker::new(Arc::clone(&store), setting.me, &setting.brick_dir)
             .with_names(move |brick| names.name_of(brick));
-        let replica = Arc::new(Replica {
+        let replica = Arc::new_cyclic(|this| Replica {
+            this: this.clone(),
             role_state: Mutex::new(RoleState::new(core)),
             core_changed: Signal::default(),
             session_state: Mutex::default(),
@@ -308,7 +311,7 @@ impl Replica {
 
     /// Passes the registry's updated record of this replica set to the replication state machine,
     /// and executes the resulting commands.
-    pub fn on_registry_view(self: &Arc<Self>, view: RegistryView) {
+    pub fn on_registry_view(&self, view: RegistryView) {
         self.event(|core, now| core.view(view, now));
     }
 
@@ -372,30 +375,20 @@ impl Replica {
     /// Notifies the replication state machine that replica `brick` is proven dead, and executes the
     /// resulting commands. `incarnation` identifies the run of that replica that has ended, and
     /// `gone` is the cause.
-    pub fn on_replica_gone(
-        self: &Arc<Self>,
-        brick: BrickId,
-        incarnation: Incarnation,
-        gone: DeathCause,
-    ) {
+    pub fn on_replica_gone(&self, brick: BrickId, incarnation: Incarnation, gone: DeathCause) {
         self.event(|core, now| core.on_replica_gone(brick, incarnation, gone, now));
     }
 
     /// Notifies the replication state machine that the brickd `process` that hosted replica `brick`
     /// is proven dead, and executes the resulting commands. `gone` is the cause.
-    pub fn on_process_gone(
-        self: &Arc<Self>,
-        brick: BrickId,
-        process: Incarnation,
-        gone: DeathCause,
-    ) {
+    pub fn on_process_gone(&self, brick: BrickId, process: Incarnation, gone: DeathCause) {
         self.event(|core, now| core.on_process_gone(brick, process, gone, now));
     }
 
     /// Asks the replication state machine to make this replica's data authoritative, for example to
     /// resolve a split-brain. Does not wait for the outcome. Called for the administrator's `volume
     /// start V force BRICK`.
-    pub fn choose_as_survivor(self: &Arc<Self>) {
+    pub fn choose_as_survivor(&self) {
         self.event(|core, now| core.choose_as_survivor(now));
     }
 
@@ -406,7 +399,7 @@ impl Replica {
     /// The caller must send the shutdown notice (`Goodbye`) only afterwards; another replica then
     /// takes over. This replica proposes no successor: in a two-voter pool, that could race with
     /// the other replica's takeover without quorum and cause a split-brain.
-    pub fn halt(self: &Arc<Self>) {
+    pub fn halt(&self) {
         self.connections
             .shut(DRAIN_TIMEOUT, || self.callbacks.wake_all());
         self.stop.stop();
@@ -449,16 +442,16 @@ impl Replica {
     /// Keeps all replica sets of the volume on the same side of a network partition. Reads the
     /// state of the volume's other replicas on this host and passes it to this replica's state
     /// machine.
-    pub fn refresh_siblings(self: &Arc<Self>) {
+    pub fn refresh_siblings(&self) {
         let siblings = self.ports.siblings();
         self.event(|core, now| core.siblings(siblings, now));
     }
 
-    fn disk_failed(self: &Arc<Self>, failure: &BrickError) {
+    fn disk_failed(&self, failure: &BrickError) {
         self.take_offline(failure.to_string(), SelfStopReason::of(failure));
     }
 
-    fn take_offline(self: &Arc<Self>, reason: String, restart: Option<SelfStopReason>) {
+    fn take_offline(&self, reason: String, restart: Option<SelfStopReason>) {
         tracing::error!(
             brick = self.ports.name_of(self.setting.me),
             reason,

@@ -62,7 +62,7 @@ impl Replica {
     /// Returns the reply to `MergeEnd`, or an EAGAIN reply if the state query timed out. Returns
     /// `None` if the caller must execute `request` normally.
     pub(super) fn handle_merge_request(
-        self: &std::sync::Arc<Self>,
+        &self,
         request: &Request,
     ) -> Result<Option<data::Result>, BrickError> {
         if is_merge_or_resolution(request) {
@@ -137,7 +137,7 @@ impl Replica {
     ///
     /// The result is EAGAIN if the state machine rejects this, or if this replica has restarted
     /// since the merge began and may have lost merged changes.
-    fn end_merge(self: &std::sync::Arc<Self>, end: &MergeEnd) -> Result<data::Result, BrickError> {
+    fn end_merge(&self, end: &MergeEnd) -> Result<data::Result, BrickError> {
         self.store.sync_all()?;
         let (brick, epoch) = (BrickId(end.brick), end.epoch.unwrap_or_default());
         let same_incarnation = [0, self.setting().incarnation.0].contains(&end.incarnation);

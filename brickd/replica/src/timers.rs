@@ -98,12 +98,8 @@ impl SyncSchedule {
 
 impl Replica {
     /// Runs `work` once per `interval` on a shared thread, until the replica stops.
-    pub fn every(
-        self: &Arc<Self>,
-        interval: Duration,
-        mut work: impl FnMut(&Arc<Replica>) + Send + 'static,
-    ) {
-        let weak = Arc::downgrade(self);
+    pub fn every(&self, interval: Duration, mut work: impl FnMut(&Arc<Replica>) + Send + 'static) {
+        let weak = self.this.clone();
         workers::every(interval, move || {
             let Some(replica) = weak.upgrade().filter(|it| !it.is_stopped()) else {
                 return ControlFlow::Break(());
@@ -114,8 +110,11 @@ impl Replica {
     }
 
     /// Runs `work` on a shared thread. It may block.
-    pub fn in_background(self: &Arc<Self>, work: impl FnOnce(&Arc<Replica>) + Send + 'static) {
-        let replica = Arc::clone(self);
+    pub fn in_background(&self, work: impl FnOnce(&Arc<Replica>) + Send + 'static) {
+        let replica = self
+            .this
+            .upgrade()
+            .expect("a replica that is in use has an owner");
         workers::spawn(move || work(&replica));
     }
 }

@@ -1,7 +1,6 @@
 //! A replica with a damaged directory leaves its set if another one verifies that directory, and is healed.
 //! Taking single names from the other replica could apply half of a rename.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use brickd_store::brick::{BrickDigests, BrickError};
@@ -25,7 +24,7 @@ enum Opinion {
 }
 
 impl Replica {
-    pub(super) fn yield_to_intact_directory(self: &Arc<Self>, digests: BrickDigests<'_>) {
+    pub(super) fn yield_to_intact_directory(&self, digests: BrickDigests<'_>) {
         let clients = ReplicaClient::in_sync(self, &self.others_in_sync().1);
         for gfid in digests.damaged_directories().into_keys() {
             let opinions = clients.iter().map(|it| ask(it, gfid));

@@ -47,9 +47,9 @@ impl Donors for Partners {
 }
 
 impl Replica {
-    pub(crate) fn connect_donors(self: &Arc<Self>) {
+    pub(crate) fn connect_donors(&self) {
         if let Some(digests) = self.store.digests() {
-            digests.set_donors(Arc::new(Partners(Arc::downgrade(self))));
+            digests.set_donors(Arc::new(Partners(self.this.clone())));
         }
     }
 
@@ -82,7 +82,7 @@ impl Replica {
     }
 
     /// Returns whether all other replicas are in sync, and reply that they cannot verify the block at `offset`.
-    pub fn is_lost_everywhere(self: &Arc<Self>, gfid: Gfid, offset: u64) -> bool {
+    pub fn is_lost_everywhere(&self, gfid: Gfid, offset: u64) -> bool {
         let is_verified = |it: &RawBlock| it.state() == BlockState::BlockVerified;
         self.partner_bricks().into_iter().all(|brick| {
             let donation = self.fetch_from(brick, (gfid, &(offset..offset + 1)), Standing::Stale);
@@ -94,7 +94,7 @@ impl Replica {
     }
 
     fn fetch_from(
-        self: &Arc<Self>,
+        &self,
         brick: BrickId,
         (gfid, bytes): (Gfid, &Range<u64>),
         least: Standing,
@@ -164,7 +164,7 @@ impl Replica {
     }
 
     fn query_blocks(
-        self: &Arc<Self>,
+        &self,
         brick: BrickId,
         is_in_sync: bool,
         (gfid, bytes): (Gfid, &Range<u64>),

@@ -108,7 +108,7 @@ impl Replica {
         *self.heal_driver.brick_move.lock() = brick_move;
     }
 
-    pub(crate) fn start_heal(self: &Arc<Self>, target: BrickId) {
+    pub(crate) fn start_heal(&self, target: BrickId) {
         if self.heal_driver.runs().contains_key(&target) {
             return; // The running heal picks up new dirty records by itself.
         }
@@ -140,7 +140,7 @@ impl Replica {
         });
     }
 
-    fn run_heal(self: &Arc<Self>, target: BrickId, run: &Arc<HealRun>, marks: Arc<HealLog>) {
+    fn run_heal(&self, target: BrickId, run: &Arc<HealRun>, marks: Arc<HealLog>) {
         let name = self.ports.name_of(target);
         info!(
             copy = name,
@@ -189,7 +189,7 @@ impl Replica {
     /// Stops the heal of brick `target` and cleans up. If the brick is now in sync, deletes its
     /// heal log and flushes the local disk in the background. Otherwise puts the changes that the
     /// brick has not flushed to disk back into its heal log, for the next attempt.
-    pub(crate) fn stop_heal(self: &Arc<Self>, target: BrickId) {
+    pub(crate) fn stop_heal(&self, target: BrickId) {
         self.heal_driver.stop(target);
         if self.is_in_sync(target) {
             self.heal_tracker.on_partner_in_sync(target);
@@ -204,7 +204,7 @@ impl Replica {
     /// If `full` is true, schedules a comparison of every object (`volume heal V full`) with each
     /// replica for which this brick has a heal log loaded. Otherwise does nothing, because ordinary
     /// heals start automatically.
-    pub fn launch_heal(self: &Arc<Self>, full: bool) {
+    pub fn launch_heal(&self, full: bool) {
         for marks in self.heal_tracker.heal_logs() {
             if full && let Err(failure) = marks.require_comparison(CompareScope::All) {
                 warn!(%failure, "cannot start a full heal: recording the request in the heal log failed");

@@ -66,7 +66,7 @@ impl Replica {
     /// `step_at` builds the operation for the assigned timestamp, or returns `None` for a no-op.
     /// `wait` selects the recipients and the acks needed.
     pub(crate) fn order(
-        self: &Arc<Self>,
+        &self,
         step_at: &mut dyn FnMut(Time) -> Option<Step>,
         payload: Bytes,
         origin: Origin,
@@ -84,7 +84,7 @@ impl Replica {
 
     /// Like [`Replica::order`], for a step that may come from a change log or revoke other changes.
     pub(super) fn order_with(
-        self: &Arc<Self>,
+        &self,
         step_at: &mut dyn FnMut(Time) -> Option<Step>,
         payload: Bytes,
         provenance: Provenance<'_>,
@@ -104,7 +104,7 @@ impl Replica {
     }
 
     fn try_order(
-        self: &Arc<Self>,
+        &self,
         step_at: &mut dyn FnMut(Time) -> Option<Step>,
         payload: &Bytes,
         provenance: Provenance<'_>,
@@ -228,7 +228,7 @@ impl Replica {
     /// Fails if the local apply fails or this replica stops being primary. A change already applied
     /// here still succeeds if a split-brain merge will preserve it.
     pub(crate) fn complete_change(
-        self: &Arc<Self>,
+        &self,
         numbered: &Arc<OrderedChange>,
         waiter: &Arc<Waiter>,
         guard: Option<KeyGuard<'_>>,
@@ -246,7 +246,7 @@ impl Replica {
 
     /// Applies a change locally once all in-sync backups have received it.
     pub(super) fn apply_when_held(
-        self: &Arc<Self>,
+        &self,
         numbered: &OrderedChange,
         waiter: &Arc<Waiter>,
     ) -> Result<(), ChangeError> {
@@ -268,10 +268,7 @@ impl Replica {
     }
 
     /// Waits until all in-sync backups have applied a change that this replica has applied.
-    pub(super) fn wait_for_backups(
-        self: &Arc<Self>,
-        waiter: &Arc<Waiter>,
-    ) -> Result<(), ChangeError> {
+    pub(super) fn wait_for_backups(&self, waiter: &Arc<Waiter>) -> Result<(), ChangeError> {
         match self.wait_for_stage(waiter, Stage::MayReply) {
             // This replica has just been fenced, and the split-brain merge will include the change.
             Stage::Abandoned if self.merge_will_include_change() => Ok(()),

@@ -157,7 +157,7 @@ impl Replica {
     }
 
     /// Adopts the registry's settings.
-    pub fn set_quotas(self: &Arc<Self>, quotas: Option<&Quotas>) {
+    pub fn set_quotas(&self, quotas: Option<&Quotas>) {
         let old = Arc::clone(&self.quota_enforcer.0.lock().quotas);
         if *quotas.unwrap_or(&Quotas::default()) == *old {
             return;

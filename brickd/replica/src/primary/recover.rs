@@ -96,7 +96,7 @@ impl Replica {
     ///
     /// Executes [`crate::core::Command::Recover`] on a dedicated thread. Returns early if
     /// the replica stops, its disk fails, or a new epoch supersedes the recovery.
-    pub(crate) fn recover(self: &Arc<Self>) {
+    pub(crate) fn recover(&self) {
         self.follower.disconnect();
         let (_, epoch) = self.role();
         while !self.follower.wait_until_applied(Duration::from_millis(100)) {
@@ -132,7 +132,7 @@ impl Replica {
     /// Fetches and applies the changes that in-sync replica `from` has received and this one has
     /// not, retrying until it replies. Returns `false` if the epoch changes first, or if this
     /// replica stops or its disk fails.
-    fn fetch_tail(self: &Arc<Self>, from: BrickId, epoch: &Epoch) -> bool {
+    fn fetch_tail(&self, from: BrickId, epoch: &Epoch) -> bool {
         while !self.is_stopped() && self.role() == (Role::Recovering, epoch.clone()) {
             match self.request_tail(from, epoch) {
                 Ok(changes) => {

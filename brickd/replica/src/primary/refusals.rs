@@ -22,7 +22,6 @@
 mod undo;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -247,12 +246,7 @@ impl Replica {
     }
 
     /// Handles the answer of the in-sync replica `from`, which may be this primary, that it has declined `numbered`.
-    pub(crate) fn on_declined(
-        self: &Arc<Self>,
-        from: BrickId,
-        numbered: &OrderedChange,
-        error: FsError,
-    ) {
+    pub(crate) fn on_declined(&self, from: BrickId, numbered: &OrderedChange, error: FsError) {
         let (change, split) = (&numbered.change, self.partial_refusal(numbered, error));
         if from == self.setting.me {
             // A heal target may have applied it.
@@ -275,7 +269,7 @@ impl Replica {
     /// # Errors
     /// [`ChangeError::Declined`] if some are void. The caller holds their conflict keys until then.
     pub(super) fn decide_refusals(
-        self: &Arc<Self>,
+        &self,
         changes: impl Iterator<Item = (u64, Origin)>,
     ) -> Result<(), ChangeError> {
         if self.refusals.is_empty() {
@@ -330,11 +324,7 @@ impl Replica {
         }
     }
 
-    fn undo(
-        self: &Arc<Self>,
-        revocation: Revocation,
-        refusal: &Refusal,
-    ) -> Result<(), ChangeError> {
+    fn undo(&self, revocation: Revocation, refusal: &Refusal) -> Result<(), ChangeError> {
         let (change, step) = (
             &refusal.change,
             refusal.undo.clone().ok_or(ChangeError::Failed)?,
@@ -361,7 +351,7 @@ impl Replica {
     }
 
     fn revoke(
-        self: &Arc<Self>,
+        &self,
         revocation: Revocation,
         step: Step,
         origin: Origin,
@@ -404,7 +394,7 @@ impl Replica {
 
     /// Leaves the epoch, because this replica may differ from the others in a change that a disk has refused.
     /// The brick restarts at once, and is then healed.
-    pub(crate) fn leave_after_refusal(self: &Arc<Self>) {
+    pub(crate) fn leave_after_refusal(&self) {
         let first = self
             .refusals
             .state
@@ -456,7 +446,7 @@ impl Replica {
     ///
     /// # Errors
     /// If a heal log cannot be written.
-    pub(super) fn inherit_refusals(self: &Arc<Self>) -> Result<bool, BrickError> {
+    pub(super) fn inherit_refusals(&self) -> Result<bool, BrickError> {
         if self.refusals.follow(self.setting.me, u64::MAX) && self.follower.first_failed().is_none()
         {
             return Ok(true);

@@ -28,9 +28,9 @@ pub struct ReplicaClient {
 impl ReplicaClient {
     /// Creates a client through which the local `replica` queries brick `remote`. Connects on first
     /// use.
-    pub fn new(replica: &Arc<Replica>, remote: BrickId) -> Self {
+    pub fn new(replica: &Replica, remote: BrickId) -> Self {
         ReplicaClient {
-            replica: Arc::downgrade(replica),
+            replica: replica.this.clone(),
             brick: remote,
             incarnation: None,
             connection: Mutex::default(),
@@ -39,7 +39,7 @@ impl ReplicaClient {
 
     /// Creates clients for the in-sync replicas `others`. Each accepts only the incarnation that the
     /// epoch lists: a brick that has restarted may have lost changes, and is evicted only a moment later.
-    pub fn in_sync(replica: &Arc<Replica>, others: &[BrickId]) -> Arc<[Self]> {
+    pub fn in_sync(replica: &Replica, others: &[BrickId]) -> Arc<[Self]> {
         let members = replica.role().1.in_sync;
         let client = |brick: &BrickId| ReplicaClient {
             incarnation: members

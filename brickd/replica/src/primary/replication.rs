@@ -30,12 +30,7 @@ const RECONNECT_DELAY_MAX: Duration = Duration::from_millis(100);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(6);
 
 impl Replica {
-    pub(crate) fn open_stream(
-        self: &Arc<Self>,
-        to: BrickId,
-        incarnation: Incarnation,
-        joined: bool,
-    ) {
+    pub(crate) fn open_stream(&self, to: BrickId, incarnation: Incarnation, joined: bool) {
         // Another thread may already have executed a later `CloseStream`. A stream opened now would
         // never be closed, and its `joined` flag would make the replica reject every later heal.
         let is_wanted = || self.lock_core().wants_stream(to, incarnation, joined);
@@ -53,12 +48,7 @@ impl Replica {
 
     /// Runs the thread of the replication stream to brick `to`: connects, reads acks, and
     /// reconnects until the stream is closed or replaced.
-    fn maintain_stream(
-        self: &Arc<Self>,
-        to: BrickId,
-        incarnation: Incarnation,
-        serial: StreamSerial,
-    ) {
+    fn maintain_stream(&self, to: BrickId, incarnation: Incarnation, serial: StreamSerial) {
         let (mut logged, mut delay) = (false, RECONNECT_DELAY_MIN);
         while !self.is_stopped() && self.streams.is_current(to, serial) {
             match self.run_stream(to, incarnation, serial) {
@@ -77,7 +67,7 @@ impl Replica {
     }
 
     fn run_stream(
-        self: &Arc<Self>,
+        &self,
         to: BrickId,
         incarnation: Incarnation,
         serial: StreamSerial,
@@ -198,7 +188,7 @@ impl Replica {
 
     /// Runs the background loop that reads a backup's acks, until the connection breaks. The loop
     /// pauses while request threads read acks from the same socket themselves.
-    fn read_acks(self: &Arc<Self>, acks: &AckReader) -> Result<(), FrameError> {
+    fn read_acks(&self, acks: &AckReader) -> Result<(), FrameError> {
         let mut read_attempts = 0;
         loop {
             let (mut reader, attempts_now) = acks.acquire_when_idle(read_attempts)?;
@@ -213,7 +203,7 @@ impl Replica {
     /// Blocks until the replication of the change that `waiter` tracks has reached at least
     /// `stage`, and returns the stage reached. If there is only one backup, the calling thread
     /// reads the backup's acks itself, unless another thread is already reading them.
-    pub(crate) fn wait_for_stage(self: &Arc<Self>, waiter: &Arc<Waiter>, stage: Stage) -> Stage {
+    pub(crate) fn wait_for_stage(&self, waiter: &Arc<Waiter>, stage: Stage) -> Stage {
         let Some(acks) = waiter.ack_reader() else {
             return waiter.wait(stage);
         };
@@ -238,7 +228,7 @@ impl Replica {
     }
 
     fn read_acks_until(
-        self: &Arc<Self>,
+        &self,
         acks: &AckReader,
         mut reader: AckSocket,
         waiter: &Waiter,
@@ -260,11 +250,7 @@ impl Replica {
     /// Reads one ack from a replication stream and passes it to the replication state machine. Also
     /// records how far the sender has applied and synced changes. An ack that only confirms a disk
     /// sync does not reach the state machine.
-    fn process_ack(
-        self: &Arc<Self>,
-        acks: &AckReader,
-        reader: &mut AckSocket,
-    ) -> Result<(), FrameError> {
+    fn process_ack(&self, acks: &AckReader, reader: &mut AckSocket) -> Result<(), FrameError> {
         let (from, unacked) = (acks.from, &acks.unacked);
         let ack: Ack = frame::receive(reader)?.decode()?;
         if ack.synced > 0 {
@@ -306,12 +292,7 @@ impl Replica {
     /// cover it. Otherwise returns `Failed`, which evicts the replica or aborts its heal.
     ///
     /// If `from` was in sync, the fault may be local, so this brick is also checked for lost files.
-    fn handle_failed_ack(
-        self: &Arc<Self>,
-        from: BrickId,
-        ack: &Ack,
-        unacked: &UnackedChanges,
-    ) -> ChangeAck {
+    fn handle_failed_ack(&self, from: BrickId, ack: &Ack, unacked: &UnackedChanges) -> ChangeAck {
         let numbered = lock_unacked(unacked).get(&ack.number).cloned();
         let joined = self.is_in_sync(from);
         if ack.refused
@@ -402,7 +383,7 @@ impl Replica {
     /// In a pool with two voters, also starts logging local changes for a possible split-brain
     /// merge. Takes the local brick offline if a log cannot be written.
     pub(crate) fn log_missed_changes(
-        self: &Arc<Self>,
+        &self,
         brick: BrickId,
         eviction: EvictionInfo,
         numbers: &[u64],
@@ -452,9 +433,7 @@ impl Replica {
     /// Ensures that a heal log exists for every brick of the replica set that is not in sync. In a
     /// two-voter pool, also resumes the log of local changes that a split-brain merge would need.
     /// Called before this replica serves as primary.
-    pub(crate) fn ensure_heal_logs(
-        self: &Arc<Self>,
-    ) -> Result<(), brickd_store::brick::BrickError> {
+    pub(crate) fn ensure_heal_logs(&self) -> Result<(), brickd_store::brick::BrickError> {
         let (_, epoch) = self.role();
         let votes = self.lock_core().votes();
         for brick in self.ports.bricks() {
@@ -494,7 +473,7 @@ impl Replica {
     /// Discards the on-disk records of recently modified objects once those changes are durable on
     /// every replica. A heal needs these records only after a crash. Does nothing unless all
     /// replicas are in sync. Takes the brick offline on a disk error.
-    pub(crate) fn trim_dirty_spans(self: &Arc<Self>) {
+    pub(crate) fn trim_dirty_spans(&self) {
         let (role, epoch) = self.role();
         let me = self.setting().me;
         let mut others = self.ports.bricks();
@@ -512,7 +491,7 @@ impl Replica {
     /// Sends the session state (sessions, locks and reply cache) to the fully healed brick `to`, so
     /// that it can join the epoch. Restarts the heal instead if the brick's heal log has new
     /// records. Does nothing if the replication stream has broken meanwhile.
-    pub(crate) fn transfer_session_state(self: &Arc<Self>, to: BrickId) {
+    pub(crate) fn transfer_session_state(&self, to: BrickId) {
         if !self.heal_tracker.is_heal_log_empty(to) {
             return self.event(|core, now| core.heal_failed(to, now));
         }
@@ -535,7 +514,7 @@ impl Replica {
     /// Flushes the local brick to disk and records the change number up to which it is now durable.
     /// A non-primary also reports that number to the primary. Confirms nothing if the disk is full,
     /// and takes the brick offline on other errors.
-    pub(crate) fn sync_and_confirm(self: &Arc<Self>) {
+    pub(crate) fn sync_and_confirm(&self) {
         let is_primary = matches!(self.role().0, crate::core::Role::Primary);
         let up_to = if is_primary {
             self.lock_core().complete()

@@ -132,7 +132,7 @@ pub trait KeepVersions {
 
 /// One scrub run, in which the primary compares the replicas of its set.
 pub struct Scrubber<'a> {
-    replica: &'a Arc<Replica>,
+    replica: &'a Replica,
     scrub: Arc<Scrub>,
     epoch: u64,
     clients: Arc<[ReplicaClient]>,
@@ -152,7 +152,7 @@ impl Replica {
     /// - a new scheduled scrub (`ScrubScope::Due`) is skipped, and `None` is returned;
     /// - a new full scrub (`ScrubScope::All`) cancels and replaces a scheduled scrub;
     /// - a new full scrub makes a running full scrub repeat, and `None` is returned.
-    pub fn begin_scrub(self: &Arc<Self>, extent: ScrubScope) -> Option<Scrubber<'_>> {
+    pub fn begin_scrub(&self, extent: ScrubScope) -> Option<Scrubber<'_>> {
         let (role, epoch) = self.role();
         let bricks = self.ports.bricks();
         let has_checksums = self.store.digests().is_some_and(|it| it.is_allowed());
@@ -176,7 +176,7 @@ impl Replica {
 }
 
 impl<'a> Scrubber<'a> {
-    fn new(replica: &'a Arc<Replica>, scrub: Arc<Scrub>, epoch: u64, others: Vec<BrickId>) -> Self {
+    fn new(replica: &'a Replica, scrub: Arc<Scrub>, epoch: u64, others: Vec<BrickId>) -> Self {
         Scrubber {
             replica,
             scrub,
@@ -206,7 +206,7 @@ impl<'a> Scrubber<'a> {
     }
 
     /// Returns the primary replica, which runs this scrub.
-    pub fn replica(&self) -> &Arc<Replica> {
+    pub fn replica(&self) -> &Replica {
         self.replica
     }
 

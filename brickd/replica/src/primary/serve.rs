@@ -16,7 +16,6 @@ mod reply_size;
 
 use std::io::BufReader;
 use std::net::Shutdown;
-use std::sync::Arc;
 use std::time::Duration;
 
 use brickd_namespace::Origin;
@@ -131,7 +130,7 @@ impl Replica {
     /// The connection is registered before the handshake, so a clean shutdown either waits for it
     /// or refuses it. Otherwise a client could get no reply and not know whether its request ran.
     pub fn serve(
-        self: &Arc<Self>,
+        &self,
         connection: Socket,
         hello: &Hello,
         (privilege, confined_to): (Privilege, ProjectId),
@@ -313,7 +312,7 @@ impl Replica {
     /// # Errors
     /// The status that the client receives instead of results.
     pub fn run_request(
-        self: &Arc<Self>,
+        &self,
         request: &Request,
         input: Bytes,
         execute: impl FnMut(&Operation<'_>) -> Result<Executed, NotServed>,
@@ -389,7 +388,7 @@ impl Replica {
     /// `failed_at` holds the operation index and errno with which an earlier transmission of this
     /// request failed. That operation returns the same errno without running again.
     fn execute_ops(
-        self: &Arc<Self>,
+        &self,
         request: &Request,
         failed_at: Option<(u32, i32)>,
         mut input: Bytes,
@@ -460,7 +459,7 @@ impl Replica {
     }
 
     fn check_lease_and_session(
-        self: &Arc<Self>,
+        &self,
         request: &Request,
         session: SessionId,
     ) -> Result<(), NotServed> {

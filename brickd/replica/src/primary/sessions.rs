@@ -1,6 +1,5 @@
 //! Session maintenance on the primary: expires idle sessions and frees orphans.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -33,7 +32,7 @@ const READY_TIMEOUT: Duration = Duration::from_millis(200);
 
 impl Replica {
     /// Loads the list of unlinked files that are not yet freed, in the background.
-    pub(crate) fn load_orphans(self: &Arc<Self>) {
+    pub(crate) fn load_orphans(&self) {
         self.in_background(|replica| match replica.store.orphans() {
             Ok(orphans) => replica.lock_session_state().add_orphans(orphans),
             Err(failure) => replica.disk_failed(&failure),
@@ -44,7 +43,7 @@ impl Replica {
     ///
     /// - Expires idle client sessions. Their timeouts restart if this primary was unable to serve.
     /// - Once the failover grace period is over, frees unlinked files that are no longer open.
-    pub(crate) fn maintain_sessions(self: &Arc<Self>) {
+    pub(crate) fn maintain_sessions(&self) {
         self.lock_session_state().age_silences(now_ms());
         let Some(tenure) = self.tenure() else {
             return;
@@ -77,7 +76,7 @@ impl Replica {
 
     /// Ends the sessions of the keys for which `is_revoked` holds. Their connections must be closed. The
     /// sessions outlive their leases, so that a change still waits until their caches have expired.
-    pub fn revoke_sessions(self: &Arc<Self>, is_revoked: impl Fn(Fingerprint) -> bool) {
+    pub fn revoke_sessions(&self, is_revoked: impl Fn(Fingerprint) -> bool) {
         let mut revoked = self.lock_session_state().owners();
         revoked.retain(|(_, key)| is_revoked(*key));
         revoked
@@ -99,7 +98,7 @@ impl Replica {
 
     /// Ends `session` if it has changed its locks in `locked_in`, an epoch of the other side of a split-brain.
     pub(super) fn check_lock_origin(
-        self: &Arc<Self>,
+        &self,
         session: SessionId,
         locked_in: Option<EpochRef>,
     ) -> Result<(), NotServed> {
@@ -114,7 +113,7 @@ impl Replica {
     }
 
     /// The first step of an eviction: makes the requests of `sessions` wait until their leases have ended.
-    pub fn suspend_sessions(self: &Arc<Self>, sessions: &[SessionId]) {
+    pub fn suspend_sessions(&self, sessions: &[SessionId]) {
         // A client that still responds keeps its logged changes and its buffered writes.
         let _ = self.flush_logs_of(|it| sessions.contains(&it));
         let mut files = self.lock_session_state().leases.buffered_files();
@@ -130,7 +129,7 @@ impl Replica {
     }
 
     /// The second step: ends the suspended `sessions`. Returns whether none of them is left.
-    pub fn evict_sessions(self: &Arc<Self>, sessions: &[SessionId]) -> bool {
+    pub fn evict_sessions(&self, sessions: &[SessionId]) -> bool {
         for &session in sessions {
             let Some(waited_ms) = self
                 .lock_session_state()
@@ -152,7 +151,7 @@ impl Replica {
     }
 
     /// If this fails, the session expires later.
-    pub(super) fn end_session(self: &Arc<Self>, session: SessionId) {
+    pub(super) fn end_session(&self, session: SessionId) {
         if let Err(reason) = self.end_session_if(session, |_| true) {
             debug!(?reason, "session expiry postponed");
         }
@@ -160,7 +159,7 @@ impl Replica {
 
     /// Ends `session` if `is_due` holds under its conflict key, and returns whether it did.
     pub(super) fn end_session_if(
-        self: &Arc<Self>,
+        &self,
         session: SessionId,
         is_due: impl FnOnce(&SessionTable) -> bool,
     ) -> Result<bool, ChangeError> {
@@ -191,7 +190,7 @@ impl Replica {
     /// Replicates `step`, an internal change that no client requested, and waits until all in-sync
     /// replicas have applied it. Returns `false` and does nothing unless `is_due` holds under its conflict keys.
     pub(super) fn run_internal_step(
-        self: &Arc<Self>,
+        &self,
         step: &Step,
         is_due: impl FnOnce(&SessionTable) -> bool,
     ) -> Result<bool, ChangeError> {
@@ -205,7 +204,7 @@ impl Replica {
 
     /// Replicates the step that `step_at` returns, if the replica set is ready soon.
     pub(super) fn order_maintenance(
-        self: &Arc<Self>,
+        &self,
         step_at: &mut dyn FnMut(Time) -> Option<Step>,
         guard: Option<KeyGuard<'_>>,
     ) -> Result<(), ChangeError> {

@@ -1,7 +1,6 @@
 //! Makes sessions silent, resumes them, and ends them when they are in somebody's way.
 //! See `brickd/namespace/src/session_state/silence.rs`. No caller may hold a conflict key.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use brickd_namespace::plan::{self, Context};
@@ -34,7 +33,7 @@ impl Replica {
     }
 
     /// Handles a session whose client has sent no keepalive within the session timeout.
-    pub(super) fn time_out(self: &Arc<Self>, session: SessionId) {
+    pub(super) fn time_out(&self, session: SessionId) {
         let is_enabled = self.silence_timeout_ms.load(Ordering::Relaxed) > 0
             && self.min_peer_level() >= LEVEL_SILENT_SESSIONS;
         let Some(last) = self
@@ -61,7 +60,7 @@ impl Replica {
     /// Revives the session of `request`, whose operation is `alive`. It stays silent if it has gone silent
     /// again since the request was sent, or if its client does not know of all its broken locks.
     pub(super) fn resume_session(
-        self: &Arc<Self>,
+        &self,
         request: &Request,
         alive: &KeepAlive,
     ) -> Result<(), NotServed> {
@@ -102,11 +101,7 @@ impl Replica {
     ///
     /// # Errors
     /// The status for a client if the replica set is not ready.
-    pub fn end_silent_session(
-        self: &Arc<Self>,
-        session: SessionId,
-        need: Need,
-    ) -> Result<(), NotServed> {
+    pub fn end_silent_session(&self, session: SessionId, need: Need) -> Result<(), NotServed> {
         let mount = self
             .lock_session_state()
             .session_state(session)
@@ -117,7 +112,7 @@ impl Replica {
         Ok(())
     }
 
-    pub(super) fn expire_silent_sessions(self: &Arc<Self>) {
+    pub(super) fn expire_silent_sessions(&self) {
         let expired = self
             .lock_session_state()
             .expired_silences(self.silence_timeout_ms.load(Ordering::Relaxed));
@@ -134,10 +129,7 @@ impl Replica {
 
     /// Takes from the silent sessions what would make `operation` fail. A lock test counts, because some
     /// programs take only shared locks, and find their rivals with F_OFD_GETLK.
-    pub(super) fn end_silent_rivals(
-        self: &Arc<Self>,
-        operation: &Operation<'_>,
-    ) -> Result<(), NotServed> {
+    pub(super) fn end_silent_rivals(&self, operation: &Operation<'_>) -> Result<(), NotServed> {
         if let Some(
             Op::Setlock(SetLock {
                 gfid: Some(file),
@@ -173,7 +165,7 @@ impl Replica {
 
     /// Frees the locks on `file` of the owner of `held`, whose session is silent. The other programs on
     /// that mount keep their locks and data.
-    fn break_silent_lock(self: &Arc<Self>, file: Gfid, held: Lock) -> Result<(), NotServed> {
+    fn break_silent_lock(&self, file: Gfid, held: Lock) -> Result<(), NotServed> {
         let session = SessionId(held.session);
         if self.min_peer_level() < LEVEL_SERVICE_LOCK_FENCES
             || !self.lock_session_state().can_break_lock(session)
@@ -213,10 +205,7 @@ impl Replica {
 
     /// Ends the oldest silent session that keeps an unlinked file for which `is_needed` holds.
     /// Returns whether there was one.
-    pub(super) fn end_holder_of_orphans(
-        self: &Arc<Self>,
-        is_needed: impl Fn(&Object) -> bool,
-    ) -> bool {
+    pub(super) fn end_holder_of_orphans(&self, is_needed: impl Fn(&Object) -> bool) -> bool {
         let orphans = self.lock_session_state().silent_orphans();
         orphans
             .into_iter()
@@ -225,7 +214,7 @@ impl Replica {
     }
 
     /// Ends the silent sessions whose unlinked files count towards `quota`.
-    pub(super) fn end_holders_in_quota(self: &Arc<Self>, quotas: &Quotas, quota: u32) {
+    pub(super) fn end_holders_in_quota(&self, quotas: &Quotas, quota: u32) {
         let is_charged = |file: &Object| {
             quotas.chain(file.project).any(|it| {
                 it.id == quota && (file.size > 0 || it.limit(Resource::Objects).is_some())

@@ -159,7 +159,7 @@ impl Replica {
     }
 
     /// Returns the folders. The first call of a tenure loads them, so the caller must hold no conflict key.
-    pub fn catalog(self: &Arc<Self>) -> Outcome<Arc<Catalog>> {
+    pub fn catalog(&self) -> Outcome<Arc<Catalog>> {
         if let Some((_, catalog)) = self.loaded_catalog() {
             return Ok(catalog);
         }
@@ -193,7 +193,7 @@ impl Replica {
         Ok(tenure.history.barrier.install(catalog))
     }
 
-    fn sync_for_history(self: &Arc<Self>) -> Result<u64, ChangeError> {
+    fn sync_for_history(&self) -> Result<u64, ChangeError> {
         self.order_internal(Step::Fsync(FsyncStep {
             gfid: Some(Gfid::HISTORY),
             data_only: false,
@@ -203,7 +203,7 @@ impl Replica {
 
     /// Changes the folders durably, and only then in memory. `edit` may run several times.
     pub fn edit_catalog(
-        self: &Arc<Self>,
+        &self,
         others: Option<OtherSets<'_>>,
         edit: impl Fn(&mut Catalog) -> Result<(), FsError>,
     ) -> Outcome<()> {
@@ -237,7 +237,7 @@ impl Replica {
 
     /// Calls `read` under the keys that it asks for. It may see only the project `confined_to`.
     pub fn read_history<T>(
-        self: &Arc<Self>,
+        &self,
         others: Option<OtherSets<'_>>,
         confined_to: ProjectId,
         mut read: impl FnMut(&History<'_>) -> brickd_snapshots::Result<T>,
@@ -257,7 +257,7 @@ impl Replica {
 
     /// Orders the rounds that `plan` returns, each under its own keys, until none follows.
     pub fn run_rounds(
-        self: &Arc<Self>,
+        &self,
         others: Option<OtherSets<'_>>,
         plan: impl Fn(&History<'_>, u64) -> brickd_snapshots::Result<Round>,
     ) -> Outcome<()> {
@@ -297,7 +297,7 @@ impl Replica {
     /// Fails with EAGAIN unless the other replicas have the same table entries. The only brick of a replica set
     /// is trusted, because nothing could correct it.
     fn confirm_entries(
-        self: &Arc<Self>,
+        &self,
         entries: &Unchecked,
         verifier: &mut Verifier,
         tenure: &Tenure,
@@ -322,7 +322,7 @@ impl Replica {
 
     /// Supplies what `plan` asks for until it succeeds, and then runs `execute` under the same keys.
     fn with_history<P, T>(
-        self: &Arc<Self>,
+        &self,
         (others, confined_to): (Option<OtherSets<'_>>, ProjectId),
         mut plan: impl FnMut(&History<'_>) -> brickd_snapshots::Result<P>,
         execute: impl FnOnce(&Tenure, P) -> Outcome<T>,
@@ -399,16 +399,12 @@ impl Replica {
         }
     }
 
-    fn give_up_version(
-        self: &Arc<Self>,
-        others: Option<OtherSets<'_>>,
-        name: HistoryName,
-    ) -> Outcome<()> {
+    fn give_up_version(&self, others: Option<OtherSets<'_>>, name: HistoryName) -> Outcome<()> {
         self.run_rounds(others, |it, _| it.give_up(name))
     }
 
     /// Marks all folders as damaged.
-    pub fn damage_folders(self: &Arc<Self>) -> Outcome<()> {
+    pub fn damage_folders(&self) -> Outcome<()> {
         self.edit_catalog(None, |it| {
             it.damage();
             Ok(())

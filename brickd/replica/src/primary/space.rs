@@ -17,7 +17,7 @@ mod heal_target;
 mod reservation;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, OnceLock};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use brickd_namespace::plan::{Planned, Space, min_statfs, per_set_share};
@@ -295,7 +295,7 @@ impl Replica {
     /// every in-sync replica has applied all earlier changes, freed unused orphans and reported its
     /// space again. Gives up on timeout, on shutdown, or if a change is already blocked on the full
     /// local disk.
-    pub(crate) fn wait_for_fresh_space_reports(self: &Arc<Self>) {
+    pub(crate) fn wait_for_fresh_space_reports(&self) {
         self.lock_session_state().leases.forget_presumed_opens();
         let begin = mortar_sys::now();
         // Fixed only once no orphans remain to be freed, because those frees are ordered too.

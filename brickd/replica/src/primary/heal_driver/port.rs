@@ -66,14 +66,9 @@ pub(super) struct DriverPort {
 }
 
 impl DriverPort {
-    pub fn new(
-        replica: &Arc<Replica>,
-        target: BrickId,
-        marks: Arc<HealLog>,
-        run: Arc<HealRun>,
-    ) -> Self {
+    pub fn new(replica: &Replica, target: BrickId, marks: Arc<HealLog>, run: Arc<HealRun>) -> Self {
         DriverPort {
-            replica: Arc::downgrade(replica),
+            replica: replica.this.clone(),
             source: Arc::clone(&replica.store),
             target,
             marks,

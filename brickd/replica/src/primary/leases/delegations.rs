@@ -11,7 +11,6 @@
 //! | So is one that makes no progress for 30 s. | A's heartbeats pass, its log does not, and B waits for ever. |
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 use brickd_namespace::keys::{Key, Keys, Mode};
@@ -224,7 +223,7 @@ impl Replica {
 
     /// Waits until `operation` may use `objects`. Returns the number of delegations that had ended by then.
     pub(crate) fn recall_delegations_for(
-        self: &Arc<Self>,
+        &self,
         operation: &Operation<'_>,
         objects: &[Gfid],
     ) -> Result<u64, NotServed> {
@@ -259,10 +258,7 @@ impl Replica {
     }
 
     /// Waits until only silent or stalled sessions hold any of `objects`.
-    pub(crate) fn recall_from_responsive(
-        self: &Arc<Self>,
-        objects: &[Gfid],
-    ) -> Result<(), NotServed> {
+    pub(crate) fn recall_from_responsive(&self, objects: &[Gfid]) -> Result<(), NotServed> {
         let held = |state: &SessionTable| {
             let mut all = held_by_others(state, objects.iter().copied(), None);
             all.retain(|it| !is_unresponsive(state, it.1));
@@ -277,7 +273,7 @@ impl Replica {
     /// # Errors
     /// Fails if a holder takes too long.
     pub fn recall_delegations(
-        self: &Arc<Self>,
+        &self,
         objects: &[Gfid],
         silent: SilentHolder,
     ) -> Result<(), NotServed> {
@@ -294,7 +290,7 @@ impl Replica {
     ///
     /// # Errors
     /// Fails if one takes too long.
-    pub fn flush_change_logs(self: &Arc<Self>) -> Result<(), NotServed> {
+    pub fn flush_change_logs(&self) -> Result<(), NotServed> {
         self.flush_logs_of(|_| true)
     }
 
@@ -302,7 +298,7 @@ impl Replica {
     ///
     /// # Errors
     /// Fails if a mount takes too long.
-    pub fn drain_mounts(self: &Arc<Self>) -> Result<(), NotServed> {
+    pub fn drain_mounts(&self) -> Result<(), NotServed> {
         self.with_recalls(|it| it.stopping_until_ms = now_ms() + COOLDOWN_MS);
         let flushed = self.flush_change_logs();
         self.flush_write_leases();
@@ -329,7 +325,7 @@ impl Replica {
     }
 
     pub(crate) fn flush_logs_of(
-        self: &Arc<Self>,
+        &self,
         is_wanted: impl Fn(SessionId) -> bool,
     ) -> Result<(), NotServed> {
         let pause = || {
@@ -352,7 +348,7 @@ impl Replica {
     ///
     /// # Errors
     /// Fails if a holder takes too long.
-    pub fn end_delegations_behind(self: &Arc<Self>, fence: &JobFence) -> Result<(), NotServed> {
+    pub fn end_delegations_behind(&self, fence: &JobFence) -> Result<(), NotServed> {
         // A batch may have made further directories.
         loop {
             let state = self.lock_session_state();
@@ -377,7 +373,7 @@ impl Replica {
 
     /// Recalls what `held` lists for `request` until nothing is left. Calls `on_poll` before each look.
     fn await_returns(
-        self: &Arc<Self>,
+        &self,
         silent: SilentHolder,
         request: Option<&Request>,
         held: &dyn Fn(&SessionTable) -> Vec<(Gfid, SessionId)>,

@@ -2,7 +2,6 @@
 //! `brickd/namespace/src/lease_table/stalls.rs` measures the wait.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::time::Duration;
 
 use brickd_namespace::lease_table::{FLUSH_WAIT_MAX_MS, LEASE_WAIT_MS, STALLED_AFTER_MS};
@@ -90,7 +89,7 @@ impl Replica {
 
     /// Ends `session`, whose log is stalled. Unlike a silent one, it may still answer from its cache, so its
     /// lease must run out first.
-    pub(super) fn evict_stalled(self: &Arc<Self>, session: SessionId) -> Result<(), NotServed> {
+    pub(super) fn evict_stalled(&self, session: SessionId) -> Result<(), NotServed> {
         let (name, mut state, now_ms) = (
             self.mount_name(session),
             self.lock_session_state(),

@@ -1,6 +1,5 @@
 //! Decides which files may have a write lease, and makes requests wait for its recall.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -57,7 +56,7 @@ impl Replica {
     /// Ends write-behind before a clean stop. No replica may be left to accept the buffers afterwards.
     ///
     /// This can take seconds. The replica must still get its partners' messages, or it loses its lease and evicts them.
-    pub fn drain_write_leases(self: &Arc<Self>) {
+    pub fn drain_write_leases(&self) {
         self.leases.writes.is_enabled.store(false, Ordering::SeqCst);
         self.flush_write_leases();
         // A successor still knows the delegations.

@@ -7,7 +7,6 @@
 //! Only stored data refuses a change, and only after the pending frees. Reservations make it wait.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 use mortar_common::migration::Phase;
@@ -79,7 +78,7 @@ enum Hold {
 
 /// The admission of one operation. It counts the growth until it is dropped, when the brick does.
 pub struct Admission<'a> {
-    replica: &'a Arc<Replica>,
+    replica: &'a Replica,
     others: &'a dyn OtherUsage,
     hold: Hold,
     exchanges: u32,
@@ -87,7 +86,7 @@ pub struct Admission<'a> {
 }
 
 impl<'a> Admission<'a> {
-    pub fn new(replica: &'a Arc<Replica>, others: &'a dyn OtherUsage) -> Self {
+    pub fn new(replica: &'a Replica, others: &'a dyn OtherUsage) -> Self {
         Admission {
             replica,
             others,
@@ -246,7 +245,7 @@ impl Drop for Admission<'_> {
 impl Replica {
     /// Waits briefly until the files that are now removed and closed have been freed.
     /// Silent sessions give up those that count towards `full`.
-    pub fn wait_for_frees(self: &Arc<Self>, full: ProjectId) {
+    pub fn wait_for_frees(&self, full: ProjectId) {
         self.quota_enforcer
             .quotas()
             .inspect(|it| self.end_holders_in_quota(it, full.0));

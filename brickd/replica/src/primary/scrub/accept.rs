@@ -21,7 +21,7 @@ impl Replica {
     ///
     /// # Errors
     /// Fails if the replica set changes meanwhile, and for a file while a replica is out of sync.
-    pub fn accept(self: &Arc<Self>, gfid: Gfid) -> Result<(), ScrubError> {
+    pub fn accept(&self, gfid: Gfid) -> Result<(), ScrubError> {
         let digests = self.store.digests().ok_or(FsError::NotSupported)?;
         let (epoch, others) = self.others_in_sync();
         let scrubber = Scrubber::new(self, Arc::default(), epoch, others);

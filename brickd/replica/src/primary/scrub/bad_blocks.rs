@@ -43,7 +43,7 @@ impl Replica {
     /// Fails if the epoch changes or a replica does not reply. A local disk failure also takes the
     /// brick offline.
     pub(crate) fn read_and_repair(
-        self: &Arc<Self>,
+        &self,
         gfid: Gfid,
         range: Range<u64>,
     ) -> Result<Option<Bytes>, ScrubError> {

@@ -207,7 +207,7 @@ impl Replica {
     /// or the epoch has changed. Called every second, but acts only on the primary and only when
     /// the previous write has finished. Writes only to the local brick if a peer runs a release
     /// that does not support the list.
-    pub(crate) fn store_damaged_files(self: &Arc<Self>) {
+    pub(crate) fn store_damaged_files(&self) {
         let Some(damaged) = self.tenure().map(|it| Arc::clone(&it.damaged)) else {
             return;
         };

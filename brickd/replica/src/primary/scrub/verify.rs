@@ -56,7 +56,7 @@ impl Verifier {
     /// Fails if the replica set has changed or this brick has failed.
     pub fn verify(
         &mut self,
-        replica: &Arc<Replica>,
+        replica: &Replica,
         gfid: Gfid,
         range: Range<u64>,
         donor: Option<&ReplicaClient>,
@@ -102,7 +102,7 @@ impl Verifier {
     ///
     /// # Errors
     /// Fails if the replica set has changed or this brick has failed.
-    pub fn has_one_size(&mut self, replica: &Arc<Replica>, gfid: Gfid) -> Result<bool, ScrubError> {
+    pub fn has_one_size(&mut self, replica: &Replica, gfid: Gfid) -> Result<bool, ScrubError> {
         if replica.covers(gfid, &(0..u64::MAX)) {
             return Ok(true);
         }
@@ -133,7 +133,7 @@ impl Verifier {
     /// Fails if the replica set has changed, or a replica cannot read the range.
     pub(crate) fn compare(
         &mut self,
-        replica: &Arc<Replica>,
+        replica: &Replica,
         gfid: Gfid,
         range: Range<u64>,
     ) -> Result<Option<bool>, ScrubError> {
@@ -150,7 +150,7 @@ impl Verifier {
     /// Fails if the replica set has changed or this brick has failed.
     pub fn next_data(
         &mut self,
-        replica: &Arc<Replica>,
+        replica: &Replica,
         gfid: Gfid,
         range: Range<u64>,
     ) -> Result<Option<u64>, ScrubError> {
@@ -163,7 +163,7 @@ impl Verifier {
     /// Fails if the replica set has changed or this brick has failed.
     pub fn verify_holes(
         &mut self,
-        replica: &Arc<Replica>,
+        replica: &Replica,
         gfid: Gfid,
         mut range: Range<u64>,
     ) -> Result<(), ScrubError> {
@@ -185,7 +185,7 @@ impl Verifier {
         self.verified = None;
     }
 
-    fn scrubber<'a>(&mut self, replica: &'a Arc<Replica>) -> Scrubber<'a> {
+    fn scrubber<'a>(&mut self, replica: &'a Replica) -> Scrubber<'a> {
         let (epoch, others) = replica.others_in_sync();
         if self.epoch.replace(epoch) != Some(epoch) || self.clients.len() != others.len() {
             self.clients = ReplicaClient::in_sync(replica, &others);

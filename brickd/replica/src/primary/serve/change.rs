@@ -2,7 +2,6 @@
 //! leases, and orders the planned steps.
 
 use std::ops::Range;
-use std::sync::Arc;
 
 use brickd_namespace::Origin;
 use brickd_namespace::keys::Keys;
@@ -109,7 +108,7 @@ impl Replica {
     /// # Errors
     /// The status for the client if this replica cannot serve, or if the request is obsolete.
     pub fn attempt_change(
-        self: &Arc<Self>,
+        &self,
         operation: &Operation<'_>,
         others: Option<OtherSets<'_>>,
         usage: &dyn OtherUsage,
@@ -128,7 +127,7 @@ impl Replica {
     }
 
     fn attempt_with_saves(
-        self: &Arc<Self>,
+        &self,
         operation: &Operation<'_>,
         others: Option<OtherSets<'_>>,
         usage: &dyn OtherUsage,
@@ -495,7 +494,7 @@ impl Replica {
 
     /// Waits for `obstacle` or repairs it. Returns the operation's errno if it is known to persist.
     fn remove_obstacle(
-        self: &Arc<Self>,
+        &self,
         obstacle: Obstacle,
         operation: &Operation<'_>,
     ) -> Result<Result<(), FsError>, NotServed> {
@@ -526,7 +525,7 @@ impl Replica {
     /// Replicates the steps of `planned` in sequence. Releases `guard` once the last is applied
     /// locally.
     fn order_plan(
-        self: &Arc<Self>,
+        &self,
         mut planned: Box<Planned>,
         operation: &Operation<'_>,
         guard: KeyGuard<'_>,
@@ -628,7 +627,7 @@ impl Replica {
     /// # Errors
     /// The status for the client if this replica cannot serve. The step may still take effect.
     pub fn order_step(
-        self: &Arc<Self>,
+        &self,
         step: Step,
         origin: Origin,
         guard: Option<KeyGuard<'_>>,
@@ -639,13 +638,13 @@ impl Replica {
 
     /// Like [`Replica::order_step`], for a step of no client whose keys are held and whose leases are
     /// recalled. Returns its number.
-    pub(crate) fn order_internal(self: &Arc<Self>, step: Step) -> Result<u64, ChangeError> {
+    pub(crate) fn order_internal(&self, step: Step) -> Result<u64, ChangeError> {
         self.order_with_payload(step, Bytes::new())
     }
 
     /// Like [`Replica::order_internal`], for a step that may be a write.
     pub(crate) fn order_with_payload(
-        self: &Arc<Self>,
+        &self,
         step: Step,
         payload: Bytes,
     ) -> Result<u64, ChangeError> {
@@ -657,7 +656,7 @@ impl Replica {
     }
 
     pub(super) fn order_recalled(
-        self: &Arc<Self>,
+        &self,
         step: Step,
         origin: Origin,
         guard: Option<KeyGuard<'_>>,

@@ -13,8 +13,6 @@
 //! A retransmitted fsync is executed again, because another replica may have received the original
 //! without executing it.
 
-use std::sync::Arc;
-
 use brickd_namespace::Origin;
 use brickd_namespace::session_state::{CacheLookup, RequestDisposition};
 use mortar_common::{Gfid, SessionId};
@@ -77,7 +75,7 @@ impl Replica {
     /// the request, and `gfid` is the object that it returned, if any. Does nothing unless the
     /// request is a retransmission, because no duplicate exists otherwise.
     pub(super) fn record_outcome(
-        self: &Arc<Self>,
+        &self,
         request: &Request,
         index: u32,
         errno: i32,

@@ -8,8 +8,6 @@
 //!
 //! Only a fence stops it for good, with EIO: what follows a fence must not be undone by the rest of the change.
 
-use std::sync::Arc;
-
 use brickd_namespace::Origin;
 use brickd_namespace::session_state::OPS_PER_REQUEST_MAX;
 use mortar_common::FsError;
@@ -67,7 +65,7 @@ impl Replica {
 
     /// Orders `piece`, whose keys are held and whose leases are recalled.
     pub(super) fn order_piece(
-        self: &Arc<Self>,
+        &self,
         piece: Step,
         operation: &Operation<'_>,
     ) -> Result<(), ChangeError> {

@@ -39,7 +39,7 @@ pub(super) struct Guards<'a> {
 
 /// The steps that one request has in flight. Dropping it completes them.
 pub struct Pipeline<'a> {
-    replica: &'a Arc<Replica>,
+    replica: &'a Replica,
     /// Each with the operation that fails with it. There is none for a step that only cleans up.
     in_flight: Vec<(Arc<OrderedChange>, Arc<Waiter>, Origin)>,
     held: Vec<(Guards<'a>, Charge<'a>)>,
@@ -47,7 +47,7 @@ pub struct Pipeline<'a> {
 
 impl<'a> Pipeline<'a> {
     /// Creates an empty pipeline.
-    pub fn new(replica: &'a Arc<Replica>) -> Self {
+    pub fn new(replica: &'a Replica) -> Self {
         Pipeline {
             replica,
             in_flight: Vec::new(),

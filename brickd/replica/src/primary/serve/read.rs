@@ -1,7 +1,5 @@
 //! Executes one read-only operation.
 
-use std::sync::Arc;
-
 use brickd_namespace::keys::Keys;
 use brickd_namespace::plan::{self, Context, OtherSets, PlanError, READ_BYTES_MAX};
 use brickd_store::brick::BrickError;
@@ -45,7 +43,7 @@ impl Replica {
     /// # Errors
     /// The status that makes the client retry, if the brick has failed.
     pub fn execute_read(
-        self: &Arc<Self>,
+        &self,
         operation: &Operation<'_>,
         others: Option<OtherSets<'_>>,
         output: &mut Vec<u8>,
@@ -121,7 +119,7 @@ impl Replica {
     }
 
     fn read_flushed(
-        self: &Arc<Self>,
+        &self,
         operation: &Operation<'_>,
         others: Option<OtherSets<'_>>,
         output: &mut Vec<u8>,
@@ -159,7 +157,7 @@ impl Replica {
 
     /// Waits for no client, because it may hold conflict keys.
     fn read_once(
-        self: &Arc<Self>,
+        &self,
         operation: &Operation<'_>,
         others: Option<OtherSets<'_>>,
         output: &mut Vec<u8>,
@@ -186,7 +184,7 @@ impl Replica {
     }
 
     fn read_brick(
-        self: &Arc<Self>,
+        &self,
         op: &Op,
         context: &Context<'_>,
         output: &mut Vec<u8>,
@@ -213,7 +211,7 @@ impl Replica {
     /// Serves a read that hit a bad block on the local disk: fetches the data from another in-sync
     /// replica and repairs the block. The result is EIO if no replica can read it.
     fn read_bad_range(
-        self: &Arc<Self>,
+        &self,
         gfid: Gfid,
         read: &Read,
         output: &mut Vec<u8>,

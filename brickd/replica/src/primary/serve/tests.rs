@@ -1,4 +1,5 @@
 use std::net::TcpListener;
+use std::sync::Arc;
 
 use super::super::scrub::test_fixture::{ME, NoClients, TestReplica};
 use super::*;

@@ -166,7 +166,7 @@ impl Replica {
     }
 
     /// Begins the attempt to take the snapshot `number`.
-    pub fn quiesce(self: &Arc<Self>, number: u32) -> Result<(), FsError> {
+    pub fn quiesce(&self, number: u32) -> Result<(), FsError> {
         let tenure = self.tenure().ok_or(FsError::Busy)?;
         let mut state = tenure.history.barrier.wait_while(|_| false);
         if state.phase == Phase::Open && state.number < number {
@@ -227,7 +227,7 @@ impl Replica {
     }
 
     /// Makes the content of `snapshot` durable, and marks it ready.
-    pub fn seal(self: &Arc<Self>, snapshot: &Snapshot) -> Outcome<()> {
+    pub fn seal(&self, snapshot: &Snapshot) -> Outcome<()> {
         self.sync_for_history()?;
         self.edit_catalog(None, |it| it.advance(snapshot, [FolderCut, FolderReady]))
     }

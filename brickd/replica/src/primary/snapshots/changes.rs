@@ -1,6 +1,5 @@
 //! Keeps a change from being ordered until the snapshots have what it destroys.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use brickd_namespace::keys::{Keys, keys_of};
@@ -89,7 +88,7 @@ impl Replica {
 
     /// Removes the cause of `delay`, and returns the further keys that the change needs.
     pub(in crate::primary) fn resolve_delay(
-        self: &Arc<Self>,
+        &self,
         delay: Delay,
         others: Option<OtherSets<'_>>,
         saves: &mut Saves,
@@ -120,7 +119,7 @@ impl Replica {
 
     /// Frees the orphan `file` if it `may_free` it, or keeps it for a snapshot.
     pub(in crate::primary) fn free_orphan(
-        self: &Arc<Self>,
+        &self,
         file: Gfid,
         may_free: fn(&SessionTable, Gfid) -> bool,
     ) -> Outcome<()> {

@@ -4,7 +4,6 @@
 //! descriptor fail, in clients of any release and in those that are silent now.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use brickd_namespace::session_state::Reclaim;
 use mortar_common::{FsError, Gfid};
@@ -63,7 +62,7 @@ impl Replica {
     }
 
     /// Ends the sessions of all mounts, with their opens and locks, unless `fence` has been superseded.
-    pub fn evict_mounts(self: &Arc<Self>, fence: &JobFence) -> Outcome<()> {
+    pub fn evict_mounts(&self, fence: &JobFence) -> Outcome<()> {
         if !self.catalog()?.fences.raised.contains(fence) {
             return Err(FsError::Busy.into());
         }
@@ -82,7 +81,7 @@ impl Replica {
     }
 
     /// Ends the opens and locks of the files behind `fence` that have no name, and frees them.
-    pub fn revoke_opens(self: &Arc<Self>, fence: &JobFence) -> Outcome<()> {
+    pub fn revoke_opens(&self, fence: &JobFence) -> Outcome<()> {
         if !self.catalog()?.fences.raised.contains(fence) {
             return Err(FsError::Busy.into());
         }

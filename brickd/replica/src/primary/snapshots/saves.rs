@@ -6,7 +6,6 @@
 
 use std::cell::Cell;
 use std::ops::Range;
-use std::sync::Arc;
 
 use brickd_namespace::plan::{Context, OtherSets, Planned, ReserveUse};
 use brickd_snapshots::{Part, Round};
@@ -73,7 +72,7 @@ impl Saves {
 impl Replica {
     /// Saves `part` of the object `gfid`, or its next piece.
     pub(super) fn save_for_change(
-        self: &Arc<Self>,
+        &self,
         others: Option<OtherSets<'_>>,
         (gfid, part): (Gfid, &Part),
         saves: &mut Saves,
@@ -111,7 +110,7 @@ impl Replica {
     }
 
     /// Runs `work`, and once more with up-to-date figures if it finds no space.
-    fn with_fresh_space(self: &Arc<Self>, work: impl Fn() -> Outcome<()>) -> Outcome<()> {
+    fn with_fresh_space(&self, work: impl Fn() -> Outcome<()>) -> Outcome<()> {
         match work() {
             Err(HistoryFailure::Refused(FsError::NoSpace)) => {
                 self.wait_for_fresh_space_reports();
@@ -123,7 +122,7 @@ impl Replica {
 
     /// A new snapshot makes a long save start over. It then holds off further snapshots, or it might never end.
     fn save(
-        self: &Arc<Self>,
+        &self,
         others: Option<OtherSets<'_>>,
         gfid: Gfid,
         part: &Part,
@@ -146,11 +145,7 @@ impl Replica {
     }
 
     /// Frees the copies in `saves`, whose change has been refused. The caller must hold no conflict key.
-    pub(in crate::primary) fn take_back(
-        self: &Arc<Self>,
-        saves: Saves,
-        others: Option<OtherSets<'_>>,
-    ) {
+    pub(in crate::primary) fn take_back(&self, saves: Saves, others: Option<OtherSets<'_>>) {
         if mortar_sys::is_planted("keep-refused-copies") {
             return;
         }

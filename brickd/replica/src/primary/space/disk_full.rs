@@ -6,7 +6,6 @@
 //! available. The last replica cannot leave. It discards a change of file data, which then fails with
 //! ENOSPC and releases the file for its removal. Any other change waits for free space.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use brickd_store::brick::{BrickError, SpaceClass};
@@ -52,7 +51,7 @@ impl Replica {
     /// for `STEP_DOWN_AFTER` and another replica has applied the change. Returns
     /// [`ChangeError::NoSpace`] if it has discarded the change, which is then complete.
     pub(crate) fn apply_as_primary(
-        self: &Arc<Self>,
+        &self,
         numbered: &OrderedChange,
     ) -> Result<Applied, ChangeError> {
         let (number, began) = (numbered.change.number, mortar_sys::now());
@@ -82,7 +81,7 @@ impl Replica {
 
     /// Completes an ordered change without applying it, if this is the only in-sync replica. Returns
     /// whether it has. Heals and migrations copy whatever a failed attempt has left in the file.
-    fn discard(self: &Arc<Self>, numbered: &OrderedChange) -> bool {
+    fn discard(&self, numbered: &OrderedChange) -> bool {
         let change = &numbered.change;
         if !self.lock_core().may_discard(change.epoch) {
             return false;
@@ -100,7 +99,7 @@ impl Replica {
     /// Discards a change that follows a discarded one of the same operation. Retries while a heal log
     /// cannot be written, unless this replica stops or is no longer primary.
     pub(crate) fn discard_when_possible(
-        self: &Arc<Self>,
+        &self,
         numbered: &OrderedChange,
     ) -> Result<(), ChangeError> {
         while !self.discard(numbered) {

@@ -9,7 +9,6 @@
 //! the operation fails with ENOSPC. After a failover in between, they stay with the file.
 
 use std::ops::Range;
-use std::sync::Arc;
 use std::time::Duration;
 
 use brickd_namespace::plan::{Planned, Space};
@@ -155,7 +154,7 @@ impl Replica {
     /// # Errors
     /// [`ChangeError::NoSpace`] if a replica lacks the space. The file's size, content and mtime are
     /// then unchanged.
-    pub(crate) fn reserve_space(self: &Arc<Self>, planned: &Planned) -> Result<bool, ChangeError> {
+    pub(crate) fn reserve_space(&self, planned: &Planned) -> Result<bool, ChangeError> {
         let Some(reservation) = Reservation::of(planned, || self.space_left().bytes_left) else {
             return Ok(false);
         };

@@ -5,7 +5,6 @@
 
 mod cached_names;
 mod delegations;
-mod stalled_sessions;
 mod writes;
 
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -10,6 +10,8 @@
 //! | A silent holder is evicted, not passed over. | A's late unlink destroys what B has synced. |
 //! | So is one that makes no progress for 30 s. | A's heartbeats pass, its log does not, and B waits for ever. |
 
+mod stalled_sessions;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -22,7 +24,7 @@ use mortar_proto::quota::Resource;
 use mortar_proto::wire::LEVEL_DELEGATIONS;
 use mortar_sys::{HashMap, now_ms};
 
-use super::stalled_sessions::{EvictedMounts, is_unresponsive};
+use self::stalled_sessions::{EvictedMounts, is_unresponsive};
 use super::writes::FREE_BYTES_MIN;
 use crate::primary::conflict_scheduler::assert_holds_no_keys;
 use crate::{NotServed, Operation, Replica};

@@ -20,7 +20,7 @@ const EVICTED_REPORT_MS: u64 = 600_000;
 
 /// The mounts that were evicted for a stalled log. One whose network is still faulty cannot learn of its loss.
 #[derive(Default)]
-pub(super) struct EvictedMounts(VecDeque<EvictedMount>);
+pub(in crate::primary::leases) struct EvictedMounts(VecDeque<EvictedMount>);
 
 struct EvictedMount {
     mount: u64,
@@ -65,7 +65,11 @@ impl Replica {
     }
 
     /// Returns the status of a `request` that has waited in vain for the changes of `holder`.
-    pub(super) fn held_up_by(&self, holder: SessionId, request: Option<&Request>) -> NotServed {
+    pub(in crate::primary::leases) fn held_up_by(
+        &self,
+        holder: SessionId,
+        request: Option<&Request>,
+    ) -> NotServed {
         let mount = match request.is_some_and(|it| it.confined_to != 0) {
             // A confined client must learn nothing about other hosts.
             true => "another mount".to_owned(),

@@ -279,7 +279,7 @@ impl BrickHost {
             error!("the registry watcher thread panicked");
         }
         for replica in self.running_replicas() {
-            replica.drain_write_leases();
+            replica.write_leases().drain();
         }
     }
 
@@ -352,7 +352,7 @@ impl BrickHost {
         let may_run = |id: BrickId| wanted.iter().any(|(_, brick)| brick.id == id.0);
         let mut stopped = self.running_replicas();
         stopped.retain(|replica| !may_run(replica.setting().me) || replica.can_restart());
-        stopped.iter().for_each(|it| it.drain_write_leases());
+        stopped.iter().for_each(|it| it.write_leases().drain());
         // A concurrent shutdown stops the bricks that it has removed.
         stopped.retain(|replica| self.lock_running().remove(&replica.setting().me).is_some());
         for replica in stopped {
@@ -376,7 +376,9 @@ impl BrickHost {
                     distributor.set_spill(spill_of(volume, replica.setting().set));
                     distributor.set_default_placement(Options::of(volume).placement);
                     distributor.set_access(Options::of(volume).access);
-                    replica.set_brick_move(set_migration_of(volume, replica.setting().set));
+                    replica
+                        .heal_driver()
+                        .set_brick_move(set_migration_of(volume, replica.setting().set));
                     let setting = replica.setting();
                     if let Some(set) = self.view_of_set(view, volume, setting.set, setting.me) {
                         replica.on_registry_view(set);
@@ -488,12 +490,16 @@ impl BrickHost {
     /// memory) to `replica`. On a primary with an in-sync backup, also starts a scrub if one is
     /// due.
     fn set_options(&self, volume: &Volume, replica: &Arc<Replica>) {
-        replica.set_quotas(volume.quotas.as_ref());
-        replica.set_write_behind(Options::of(volume).write_behind);
+        replica.quota_enforcer().set_quotas(volume.quotas.as_ref());
+        replica
+            .write_leases()
+            .set_write_behind(Options::of(volume).write_behind);
         let options = Options::of(volume);
-        replica.set_silence_timeout(options.silence_timeout_ms);
-        replica.enable_heal(options.self_heal);
-        replica.set_bitrot(options.bitrot);
+        replica
+            .silent_sessions()
+            .set_timeout(options.silence_timeout_ms);
+        replica.heal_driver().enable(options.self_heal);
+        replica.integrity().set_bitrot(options.bitrot);
         self.scrub_if_due(replica, brickd_options::scrub_interval(volume));
         let open = self
             .bricks

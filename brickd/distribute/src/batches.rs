@@ -12,7 +12,7 @@ use super::core::{operation, other_sets};
 impl Distributor {
     /// Delays the delegation of `directory`, which has just migrated here, until its cached names have expired.
     pub(crate) fn expect_cached_names(&self, directory: mortar_common::Gfid) {
-        self.replica.expect_cached_names(directory);
+        self.replica.leases().expect_cached_names(directory);
     }
 
     /// Executes one entry. Unless it is the last or fails, it may stay in flight in `pipeline`.
@@ -61,7 +61,10 @@ impl Distributor {
                     ..
                 })) = entry.op.op
                 {
-                    return Ok(self.replica.while_removing(directory, execute)?);
+                    return Ok(self
+                        .replica
+                        .delegations()
+                        .while_removing(directory, execute)?);
                 }
                 return Ok(execute()?);
             }

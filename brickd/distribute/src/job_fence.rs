@@ -99,7 +99,7 @@ impl Distributor {
         if !is_checked {
             return Ok(None);
         }
-        let catalog = match self.replica.catalog() {
+        let catalog = match self.replica.snapshots().catalog() {
             Ok(catalog) => catalog,
             Err(HistoryFailure::NotServed(status)) => return Err(status),
             Err(HistoryFailure::Refused(error)) => return Ok(Some(error)),

@@ -166,7 +166,10 @@ impl Distributor {
         self.layout.newest_create_us(layout_version, is_stopped)?;
         let includes_logs = self.is_primary();
         if includes_logs && !mortar_sys::is_planted("change-layout-without-recall") {
-            self.replica.flush_change_logs().map_err(|it| it.reason)?;
+            self.replica
+                .delegations()
+                .flush_change_logs()
+                .map_err(|it| it.reason)?;
         }
         let clock_us = self.layout.newest_create_us(layout_version, is_stopped)?;
         Ok(NewestCreate {

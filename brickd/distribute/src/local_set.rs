@@ -118,7 +118,7 @@ impl Distributor {
     /// Recalls the leases on `objects`, and grants none until the result is dropped. Responsive
     /// clients have registered their opens by then.
     pub(crate) fn recall_leases(&self, objects: Vec<Gfid>) -> impl Sized {
-        self.replica.recall_for_migration(&objects)
+        self.replica.leases().recall_for_migration(&objects)
     }
 
     /// Waits until none of `objects` is delegated. Only a drain evicts a silent holder.
@@ -132,7 +132,8 @@ impl Distributor {
             SilentHolder::Spare
         };
         self.replica
-            .recall_delegations(objects, silent)
+            .delegations()
+            .recall(objects, silent)
             .map_err(|_| FsError::Busy)
     }
 
@@ -169,7 +170,8 @@ impl Distributor {
             // The next attempt migrates the file.
             let _ = self
                 .replica
-                .end_silent_session(session, brickd_namespace::session_state::Need::Drain);
+                .silent_sessions()
+                .end(session, brickd_namespace::session_state::Need::Drain);
         }
         None
     }
@@ -194,7 +196,7 @@ impl Distributor {
 
     /// Returns the folders of the snapshots. The caller must hold no conflict key.
     pub(crate) fn catalog(&self) -> Result<Arc<brickd_snapshots::Catalog>, HistoryFailure> {
-        self.replica.catalog()
+        self.replica.snapshots().catalog()
     }
 
     /// Returns the files that the snapshots have of the object `owner`.
@@ -203,6 +205,7 @@ impl Distributor {
         owner: Gfid,
     ) -> Result<Vec<(HistoryName, data::Object)>, HistoryFailure> {
         self.replica
+            .snapshots()
             .read_history(None, ProjectId::NONE, |it| it.files_of(owner))
     }
 
@@ -212,19 +215,20 @@ impl Distributor {
         name: HistoryName,
     ) -> Result<brickd_snapshots::Place, HistoryFailure> {
         self.replica
+            .snapshots()
             .read_history(None, ProjectId::NONE, |it| it.place(name))
     }
 
     /// Has the blocks of `file` freed that no snapshot shows, if it is a kept file.
     pub(crate) fn trim_later(&self, name: HistoryName, file: &data::Object) {
-        if let Some(cache) = self.replica.history_cache() {
+        if let Some(cache) = self.replica.snapshots().cache() {
             cache.trims.add(name, file);
         }
     }
 
     /// Marks all snapshots as damaged in this set.
     pub(crate) fn damage_snapshots(&self) -> Result<(), HistoryFailure> {
-        self.replica.damage_folders()
+        self.replica.snapshots().damage_folders()
     }
 
     /// Waits for `duration`.

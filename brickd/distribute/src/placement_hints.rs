@@ -53,7 +53,7 @@ impl Distributor {
     pub fn set_default_placement(&self, policy: PlacementPolicy) {
         if std::mem::replace(&mut *self.placement_hints.default_policy.lock(), policy) != policy {
             // Clients cache the hints with the attributes of directories.
-            self.replica.revoke_leases();
+            self.replica.leases().revoke_all();
         }
     }
 

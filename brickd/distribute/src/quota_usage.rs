@@ -100,9 +100,11 @@ impl Distributor {
                 .record_usage(UsageReport::clone(theirs));
         }
         if request.after_frees {
-            self.replica.wait_for_frees(ProjectId(request.full_quota));
+            self.replica
+                .quota_enforcer()
+                .wait_for_frees(ProjectId(request.full_quota));
         }
-        let report = self.replica.usage_report(self);
+        let report = self.replica.quota_enforcer().usage_report(self);
         match request.wants_report {
             true => result::Ok::UsageReport(report),
             false => result::Ok::Usage(report.stored.unwrap_or_default()),

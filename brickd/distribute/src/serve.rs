@@ -140,6 +140,7 @@ impl Distributor {
         if operation.request.for_set && matches!(operation.op.op, Some(OpKind::Delegate(_))) {
             return self
                 .replica
+                .delegations()
                 .drain_mounts()
                 .map(|()| Executed::unconfirmed(data::Result::default()));
         }
@@ -197,7 +198,7 @@ impl Distributor {
                     Some(OpKind::Link(_) | OpKind::Unlink(_)) => operation.logged().is_none(),
                     _ => false,
                 };
-            let _pass = is_compound.then(|| self.replica.begin_compound_change());
+            let _pass = is_compound.then(|| self.replica.snapshots().begin_compound_change());
             let executed = operation::execute(self, layout.as_deref(), operation)?;
             if layout.is_some() {
                 self.watch_growth(operation, &executed.result)?;

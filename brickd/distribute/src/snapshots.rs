@@ -80,7 +80,8 @@ impl Distributor {
             .iter()
             .rfind(|it| it.alias_of.is_none() && !it.sets.contains(&self.index().0));
         self.replica
-            .set_preceding_snapshot(earlier.map_or(0, |it| it.number));
+            .snapshots()
+            .set_preceding(earlier.map_or(0, |it| it.number));
         volume.snapshots.iter().for_each(|_| self.start_reclaimer());
     }
 
@@ -92,8 +93,8 @@ impl Distributor {
     fn folders(&self) -> Result<FolderList, HistoryFailure> {
         Ok(FolderList {
             epoch: self.epoch(),
-            damaged: self.replica.damaged_live_files(),
-            ..self.replica.catalog()?.list(self.index().0)
+            damaged: self.replica.damaged_files().live_files(),
+            ..self.replica.snapshots().catalog()?.list(self.index().0)
         })
     }
 
@@ -139,6 +140,7 @@ impl Distributor {
                 .and_then(|()| {
                     self.with_other_sets(|others| {
                         self.replica
+                            .snapshots()
                             .read_history(others, confined_to, |it| it.read(read, output))
                     })
                 })
@@ -185,7 +187,7 @@ impl Distributor {
         edit: impl Fn(&mut Catalog) -> Result<(), FsError>,
     ) -> Result<(), HistoryFailure> {
         self.start_reclaimer();
-        self.with_other_sets(|others| self.replica.edit_catalog(others, edit))
+        self.with_other_sets(|others| self.replica.snapshots().edit_catalog(others, edit))
     }
 
     /// Executes the snapshot command `order` in this replica set, and returns its reply, if it has
@@ -206,7 +208,7 @@ impl Distributor {
         );
         let delete = |states: &[_]| {
             let snapshot = snapshot?;
-            replica.end_barrier(snapshot.number);
+            replica.snapshots().end_barrier(snapshot.number);
             self.edit_catalog(|it| it.delete(snapshot, states))
         };
         let fence = order.fence.as_ref().ok_or(FsError::Invalid);
@@ -214,7 +216,9 @@ impl Distributor {
         match order.action() {
             SnapshotAction::SnapshotList => return answer(self.folders()?),
             SnapshotAction::SnapshotMeasure => return answer(self.measure()?),
-            SnapshotAction::SnapshotHolders => return answer(replica.open_files(fence?)?),
+            SnapshotAction::SnapshotHolders => {
+                return answer(replica.snapshots().open_files(fence?)?);
+            }
             SnapshotAction::SnapshotCount => return answer(self.folders_with_counters()?),
             SnapshotAction::SnapshotPage => {
                 let page = order.page.as_ref().ok_or(FsError::Invalid)?;
@@ -227,29 +231,31 @@ impl Distributor {
                 self.try_edit_catalog(|it| it.fences.raise(fence?))?;
                 self.gate.drain()?;
                 if fence?.excludes_clients {
-                    replica.flush_write_leases();
-                    replica.revoke_leases();
-                    replica.end_delegations_behind(fence?)?;
+                    replica.write_leases().flush_all();
+                    replica.leases().revoke_all();
+                    replica.delegations().end_behind(fence?)?;
                 }
                 // A rename of an earlier attempt must not complete behind the back of this one.
                 if fence?.is_secondary && self.must_finish_renames()? {
                     return Err(FsError::Again.into());
                 }
             }
-            SnapshotAction::SnapshotEvict => replica.evict_mounts(fence?)?,
+            SnapshotAction::SnapshotEvict => replica.snapshots().evict_mounts(fence?)?,
             SnapshotAction::SnapshotRescue => self.request_quarantine_scan(),
             SnapshotAction::SnapshotLift => {
                 self.try_edit_catalog(|it| fence.map(|fence| it.fences.lift(fence)))?
             }
             SnapshotAction::SnapshotRevoke => {
-                replica.revoke_opens(fence?)?;
-                return answer(replica.open_files(fence?)?);
+                replica.snapshots().revoke_opens(fence?)?;
+                return answer(replica.snapshots().open_files(fence?)?);
             }
             SnapshotAction::SnapshotAdopt => {
                 self.try_edit_catalog(|it| folders.map(|known| it.adopt(known, this)))?
             }
             SnapshotAction::SnapshotArrive => {
-                replica.read_history(None, ProjectId::NONE, |it| it.check_folders())?;
+                replica
+                    .snapshots()
+                    .read_history(None, ProjectId::NONE, |it| it.check_folders())?;
                 self.try_edit_catalog(|it| it.admit(folders?, this))?
             }
 
@@ -260,26 +266,26 @@ impl Distributor {
                     it.check_reserve(reserve, FOLDER_SPACE)
                 })?;
                 self.try_edit_catalog(|it| it.prepare(snapshot?))?;
-                replica.note_unnamed_files(snapshot?.number);
+                replica.snapshots().note_unnamed_files(snapshot?.number);
                 // An unreachable writer would outlast the barrier.
-                replica.flush_write_leases();
-                replica.flush_change_logs()?;
+                replica.write_leases().flush_all();
+                replica.delegations().flush_change_logs()?;
             }
             SnapshotAction::SnapshotQuiesce => {
                 recovery::check_oldest_unlinks(self)?;
-                replica.quiesce(snapshot?.number)?
+                replica.snapshots().quiesce(snapshot?.number)?
             }
             SnapshotAction::SnapshotHold => {
-                replica.hold(snapshot?.number)?;
+                replica.snapshots().hold(snapshot?.number)?;
                 if self.must_finish_renames()? {
                     return Err(FsError::Busy.into());
                 }
             }
-            SnapshotAction::SnapshotCut => replica.cut(snapshot?)?,
+            SnapshotAction::SnapshotCut => replica.snapshots().cut(snapshot?)?,
             SnapshotAction::SnapshotSeal => {
                 self.save_root(snapshot?)?;
                 self.save_link_counts(snapshot?);
-                replica.seal(snapshot?)?
+                replica.snapshots().seal(snapshot?)?
             }
             SnapshotAction::SnapshotAbort => delete(&[FolderPending, FolderCut])?,
             SnapshotAction::SnapshotDelete => {
@@ -317,7 +323,7 @@ impl Distributor {
     /// further links on the brick because of deferred unlinks.
     fn save_link_counts(&self, snapshot: &Snapshot) {
         let until_ms = now_ms() + LINK_COUNTS_MS_MAX;
-        let cache = self.replica.history_cache();
+        let cache = self.replica.snapshots().cache();
         let files = cache.map(|it| it.notes.files_with_removed_links(snapshot.number));
         let files = files.into_iter().flatten();
         files
@@ -338,7 +344,7 @@ impl Distributor {
 
     fn save_header(&self, object: Gfid, reserve: ReserveUse) -> Result<(), HistoryFailure> {
         self.with_other_sets(|others| {
-            self.replica.run_rounds(others, |it, cursor| {
+            self.replica.snapshots().run_rounds(others, |it, cursor| {
                 it.save(object, &Part::Header, Some(reserve), cursor)
             })
         })
@@ -396,7 +402,10 @@ impl Distributor {
         {
             tracing::debug!(?failure, "cannot measure the snapshots now; will retry");
         }
-        let (dead, mut outcome) = (Vec::from_iter(self.replica.catalog()?.dead()), Ok(()));
+        let (dead, mut outcome) = (
+            Vec::from_iter(self.replica.snapshots().catalog()?.dead()),
+            Ok(()),
+        );
         if dead.is_empty() || !self.may_change_history() {
             return Ok(());
         }
@@ -408,7 +417,9 @@ impl Distributor {
                     self.check_history_is_idle(name.owner)?;
                     history.reclaim(name, cursor)
                 };
-                match self.with_other_sets(|others| self.replica.run_rounds(others, plan)) {
+                match self
+                    .with_other_sets(|others| self.replica.snapshots().run_rounds(others, plan))
+                {
                     Err(failure) if !self.is_current() => return Err(failure),
                     other => outcome = outcome.and(other),
                 }
@@ -417,7 +428,7 @@ impl Distributor {
                 true => history.remove_group(number, cursor),
                 false => Err(FsError::Again.into()),
             };
-            outcome = outcome.and(self.replica.run_rounds(None, plan));
+            outcome = outcome.and(self.replica.snapshots().run_rounds(None, plan));
         }
         outcome.and(self.edit_catalog(|it| {
             if self.may_change_history() {

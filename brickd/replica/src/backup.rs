@@ -1,5 +1,5 @@
 //! The backup role: applies the primary's changes in order and acknowledges them.
 
-pub(crate) mod apply_pool;
+mod apply_pool;
 pub(crate) mod follow;
 mod standby;

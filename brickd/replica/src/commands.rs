@@ -94,12 +94,12 @@ impl Replica {
                     self.disk_failed(&failure);
                 }
             }
-            Command::StartHeal(brick) => self.start_heal(brick),
-            Command::StopHeal(brick) => self.stop_heal(brick),
+            Command::StartHeal(brick) => self.heal_driver().start(brick),
+            Command::StopHeal(brick) => self.heal_driver().stop(brick),
             Command::SendSessionState(brick) => self.transfer_session_state(brick),
             Command::Recover => self.in_background(|replica| replica.recover()),
             Command::SkipOrdered(number) => {
-                self.follower.note_fetched(number);
+                self.follower_state.note_fetched(number);
             }
             Command::RoleChanged(role) => self.role_changed(&role),
         }
@@ -107,7 +107,7 @@ impl Replica {
 
     fn role_changed(&self, role: &Role) {
         if matches!(role, Role::Backup | Role::Recovering) {
-            self.follower.end_join();
+            self.follower_state.end_join();
         }
         let epoch = self.lock_core().epoch().clone();
         let (volume, number) = (&self.setting.volume_name, epoch.number);
@@ -137,7 +137,7 @@ impl Replica {
         {
             self.lock_grace.on_eviction();
         }
-        self.adapt_verification(role);
+        self.integrity().adapt_verification(role);
         let last = self.newest_change_number();
         let (heal_tracker, incarnation) = (&self.heal_tracker, self.setting.incarnation);
         if let Err(failure) =
@@ -145,13 +145,13 @@ impl Replica {
         {
             return self.disk_failed(&failure);
         }
-        self.conflicts.invalidate();
+        self.split_brain().invalidate_conflicts();
         // Notify this host's replicas of the volume's other sets, so that objects referenced from
         // this side of a partition are never served by the other side.
         self.ports.notify_siblings();
         if *role == Role::Primary {
-            self.maintain_leases();
-            self.load_orphans();
+            self.leases().maintain();
+            self.sessions().load_orphans();
         } else if *role == Role::Backup && self.store.stored_state().copied {
             // The heal is durable. After a restart, this brick must not pass for a restored backup.
             self.store_progress();

@@ -21,10 +21,10 @@ impl Replica {
             number: epoch.number,
             id: epoch.id,
         };
-        self.report_redundancy(&epoch);
+        self.integrity().report_redundancy(&epoch);
         // The replica cannot act in an epoch until it is stored. On a full disk, wait: stopping the
         // replica would not free any space.
-        let stored = self.retry_while_disk_full(|| {
+        let stored = self.space().retry_while_disk_full(|| {
             self.keep_orphans_if_forced(&epoch)?;
             let mut newest = self.stored_epoch.lock();
             if epoch.number < *newest {
@@ -45,7 +45,7 @@ impl Replica {
                 && epoch.primary == me.0
                 && !was_in_sync
             {
-                self.distrust_history()?;
+                self.snapshots().distrust_history()?;
             }
             self.lock_grace.on_epoch(&previous, &epoch, me);
             state.ancestry = ancestry.clone();
@@ -109,7 +109,7 @@ impl Replica {
         if in_sync.is_some_and(|it| it.number > stored.number) {
             return Ok(());
         }
-        self.distrust_history()?;
+        self.snapshots().distrust_history()?;
         let count = self.store.set_aside_orphans()?;
         if count > 0 {
             tracing::warn!(
@@ -147,9 +147,9 @@ impl Replica {
     /// change that is applied later makes it invalid.
     pub(super) fn stop_record(&self) -> Option<CleanStop> {
         let applied = self.store.stored_state().applied;
-        let has_applied_all = self.follower.wait_until_applied(Duration::ZERO)
-            && self.follower.first_failed().is_none()
-            && self.refusals.is_empty();
+        let has_applied_all = self.follower_state.wait_until_applied(Duration::ZERO)
+            && self.follower_state.first_failed().is_none()
+            && self.undecided_refusals.is_empty();
         let core = self.lock_core();
         (has_applied_all && core.is_settled()).then(|| CleanStop {
             epoch: Some(core.epoch_ref()),

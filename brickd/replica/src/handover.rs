@@ -17,7 +17,7 @@ impl Replica {
         let may_hand_over = self.lock_core().may_hand_over(to, stable_ms, now_ms());
         if !may_hand_over
             || self.min_peer_level() < LEVEL_HANDOVER
-            || self.scrub().is_some_and(|it| !it.has_ended())
+            || self.scrubs().latest().is_some_and(|it| !it.has_ended())
         {
             return;
         }
@@ -32,7 +32,7 @@ impl Replica {
                 );
                 mortar_sys::simulation::Incident::Handover.report();
                 // Under the core's lock, each refusal is either known or still in flight.
-                replica.event(|core, now| match replica.refusals.is_empty() {
+                replica.event(|core, now| match replica.undecided_refusals.is_empty() {
                     true => core.hand_over(to, stable_ms, now),
                     false => Vec::new(),
                 });

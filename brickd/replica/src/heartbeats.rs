@@ -34,7 +34,7 @@ impl Replica {
             }
             link_message::What::BeaconAnswer(reply) => {
                 let (from, epoch) = (BrickId(reply.from_brick), reply.epoch.unwrap_or_default());
-                self.space.record_report(&reply);
+                self.space_tracker.record_report(&reply);
                 self.event(|core, now| core.on_heartbeat_reply(from, epoch, reply.sent, now));
             }
             link_message::What::Query(query) => {
@@ -97,7 +97,7 @@ impl Replica {
 
     pub(super) fn build_heartbeat_reply(&self, to: BrickId, sent: u64) -> link_message::What {
         let epoch = self.lock_core().epoch_ref();
-        let disk = self.refresh_local_disk();
+        let disk = self.space().refresh_local_disk();
         link_message::What::BeaconAnswer(BeaconAnswer {
             volume: self.volume_bytes(),
             set: self.setting.set,
@@ -107,9 +107,9 @@ impl Replica {
             to_brick: to.0,
             free_bytes: disk.blocks_available.saturating_mul(disk.block_size),
             disk: Some(disk),
-            for_heal: self.free_space_for_heal(),
-            copies_on_write: self.copies_on_write(),
-            failed_reservations: self.space.failed_reservations(),
+            for_heal: self.space().free_for_heal(),
+            copies_on_write: self.space().copies_on_write(),
+            failed_reservations: self.space_tracker.failed_reservations(),
         })
     }
 

@@ -10,12 +10,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use brickd_options::Bitrot;
-use brickd_store::brick::{BrickDigests, BrickError, Checksumming};
+use brickd_store::brick::{BrickDigests, BrickError, Checksumming, Redundancy};
 use mortar_common::{BrickId, Gfid};
 use mortar_proto::control::{ChecksumState, Coverage};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, CoverStage, Op};
 use mortar_proto::wire::LEVEL_DIGESTS;
+use mortar_proto::registry::Epoch;
 use mortar_sys::{Mutex, is_planted};
 
 use crate::Replica;
@@ -39,7 +40,7 @@ enum Arrival {
 }
 
 #[derive(Default)]
-pub(crate) struct Integrity {
+pub(crate) struct IntegrityState {
     arrival: Mutex<Arrival>,
     donors: Mutex<HashMap<BrickId, donors::Donor>>,
     is_settling: AtomicBool,
@@ -48,30 +49,55 @@ pub(crate) struct Integrity {
     may_leave: AtomicBool,
 }
 
+/// The part of a replica that maintains the brick's checksums, and gets repairs from the other
+/// replicas.
+#[derive(Clone, Copy)]
+pub struct Integrity<'a> {
+    replica: &'a Replica,
+    state: &'a IntegrityState,
+}
+
 impl Replica {
+    /// Returns the part of this replica that maintains the brick's checksums, and gets repairs from
+    /// the other replicas.
+    pub fn integrity(&self) -> Integrity<'_> {
+        Integrity {
+            replica: self,
+            state: &self.integrity_state,
+        }
+    }
+}
+
+impl Integrity<'_> {
     /// Sets whether changes keep checksums (`features.bitrot`). They begin to once all peers can read them.
-    pub fn set_bitrot(&self, wanted: Bitrot) {
-        let Some(digests) = self.store.digests() else {
+    pub fn set_bitrot(self, wanted: Bitrot) {
+        let Some(digests) = self.replica.store.digests() else {
             return;
         };
         digests.set_checksumming(match wanted {
             Bitrot::On => Checksumming::On,
             Bitrot::Off => Checksumming::Off,
         });
-        let may_begin = wanted == Bitrot::On && self.ports.min_peer_level() >= LEVEL_DIGESTS;
-        if may_begin && !self.is_stopped() {
+        let may_begin =
+            wanted == Bitrot::On && self.replica.ports.min_peer_level() >= LEVEL_DIGESTS;
+        if may_begin && !self.replica.is_stopped() {
             self.tolerate_full_disk(digests.allow());
         }
     }
 
     /// Returns the coverage of this brick's checksums, and what they have found.
-    pub fn checksum_state(&self) -> ChecksumState {
-        let scrub = self.scrub().filter(|_| self.role().0 == Role::Primary);
+    pub fn checksum_state(self) -> ChecksumState {
+        let scrub = self
+            .replica
+            .scrubs()
+            .latest()
+            .filter(|_| self.replica.role().0 == Role::Primary);
         ChecksumState {
             scrubbed_objects: scrub.as_ref().map_or(0, |it| it.counts().0),
             is_scrubbing: scrub.is_some_and(|it| !it.has_ended()),
-            damaged_objects: self.damaged_count(),
+            damaged_objects: self.replica.damaged_files().count(),
             ..self
+                .replica
                 .store
                 .digests()
                 .map(BrickDigests::state)
@@ -80,19 +106,19 @@ impl Replica {
     }
 
     /// Returns whether the brick verifies `range` of the file `gfid` by itself.
-    pub fn covers(&self, gfid: Gfid, range: &Range<u64>) -> bool {
-        let digests = self.store.digests();
+    pub fn covers(self, gfid: Gfid, range: &Range<u64>) -> bool {
+        let digests = self.replica.store.digests();
         digests.is_some_and(|it| it.covers(gfid, range))
     }
 
     /// Returns whether the brick verifies all of its files.
-    pub fn is_fully_covered(&self) -> bool {
-        let digests = self.store.digests();
+    pub fn is_fully_covered(self) -> bool {
+        let digests = self.replica.store.digests();
         digests.is_some_and(|it| it.state().coverage() == Coverage::Complete)
     }
 
     /// Answers `op` if it comes from a replica that has found damage.
-    pub(crate) fn serve_repair(&self, op: &Op) -> Option<data::Result> {
+    pub(crate) fn serve_repair(self, op: &Op) -> Option<data::Result> {
         let served = match op.op.as_ref()? {
             OpKind::FetchBlocks(request) => self.serve_blocks(request),
             OpKind::Cover(step) if step.stage() == CoverStage::CoverVerify => {
@@ -103,8 +129,8 @@ impl Replica {
         Some(served.unwrap_or_else(brickd_namespace::plan::error_reply))
     }
 
-    pub(crate) fn adapt_verification(&self, role: &Role) {
-        let mut arrival = self.integrity.arrival.lock();
+    pub(crate) fn adapt_verification(self, role: &Role) {
+        let mut arrival = self.state.arrival.lock();
         *arrival = match (*arrival, role) {
             (Arrival::NotYet, Role::Syncing) => Arrival::BeingHealed,
             (Arrival::BeingHealed, Role::Backup) => Arrival::Healed,
@@ -116,85 +142,94 @@ impl Replica {
         };
         // A call for an earlier role may come late.
         let is_in_sync = matches!(
-            self.role().0,
+            self.replica.role().0,
             Role::Recovering | Role::Primary | Role::Backup
         );
-        if let Some(digests) = self.store.digests() {
+        if let Some(digests) = self.replica.store.digests() {
             digests.verify_directories(is_in_sync);
         }
     }
 
     /// Tells the brick whether `epoch` lists all replicas of the set as in sync.
-    pub(crate) fn report_redundancy(&self, epoch: &mortar_proto::registry::Epoch) {
-        let redundancy = match epoch.in_sync.len() >= self.ports.bricks().len() {
-            true => brickd_store::brick::Redundancy::Full,
-            false => brickd_store::brick::Redundancy::Degraded,
+    pub(crate) fn report_redundancy(self, epoch: &Epoch) {
+        let redundancy = match epoch.in_sync.len() >= self.replica.ports.bricks().len() {
+            true => Redundancy::Full,
+            false => Redundancy::Degraded,
         };
-        if let Some(digests) = self.store.digests() {
+        if let Some(digests) = self.replica.store.digests() {
             digests.set_redundancy(redundancy);
         }
     }
 
     /// Runs every second.
-    pub(crate) fn maintain_checksums(&self) {
+    pub(crate) fn maintain(self) {
         self.forget_idle_donors();
-        self.report_redundancy(&self.role().1);
-        let Some(digests) = self.store.digests().filter(|_| self.serves()) else {
+        self.report_redundancy(&self.replica.role().1);
+        let Some(digests) = self.replica.store.digests().filter(|_| self.serves()) else {
             return;
         };
         if digests.is_in_doubt() {
-            self.run_alone(|it| &it.is_settling, Replica::settle_doubt);
+            self.run_alone(|it| &it.is_settling, |it, digests| it.settle_doubt(digests));
         }
         if digests.has_queued_repairs() {
             self.run_alone(
                 |it| &it.is_repairing,
-                |replica, digests| digests.retry_repairs(&|| replica.serves()),
+                |it, digests| digests.retry_repairs(&|| it.serves()),
             );
         }
         if !digests.damaged_directories().is_empty() && self.has_turn() {
-            self.run_alone(|it| &it.may_leave, Replica::yield_to_intact_directory);
+            self.run_alone(
+                |it| &it.may_leave,
+                |it, digests| it.yield_to_intact_directory(digests),
+            );
         }
         let state = digests.state();
         if state.repaired_files.max(state.unreadable_blocks) > REPAIRED_FILES_MAX
-            && self.role().1.in_sync.len() > 1
+            && self.replica.role().1.in_sync.len() > 1
         {
-            self.disk_failed(&too_many_repairs());
+            self.replica.disk_failed(&too_many_repairs());
         }
     }
 
-    fn serves(&self) -> bool {
-        !self.is_stopped() && matches!(self.role().0, Role::Primary | Role::Backup)
+    fn serves(self) -> bool {
+        !self.replica.is_stopped() && matches!(self.replica.role().0, Role::Primary | Role::Backup)
     }
 
     /// Runs `work` in the background, unless the `flag` shows that it is running.
-    fn run_alone(&self, flag: fn(&Integrity) -> &AtomicBool, work: fn(&Self, BrickDigests<'_>)) {
-        if flag(&self.integrity).swap(true, Ordering::SeqCst) {
+    fn run_alone(
+        self,
+        flag: fn(&IntegrityState) -> &AtomicBool,
+        work: fn(Integrity<'_>, BrickDigests<'_>),
+    ) {
+        if flag(self.state).swap(true, Ordering::SeqCst) {
             return;
         }
-        self.in_background(move |replica| {
+        self.replica.in_background(move |replica| {
             if let Some(digests) = replica.store.digests() {
-                work(replica, digests);
+                work(replica.integrity(), digests);
             }
-            flag(&replica.integrity).store(false, Ordering::SeqCst);
+            flag(&replica.integrity_state).store(false, Ordering::SeqCst);
         });
     }
 
-    fn settle_doubt(&self, digests: BrickDigests<'_>) {
-        if *self.integrity.arrival.lock() == Arrival::Healed || is_planted("end-doubt-unread") {
+    fn settle_doubt(self, digests: BrickDigests<'_>) {
+        if *self.state.arrival.lock() == Arrival::Healed || is_planted("end-doubt-unread") {
             self.tolerate_full_disk(digests.end_doubt_after_heal());
         }
-        if digests.is_in_doubt() && (self.is_fully_replicated() || self.uptime() >= DONOR_WAIT) {
+        if digests.is_in_doubt()
+            && (self.replica.is_fully_replicated() || self.replica.uptime() >= DONOR_WAIT)
+        {
             self.tolerate_full_disk(digests.settle_doubt(&|| self.serves()));
         }
     }
 
     /// The work is repeated if it has lacked space or descriptors.
-    fn tolerate_full_disk(&self, outcome: Result<(), BrickError>) {
+    fn tolerate_full_disk(self, outcome: Result<(), BrickError>) {
         match outcome {
             Err(failure @ BrickError::Disk { .. })
-                if !matches!(self.role().0, Role::Stopped(_)) =>
+                if !matches!(self.replica.role().0, Role::Stopped(_)) =>
             {
-                self.disk_failed(&failure)
+                self.replica.disk_failed(&failure)
             }
             Err(failure) => {
                 tracing::debug!(%failure, "cannot update the checksums of the brick now")

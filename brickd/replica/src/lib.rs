@@ -24,6 +24,7 @@ mod integrity;
 pub mod link;
 mod ports;
 pub mod primary;
+mod self_stop;
 pub mod split_brain;
 mod timers;
 
@@ -38,43 +39,54 @@ use brickd_options::{Bitrot, ClientActivity};
 use brickd_store::brick::{BrickError, HealSource};
 use mortar_common::{BrickId, Gfid, Incarnation, VolumeId};
 use mortar_proto::control::CopyReason;
-use mortar_proto::data::{Goodbye, link_message};
+use mortar_proto::data::{Goodbye, ServiceLockRef, link_message};
 use mortar_proto::registry::{Epoch, Limits};
+use mortar_proto::service_locks::ServiceLockStanding;
 use mortar_sys::{Mutex, MutexGuard, Signal, now_ms};
 use tracing::warn;
 
-use self::backup::apply_pool::ApplyPool;
-use self::backup::follow::Follower;
+use self::backup::follow::FollowerState;
 use self::clients::connections::Connections;
 use self::clients::invalidated_dentries::InvalidatedDentries;
 use self::clients::usage::Usage;
 use self::core::{Awaited, Core, DeathCause, Pairing, RegistryView, Role, Timing};
 use self::heal_tracker::HealTracker;
+use self::integrity::IntegrityState;
 use self::primary::conflict_scheduler::ConflictScheduler;
-use self::primary::heal_driver::HealDriver;
+use self::primary::heal_driver::HealState;
+use self::primary::leases::{LeaseState, WriteLeaseState};
 use self::primary::lock_grace::LockGrace;
 use self::primary::pending::Pending;
+use self::primary::quota::QuotaState;
 use self::primary::recover::Tail;
-use self::primary::refusals::Refusals;
+use self::primary::refusals::UndecidedRefusals;
+use self::primary::scrub::ScrubState;
 use self::primary::serve::{CallbackChannels, KeyedMutex};
+use self::primary::silent_sessions::SilenceState;
+use self::primary::snapshots::SnapshotState;
 use self::primary::space::SpaceTracker;
 use self::primary::streams::Streams;
 use self::primary::tenure::RoleState;
 use self::primary::times::ChangeClock;
-use self::split_brain::{Conflicts, MergeWait};
+use self::self_stop::SelfStop;
+use self::split_brain::SplitBrainState;
 use crate::link::StopFlag;
 
+pub use self::backup::follow::Follower;
+pub use self::integrity::Integrity;
 pub use self::ports::Ports;
-pub use self::primary::heal_driver::BrickMove;
-pub use self::primary::leases::SilentHolder;
-pub use self::primary::quota::{Freshness, OtherUsage};
+pub use self::primary::heal_driver::{BrickMove, HealDriver};
+pub use self::primary::leases::{Delegations, Leases, SilentHolder, WriteLeases};
+pub use self::primary::quota::{Freshness, OtherUsage, QuotaEnforcer};
 pub use self::primary::serve::{
     Attempt, Executed, NotServed, Operation, Pipeline, PrimaryProof, RequestHandler, Summons,
     error_result,
 };
-pub use self::primary::snapshots::HistoryFailure;
-pub use self::primary::space::SelfStopReason;
+pub use self::primary::sessions::Sessions;
+pub use self::primary::silent_sessions::SilentSessions;
+pub use self::primary::snapshots::{HistoryFailure, Snapshots};
 pub use self::primary::tenure::Tenure;
+pub use self::self_stop::SelfStopReason;
 
 /// How long a halting replica waits for in-flight client requests to get their replies.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
@@ -95,7 +107,7 @@ pub struct ReplicaSettings {
     pub brick_dir: std::path::PathBuf,
     /// The volume's heartbeat interval, lease duration and timeouts.
     pub timing: Timing,
-    /// `features.bitrot`, until [`Replica::set_bitrot`] changes it.
+    /// `features.bitrot`, until [`Integrity::set_bitrot`] changes it.
     pub bitrot: Bitrot,
 }
 
@@ -119,27 +131,7 @@ pub struct Replica {
     slot_locks: KeyedMutex<(u64, u32)>,
     invalidated_dentries: InvalidatedDentries,
     callbacks: CallbackChannels,
-    /// `client.silence-timeout`.
-    silence_timeout_ms: std::sync::atomic::AtomicU64,
-    /// The newest snapshot from before this replica set was added.
-    preceding_snapshot: std::sync::atomic::AtomicU32,
-    leases: primary::leases::LeaseDriver,
-    apply_pool: ApplyPool,
     tail: Tail,
-    /// Its lock may be taken under the core's, and no other is taken under it.
-    refusals: Refusals,
-    follower: Follower,
-    heal_driver: HealDriver,
-    /// The running or most recent scrub. Its findings outlive the tenure. Never locked together with
-    /// another lock.
-    scrub: Mutex<Option<Arc<brickd_repair::heal::scrub::Scrub>>>,
-    bad_blocks: primary::scrub::BadBlocks,
-    integrity: integrity::Integrity,
-    conflicts: Conflicts,
-    /// Never locked together with another lock.
-    merge_wait: Mutex<MergeWait>,
-    /// The epoch in which a merge last started reading this replica's standalone changes.
-    merge_read_epoch: AtomicU64,
     change_clock: Mutex<ChangeClock>,
     /// For each partner replica, the id of the newest state query that it has replied to.
     last_query_replies: Mutex<HashMap<BrickId, u64>>,
@@ -151,14 +143,28 @@ pub struct Replica {
     recorded_sync: AtomicU64,
     /// Set by the halt, if it is clean.
     clean_stop: Mutex<Option<mortar_proto::data::CleanStop>>,
-    space: SpaceTracker,
     /// The volume's limits, which a replacement brick may lower. Never locked together with another
     /// lock.
     limits: Mutex<Limits>,
-    quota_enforcer: primary::quota::QuotaEnforcer,
     usage: Usage,
     write_tracker: WriteTracker,
     stop: Arc<StopFlag>,
+
+    // The state of each feature. Its fields are private to that feature.
+    snapshot_state: SnapshotState,
+    scrub_state: ScrubState,
+    lease_state: LeaseState,
+    write_lease_state: WriteLeaseState,
+    silence_state: SilenceState,
+    space_tracker: SpaceTracker,
+    quota_state: QuotaState,
+    /// Its lock may be taken under the core's, and no other is taken under it.
+    undecided_refusals: UndecidedRefusals,
+    split_brain_state: SplitBrainState,
+    integrity_state: IntegrityState,
+    heal_state: HealState,
+    follower_state: FollowerState,
+    self_stop: SelfStop,
 }
 
 impl Replica {
@@ -198,39 +204,37 @@ impl Replica {
             slot_locks: KeyedMutex::default(),
             invalidated_dentries: InvalidatedDentries::default(),
             callbacks: CallbackChannels::default(),
-            silence_timeout_ms: u64::MAX.into(),
-            preceding_snapshot: 0.into(),
-            leases: Default::default(),
             connections: Connections::default(),
-            apply_pool: ApplyPool::default(),
             tail: Tail::default(),
-            refusals: Refusals::default(),
-            follower: Follower::default(),
-            heal_driver: HealDriver::default(),
-            scrub: Mutex::default(),
-            bad_blocks: Default::default(),
-            integrity: Default::default(),
-            conflicts: Conflicts::default(),
-            merge_wait: Mutex::default(),
-            merge_read_epoch: AtomicU64::new(0),
             change_clock: Mutex::default(),
             last_query_replies: Mutex::default(),
             started: mortar_sys::now(),
             stored_epoch: Mutex::new(stored.epoch.as_ref().map_or(0, |epoch| epoch.number)),
             recorded_sync: AtomicU64::new(stored.synced),
             clean_stop: Mutex::default(),
-            space: SpaceTracker::default(),
             limits: Mutex::new(limits),
-            quota_enforcer: Default::default(),
             usage: Usage::default(),
             write_tracker: WriteTracker::default(),
             stop: Arc::new(StopFlag::default()),
+            snapshot_state: SnapshotState::default(),
+            scrub_state: ScrubState::default(),
+            lease_state: LeaseState::default(),
+            write_lease_state: WriteLeaseState::default(),
+            silence_state: SilenceState::default(),
+            space_tracker: SpaceTracker::default(),
+            quota_state: QuotaState::default(),
+            undecided_refusals: UndecidedRefusals::default(),
+            split_brain_state: SplitBrainState::default(),
+            integrity_state: IntegrityState::default(),
+            heal_state: HealState::default(),
+            follower_state: FollowerState::default(),
+            self_stop: SelfStop::default(),
             setting,
             store,
             ports,
         });
-        replica.connect_donors();
-        replica.set_bitrot(replica.setting.bitrot);
+        replica.integrity().connect_donors();
+        replica.integrity().set_bitrot(replica.setting.bitrot);
         let siblings = replica.ports.siblings();
         commands.extend(replica.lock_core().siblings(siblings, now_ms()));
         if let Some(view) = view {
@@ -332,6 +336,36 @@ impl Replica {
         self.role().1.in_sync.len() >= self.ports.bricks().len()
     }
 
+    /// Returns the most links that an object may have; 0 = unlimited.
+    pub fn links_max(&self) -> u32 {
+        self.limits.lock().links
+    }
+
+    /// Returns the length of the longest target that a symlink may have; 0 = unknown.
+    pub fn target_bytes_max(&self) -> u32 {
+        self.limits.lock().symlink_bytes
+    }
+
+    /// Returns whether `service_lock` is still held. May wait for the registry.
+    pub fn standing_of(&self, service_lock: ServiceLockRef) -> ServiceLockStanding {
+        self.ports.standing_of(service_lock)
+    }
+
+    /// Returns the ids of the other bricks in the replica set.
+    fn partner_bricks(&self) -> Vec<BrickId> {
+        let mut others = self.ports.bricks();
+        others.retain(|brick| *brick != self.setting().me);
+        others
+    }
+
+    /// Returns the ID of the current epoch and the other bricks that are in sync in it.
+    fn others_in_sync(&self) -> (u64, Vec<BrickId>) {
+        let (_, epoch) = self.role();
+        let mut others = self.partner_bricks();
+        others.retain(|brick| epoch.lists(brick.0));
+        (epoch.id, others)
+    }
+
     /// Returns the id of this replica's epoch. It changes before any other replica can be primary.
     pub fn epoch_id(&self) -> u64 {
         self.lock_core().epoch_ref().id
@@ -350,14 +384,6 @@ impl Replica {
     /// Returns the tracker of the byte ranges that applied changes write.
     pub fn write_tracker(&self) -> &WriteTracker {
         &self.write_tracker
-    }
-
-    /// Returns whether `file` has an unresolved split-brain conflict.
-    ///
-    /// # Errors
-    /// Any error from the brick.
-    pub fn is_in_conflict(&self, file: Gfid) -> Result<bool, BrickError> {
-        self.conflicts.contains(&*self.store, file)
     }
 
     /// Sleeps for `duration`, or until the replica stops. Returns whether it has stopped.
@@ -394,7 +420,7 @@ impl Replica {
 
     /// Stops serving requests and proposing epochs, and closes all replication streams and
     /// connections. In-flight client requests first get a short time to complete. Call
-    /// [`Replica::drain_write_leases`] before.
+    /// [`WriteLeases::drain`] before.
     ///
     /// The caller must send the shutdown notice (`Goodbye`) only afterwards; another replica then
     /// takes over. This replica proposes no successor: in a two-voter pool, that could race with
@@ -406,7 +432,7 @@ impl Replica {
         *self.clean_stop.lock() = self.stop_record();
         self.event(|core, now| core.stop(now));
         self.streams.close_all();
-        self.follower.disconnect();
+        self.follower_state.disconnect();
         self.connections.close_all();
         self.callbacks.remove_all();
     }
@@ -459,7 +485,7 @@ impl Replica {
         );
         // The first failure determines whether the brick restarts automatically.
         if !matches!(self.role().0, Role::Stopped(_)) {
-            self.space.record_self_stop_reason(restart);
+            self.self_stop.record(restart);
         }
         self.event(|core, now| core.disk_failed(reason, now));
         // Send a goodbye so that the partners need not wait for the heartbeat timeout.

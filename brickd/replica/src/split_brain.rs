@@ -4,7 +4,7 @@
 mod conflicts;
 mod merge_wait;
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use brickd_namespace::plan::{Planned, Work};
@@ -18,8 +18,8 @@ use mortar_common::{BrickId, FsError, Gfid, Incarnation};
 use mortar_proto::control::HealEntry;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{self, AloneMarks, MergeEnd, Op, Request, SplitBrainWork, result};
-use mortar_sys::now_ms;
+use mortar_proto::data::{self, AloneMarks, Change, MergeEnd, Op, Request, SplitBrainWork, result};
+use mortar_sys::{Mutex, now_ms};
 use prost::Message;
 use tracing::info;
 
@@ -36,23 +36,52 @@ const INCARNATION_QUERY_POLL: Duration = Duration::from_millis(20);
 /// Maximum number of entries that one replica lists in a split-brain report.
 const REPORT_ENTRIES_MAX: usize = 1_000;
 
+/// A replica's state for a split-brain.
+#[derive(Default)]
+pub(crate) struct SplitBrainState {
+    conflicts: Conflicts,
+    /// Never locked together with another lock.
+    merge_wait: Mutex<MergeWait>,
+    /// The epoch in which a merge last started reading this replica's standalone changes.
+    merge_read_epoch: AtomicU64,
+}
+
+/// The part of a replica that admits the merge after a split-brain, and tracks the files in
+/// conflict.
+#[derive(Clone, Copy)]
+pub struct SplitBrain<'a> {
+    replica: &'a Replica,
+    state: &'a SplitBrainState,
+}
+
 impl Replica {
+    /// Returns the part of this replica that admits the merge after a split-brain, and tracks the
+    /// files in conflict.
+    pub fn split_brain(&self) -> SplitBrain<'_> {
+        SplitBrain {
+            replica: self,
+            state: &self.split_brain_state,
+        }
+    }
+}
+
+impl SplitBrain<'_> {
     /// Returns whether `request` must wait for a split-brain merge, because its client last used
     /// the replica that is now fenced and would not see its own writes. Returns `false` for merge
     /// and resolution requests, if automatic merging is off, or once the wait has timed out.
-    pub(super) fn waits_for_merge(&self, request: &Request) -> bool {
+    pub(crate) fn waits_for_merge(self, request: &Request) -> bool {
         let Some(served) = request.epoch.filter(|_| !is_merge_or_resolution(request)) else {
             return false;
         };
-        let core = self.lock_core();
+        let core = self.replica.lock_core();
         let (served_by_fenced, epoch) = (
             core.is_primary_without_epoch(served),
             core.epoch_ref().number,
         );
         drop(core);
         served_by_fenced
-            && self.ports.auto_merges_split_brain()
-            && self.merge_wait.lock().must_wait(epoch, now_ms())
+            && self.replica.ports.auto_merges_split_brain()
+            && self.state.merge_wait.lock().must_wait(epoch, now_ms())
     }
 
     /// Tracks the start, progress and end of a split-brain merge, in which the fenced replica's
@@ -61,23 +90,25 @@ impl Replica {
     ///
     /// Returns the reply to `MergeEnd`, or an EAGAIN reply if the state query timed out. Returns
     /// `None` if the caller must execute `request` normally.
-    pub(super) fn handle_merge_request(
-        &self,
+    pub(crate) fn handle_merge_request(
+        self,
         request: &Request,
     ) -> Result<Option<data::Result>, BrickError> {
         if is_merge_or_resolution(request) {
-            self.merge_wait.lock().on_merge_progress(now_ms());
+            self.state.merge_wait.lock().on_merge_progress(now_ms());
         }
         if request.split_brain_work() == SplitBrainWork::Merge
-            && !self.heal_tracker.is_merge_session(request.session)
+            && !self.replica.heal_tracker.is_merge_session(request.session)
         {
-            for brick in self.partner_bricks() {
+            for brick in self.replica.partner_bricks() {
                 if self.query_partner_before_merge(brick)?.is_none() {
                     return Ok(Some(brickd_namespace::plan::error_reply(FsError::Again)));
                 }
             }
-            self.heal_tracker.register_merge_session(request.session);
-            self.merge_wait.lock().on_merge_started();
+            self.replica
+                .heal_tracker
+                .register_merge_session(request.session);
+            self.state.merge_wait.lock().on_merge_started();
         }
         match &request.ops[..] {
             [
@@ -97,22 +128,26 @@ impl Replica {
     /// # Errors
     /// Fails on a disk error.
     pub fn query_partner_before_merge(
-        &self,
+        self,
         brick: BrickId,
     ) -> Result<Option<Incarnation>, BrickError> {
         let mut since_ms = now_ms();
         let until_ms = since_ms + INCARNATION_QUERY_TIMEOUT_MS;
-        self.ports.send(brick, self.build_state_query(brick));
-        while now_ms() < until_ms && !self.is_stopped() {
+        self.replica
+            .ports
+            .send(brick, self.replica.build_state_query(brick));
+        while now_ms() < until_ms && !self.replica.is_stopped() {
             // The reply's id is the time at which the query was sent.
-            let reply = self.lock_core().state_of(brick).cloned();
+            let reply = self.replica.lock_core().state_of(brick).cloned();
             let reply = reply.filter(|state| state.id >= since_ms);
             if reply.as_ref().is_some_and(|state| state.applying) {
                 since_ms = now_ms();
-                self.ports.send(brick, self.build_state_query(brick));
+                self.replica
+                    .ports
+                    .send(brick, self.replica.build_state_query(brick));
             } else if let Some(state) = reply {
                 let incarnation = Incarnation(state.incarnation);
-                self.heal_tracker.reconcile_standalone_log(
+                self.replica.heal_tracker.reconcile_standalone_log(
                     brick,
                     incarnation,
                     state.page_cache,
@@ -120,16 +155,9 @@ impl Replica {
                 )?;
                 return Ok(Some(incarnation));
             }
-            self.wait_for_core_change(INCARNATION_QUERY_POLL);
+            self.replica.wait_for_core_change(INCARNATION_QUERY_POLL);
         }
         Ok(None)
-    }
-
-    /// Returns the ids of the other bricks in the replica set.
-    pub(super) fn partner_bricks(&self) -> Vec<BrickId> {
-        let mut others = self.ports.bricks();
-        others.retain(|brick| *brick != self.setting().me);
-        others
     }
 
     /// Completes a split-brain merge on the surviving replica: syncs the brick, then tells the
@@ -137,16 +165,16 @@ impl Replica {
     ///
     /// The result is EAGAIN if the state machine rejects this, or if this replica has restarted
     /// since the merge began and may have lost merged changes.
-    fn end_merge(&self, end: &MergeEnd) -> Result<data::Result, BrickError> {
-        self.store.sync_all()?;
+    fn end_merge(self, end: &MergeEnd) -> Result<data::Result, BrickError> {
+        self.replica.store.sync_all()?;
         let (brick, epoch) = (BrickId(end.brick), end.epoch.unwrap_or_default());
-        let same_incarnation = [0, self.setting().incarnation.0].contains(&end.incarnation);
-        if !same_incarnation || !self.lock_core().on_merged(brick, epoch) {
+        let same_incarnation = [0, self.replica.setting().incarnation.0].contains(&end.incarnation);
+        if !same_incarnation || !self.replica.lock_core().on_merged(brick, epoch) {
             return Ok(brickd_namespace::plan::error_reply(FsError::Again));
         }
-        self.merge_wait.lock().on_merge_completed();
+        self.state.merge_wait.lock().on_merge_completed();
         info!(
-            copy = self.ports.name_of(brick),
+            copy = self.replica.ports.name_of(brick),
             "split-brain merge complete: the changes that the fenced replica made during the \
              split-brain are merged into this brick"
         );
@@ -157,8 +185,8 @@ impl Replica {
     /// `None` if it may proceed. A client operation on a file that is in conflict or staged gets
     /// EIO. A merge operation is refused if it would overwrite a change that this replica made
     /// during the split-brain.
-    pub(super) fn split_brain_refusal(
-        &self,
+    pub(crate) fn refusal(
+        self,
         work: SplitBrainWork,
         planned: &Planned,
     ) -> Result<Option<FsError>, BrickError> {
@@ -174,8 +202,8 @@ impl Replica {
                 } else {
                     Link::OneOfMany
                 };
-                let loses = self.heal_tracker.would_overwrite_standalone(
-                    &self.partner_bricks(),
+                let loses = self.replica.heal_tracker.would_overwrite_standalone(
+                    &self.replica.partner_bricks(),
                     step,
                     link,
                 )?;
@@ -186,7 +214,7 @@ impl Replica {
                     && rename.from_parent == Some(Gfid::SPLIT)
                     && let Some(version) = Version::parse(&rename.from_name)
                     && let Some(replaced) = rename.replaced
-                    && version.would_split_links_of(&self.store.object(replaced)?)
+                    && version.would_split_links_of(&self.replica.store.object(replaced)?)
                 {
                     return Ok(Some(FsError::TooManyLinks));
                 }
@@ -198,8 +226,8 @@ impl Replica {
                 {
                     // An administrator may remove the leftover of a merge that never resumes.
                     let is_staged = !matches!(step, Step::Unlink(_))
-                        && self.conflicts.is_staged(&*self.store, gfid)?;
-                    if is_staged || self.conflicts.contains(&*self.store, gfid)? {
+                        && self.state.conflicts.is_staged(&*self.replica.store, gfid)?;
+                    if is_staged || self.state.conflicts.contains(&*self.replica.store, gfid)? {
                         return Ok(Some(FsError::Io));
                     }
                 }
@@ -219,8 +247,8 @@ impl Replica {
     ///
     /// # Errors
     /// Fails on a disk error.
-    pub(super) fn reads_conflicted_file(
-        &self,
+    pub(crate) fn reads_conflicted_file(
+        self,
         op: &Op,
         previous: Option<Gfid>,
         work: SplitBrainWork,
@@ -234,15 +262,19 @@ impl Replica {
         let Some(gfid) = gfid.or(previous).filter(|_| work == SplitBrainWork::None) else {
             return Ok(false);
         };
-        Ok(self.conflicts.is_staged(&*self.store, gfid)?
-            || reads_data && self.conflicts.contains(&*self.store, gfid)?)
+        Ok(self.state.conflicts.is_staged(&*self.replica.store, gfid)?
+            || reads_data && self.state.conflicts.contains(&*self.replica.store, gfid)?)
     }
 
     /// Returns one page of the log of changes that this replica made during a split-brain, for the
     /// other replica to merge. Changes that the other replica never acknowledged are included. The
     /// result holds the records and the gfid to continue from, and is empty after the last page.
-    pub(super) fn serve_standalone_log(&self, request: &AloneMarks) -> data::Result {
-        let log = match self.heal_tracker.standalone_log(BrickId(request.of_brick)) {
+    pub(crate) fn serve_standalone_log(self, request: &AloneMarks) -> data::Result {
+        let log = match self
+            .replica
+            .heal_tracker
+            .standalone_log(BrickId(request.of_brick))
+        {
             Ok(log) => log,
             Err(failure) => return brickd_namespace::plan::error_reply(failure.fs_error()),
         };
@@ -267,7 +299,7 @@ impl Replica {
     /// the objects that it changed during the split-brain. Any other lists the files in conflict,
     /// each with the path of its other version. The list is capped by `REPORT_ENTRIES_MAX`, and is
     /// empty on a disk error.
-    pub fn split_brain_entries(&self) -> Vec<HealEntry> {
+    pub fn heal_entries(self) -> Vec<HealEntry> {
         let listed = if self.is_ahead_of_restore() {
             Ok(vec![HealEntry {
                 path: "/".to_owned(),
@@ -276,8 +308,8 @@ impl Replica {
                 split_brain: true,
                 ..HealEntry::default()
             }])
-        } else if self.is_fenced_by_split_brain() {
-            let others = self.partner_bricks().into_iter();
+        } else if self.is_fenced() {
+            let others = self.replica.partner_bricks().into_iter();
             Ok(others
                 .flat_map(|brick| self.standalone_entries(brick))
                 .collect())
@@ -290,20 +322,24 @@ impl Replica {
         })
     }
 
-    fn entries_in_conflict(&self) -> Result<Vec<HealEntry>, BrickError> {
+    fn entries_in_conflict(self) -> Result<Vec<HealEntry>, BrickError> {
         let mut entries = Vec::new();
-        let mut versions = versions(&*self.store)?;
+        let mut versions = versions(&*self.replica.store)?;
         versions.truncate(REPORT_ENTRIES_MAX);
         let survivors: Vec<Gfid> = versions.iter().map(|version| version.survivor).collect();
-        let paths = self.store.paths_of(&survivors);
+        let paths = self.replica.store.paths_of(&survivors);
         for version in versions {
             let name = version.name();
-            let kept = match self.store.lookup(Gfid::SPLIT, &name) {
+            let kept = match self.replica.store.lookup(Gfid::SPLIT, &name) {
                 Ok(kept) => kept.gfid.unwrap_or_default(),
                 Err(BrickError::Refused { .. }) => continue,
                 Err(failure) => return Err(failure),
             };
-            let recorded_path = self.store.get_xattr(kept, PATH_XATTR).unwrap_or_default();
+            let recorded_path = self
+                .replica
+                .store
+                .get_xattr(kept, PATH_XATTR)
+                .unwrap_or_default();
             let recorded_path = String::from_utf8_lossy(&recorded_path).into_owned();
             entries.push(HealEntry {
                 path: paths
@@ -313,7 +349,7 @@ impl Replica {
                 gfid: version.survivor.to_string(),
                 why: format!(
                     "version of {}: /{SPLIT_BRAIN_DIR}/{}",
-                    self.ports.name_of(version.brick),
+                    self.replica.ports.name_of(version.brick),
                     String::from_utf8_lossy(&name)
                 ),
                 split_brain: true,
@@ -325,14 +361,14 @@ impl Replica {
         Ok(entries)
     }
 
-    fn standalone_entries(&self, partner: BrickId) -> Vec<HealEntry> {
-        let Ok(Some(log)) = self.heal_tracker.standalone_log(partner) else {
+    fn standalone_entries(self, partner: BrickId) -> Vec<HealEntry> {
+        let Ok(Some(log)) = self.replica.heal_tracker.standalone_log(partner) else {
             return Vec::new();
         };
         let summaries = log.with_records(|dirty| dirty.summaries(REPORT_ENTRIES_MAX));
-        let partner = self.ports.name_of(partner);
+        let partner = self.replica.ports.name_of(partner);
         let gfids: Vec<Gfid> = summaries.iter().map(|summary| summary.gfid).collect();
-        let mut paths = self.store.paths_of(&gfids);
+        let mut paths = self.replica.store.paths_of(&gfids);
         let entry = |summary: brickd_repair::heal::dirty::DirtySummary| HealEntry {
             path: paths.remove(&summary.gfid).unwrap_or_default(),
             gfid: summary.gfid.to_string(),
@@ -347,39 +383,39 @@ impl Replica {
     /// Stops this fenced replica from reporting in-flight changes to clients as successful. Called
     /// when a split-brain merge starts reading this replica's changes, because the merge may miss
     /// any that complete later.
-    pub fn on_merge_read_started(&self) {
-        let epoch = self.lock_core().epoch_ref().number;
-        self.merge_read_epoch.store(epoch, Ordering::SeqCst);
+    pub fn on_merge_read_started(self) {
+        let epoch = self.replica.lock_core().epoch_ref().number;
+        self.state.merge_read_epoch.store(epoch, Ordering::SeqCst);
     }
 
     /// Returns whether the split-brain merge will pick up a change that has just completed on this
     /// fenced replica. Only then may the client be told that the change succeeded. Returns `true`
     /// if this replica was serving alone and the merge has not yet started to read its changes.
-    pub(super) fn merge_will_include_change(&self) -> bool {
-        let core = self.lock_core();
+    pub(crate) fn merge_will_include_change(self) -> bool {
+        let core = self.replica.lock_core();
         core.is_fenced_sole_member()
-            && self.merge_read_epoch.load(Ordering::SeqCst) < core.epoch_ref().number
+            && self.state.merge_read_epoch.load(Ordering::SeqCst) < core.epoch_ref().number
     }
 
     /// Returns whether this replica's session state lists file `gfid` as open. On a fenced replica,
     /// that state dates from when it last served clients.
-    pub fn may_be_open(&self, gfid: Gfid) -> bool {
-        self.lock_session_state().is_open(gfid)
+    pub fn may_be_open(self, gfid: Gfid) -> bool {
+        self.replica.lock_session_state().is_open(gfid)
     }
 
     /// Returns whether this replica is fenced because of a split-brain.
-    pub fn is_fenced_by_split_brain(&self) -> bool {
-        self.role().0 == super::core::Role::SplitBrain
+    pub fn is_fenced(self) -> bool {
+        self.replica.role().0 == super::core::Role::SplitBrain
     }
 
     /// See [`crate::core::Core::first_change_missing_in_copy`].
-    pub fn first_change_missing_in_copy(&self) -> Option<u64> {
-        self.lock_core().first_change_missing_in_copy()
+    pub fn first_change_missing_in_copy(self) -> Option<u64> {
+        self.replica.lock_core().first_change_missing_in_copy()
     }
 
     /// Returns whether this replica is fenced because the set has continued from an older backup.
-    pub fn is_ahead_of_restore(&self) -> bool {
-        self.lock_core().is_ahead_of_restore()
+    pub fn is_ahead_of_restore(self) -> bool {
+        self.replica.lock_core().is_ahead_of_restore()
     }
 
     /// Returns the log of the changes that this replica made without quorum while `partner` was
@@ -388,10 +424,37 @@ impl Replica {
     /// # Errors
     /// Fails on a disk error.
     pub fn standalone_log(
-        &self,
+        self,
         partner: BrickId,
     ) -> Result<Option<std::sync::Arc<brickd_repair::heal::HealLog>>, BrickError> {
-        self.heal_tracker.standalone_log(partner)
+        self.replica.heal_tracker.standalone_log(partner)
+    }
+
+    /// Returns whether `file` has an unresolved split-brain conflict.
+    ///
+    /// # Errors
+    /// Any error from the brick.
+    pub fn is_in_conflict(self, file: Gfid) -> Result<bool, BrickError> {
+        self.state.conflicts.contains(&*self.replica.store, file)
+    }
+
+    /// Returns whether `file` is known to be neither in conflict nor an unfinished copy of a merge.
+    pub(crate) fn is_outside_merge(self, file: Gfid) -> bool {
+        let states = (
+            self.is_in_conflict(file),
+            self.state.conflicts.is_staged(&*self.replica.store, file),
+        );
+        matches!(states, (Ok(false), Ok(false)))
+    }
+
+    /// Drops the cached list of conflicts, so that the next query reads it again.
+    pub(crate) fn invalidate_conflicts(self) {
+        self.state.conflicts.invalidate();
+    }
+
+    /// Keeps the cached list of conflicts up to date with the applied `change`.
+    pub(crate) fn on_change_applied(self, change: &Change) {
+        self.state.conflicts.on_change_applied(change);
     }
 }
 

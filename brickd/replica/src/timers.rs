@@ -29,7 +29,7 @@ pub(super) fn start(replica: &Arc<Replica>) {
         replica.event(|core, now| core.tick(now));
     });
     replica.every(SESSIONS_EVERY, |replica| {
-        replica.maintain_sessions();
+        replica.sessions().maintain();
         replica.streams.flush();
     });
     replica.every(CLOCK_CHECK_EVERY, |it| it.follow_corrected_clock());
@@ -48,8 +48,8 @@ pub(super) fn start(replica: &Arc<Replica>) {
         }
         replica.forget_replaced();
         replica.store_recorded_syncs();
-        replica.store_damaged_files();
-        replica.maintain_checksums();
+        replica.damaged_files().persist();
+        replica.integrity().maintain();
         replica.trim_dirty_spans();
     });
 }

@@ -215,7 +215,7 @@ fn dispatch(
             Ok(brick) if hello.role() == Role::Tail => {
                 brick.replica().serve_tail(connection, &hello)
             }
-            Ok(brick) => brick.replica().follow(connection, &hello),
+            Ok(brick) => brick.replica().follower().follow(connection, &hello),
             Err(refusal) => refuse(&mut connection, host, refusal),
         },
         Role::Client | Role::Peer => match host.addressed_brick(&hello) {

@@ -86,7 +86,7 @@ impl BrickHost {
         while changes.changed().await.is_ok() {
             for replica in self.running_replicas() {
                 let volume = &replica.setting().volume_name;
-                replica.revoke_sessions(|key| {
+                replica.sessions().revoke(|key| {
                     self.authenticator().principal(Some(key)).right_on(volume) == Right::None
                 });
             }

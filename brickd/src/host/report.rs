@@ -68,7 +68,7 @@ fn state(host: &BrickHost, volume: &Volume, brick: &reg::Brick, me: &reg::Peer) 
             {
                 state.bytes_reserved = state.bytes_free.saturating_sub(usable.bytes);
             }
-            if replica.is_fenced_by_split_brain() && replica.is_ahead_of_restore() {
+            if replica.split_brain().is_fenced() && replica.split_brain().is_ahead_of_restore() {
                 state.is_ahead_of_restore = true;
                 state.detail = format!(
                     "split-brain: the replica set has continued from a backup that is older than this \
@@ -77,7 +77,7 @@ fn state(host: &BrickHost, volume: &Volume, brick: &reg::Brick, me: &reg::Peer) 
                      keep that brick and overwrite the others",
                     volume.name
                 );
-            } else if replica.is_fenced_by_split_brain()
+            } else if replica.split_brain().is_fenced()
                 && let Some(why) = host.split_brain_status_note(volume, BrickId(brick.id))
             {
                 state.detail = format!("{}; {why}", state.detail);
@@ -111,11 +111,14 @@ fn describe_replica(state: &mut BrickState, distributor: &Distributor) {
     state.incarnation = replica.setting().incarnation.0;
     state.online = true;
     state.lacks_journal = replica.store().lacks_journal();
-    state.first_change_missing_in_copy = replica.first_change_missing_in_copy().unwrap_or(0);
-    state.checksums = Some(replica.checksum_state());
+    state.first_change_missing_in_copy = replica
+        .split_brain()
+        .first_change_missing_in_copy()
+        .unwrap_or(0);
+    state.checksums = Some(replica.integrity().checksum_state());
     state.quota_version = replica.quota_enforcer().version();
     if role == Role::Primary {
-        state.usage = replica.usage_report(distributor).stored;
+        state.usage = replica.quota_enforcer().usage_report(distributor).stored;
         state.relocations = Some(distributor.rebalance_progress());
         state.quarantined = distributor.quarantined_count();
         state.is_behind = distributor.is_behind();
@@ -185,7 +188,8 @@ fn describe_replica(state: &mut BrickState, distributor: &Distributor) {
 /// Returns the `volume status` note for a primary: a message if changes are blocked because its
 /// disk is full, or a heal by its damage. Otherwise it is empty.
 fn primary_status_note(replica: &Replica) -> String {
-    if replica.may_block_heal() && replica.blocked_change_error().is_none() {
+    if replica.damaged_files().may_block_heal() && replica.space().blocked_change_error().is_none()
+    {
         return format!(
             "a heal may wait for a damaged directory of this brick: 'mortar volume heal {} info' says \
              what to do",
@@ -193,6 +197,7 @@ fn primary_status_note(replica: &Replica) -> String {
         );
     }
     replica
+        .space()
         .blocked_change_error()
         .map_or_else(String::new, |why| {
             format!(
@@ -205,21 +210,21 @@ fn primary_status_note(replica: &Replica) -> String {
 /// Returns the `volume status` note for a replica that is being healed, including whether the heal
 /// is disabled or blocked by a full disk.
 fn heal_status_note(replica: &Replica) -> String {
-    if !replica.is_heal_enabled() {
+    if !replica.heal_driver().is_enabled() {
         let volume = &replica.setting().volume_name;
         return format!(
             "out of sync, and self-heal is disabled: run 'mortar volume heal {volume} enable' to \
              enable it"
         );
     }
-    if let Some(what) = replica.missing_heal_resource() {
+    if let Some(what) = replica.space().missing_heal_resource() {
         return format!(
             "heal is waiting for {what}: this brick's disk is full, apart from the reserve \
              (storage.reserve); enlarge the disk, or remove files of this volume, of other volumes \
              or of other programs from it"
         );
     }
-    match replica.recent_refusal() {
+    match replica.space().recent_refusal() {
         Some(why) => format!(
             "heal in progress, but the disk refuses a change ({why}): check its free space, its limits \
              and the attributes of that file and its directory (lsattr)"
@@ -285,9 +290,9 @@ pub(super) fn heal(host: &BrickHost, request: &VolumeHealRequest) -> VolumeHealR
     let mut paths = VolumePaths::new(host, volume, PATHS_TIMEOUT);
     for replica in local_replicas(host, volume) {
         match request.action() {
-            HealAction::HealLaunch => replica.launch_heal(false),
+            HealAction::HealLaunch => replica.heal_driver().launch(false),
             HealAction::HealFull => {
-                replica.launch_heal(true);
+                replica.heal_driver().launch(true);
                 host.scrub(&replica, brickd_repair::heal::scrub::ScrubScope::All);
             }
             // These set a volume option, which the bricks pick up from the registry.
@@ -334,14 +339,14 @@ fn accept(host: &BrickHost, volume: &Volume, name: &str) -> VolumeHealReply {
     let outcome = local_replicas(host, volume)
         .into_iter()
         .find_map(|replica| {
-            let mut report = replica.heal_report();
+            let mut report = replica.heal_driver().report();
             use_volume_paths(&mut paths, SetIndex(replica.setting().set), &mut report);
             let entry = report
                 .entries
                 .iter()
                 .filter(|it| it.damaged)
                 .find(is_named)?;
-            Some(replica.accept(entry.gfid.parse().ok()?))
+            Some(replica.scrubs().accept(entry.gfid.parse().ok()?))
         });
     let done = outcome.map(|outcome| Done {
         failed: outcome.is_err(),
@@ -432,7 +437,7 @@ pub(super) fn local_replicas(host: &BrickHost, volume: &Volume) -> Vec<Arc<Repli
 }
 
 fn report(host: &BrickHost, volume: &Volume, replica: &Arc<Replica>) -> BrickHeal {
-    let mut report = replica.heal_report();
+    let mut report = replica.heal_driver().report();
     report.host = host.registry.local().host;
     report.path = volume
         .bricks
@@ -440,12 +445,12 @@ fn report(host: &BrickHost, volume: &Volume, replica: &Arc<Replica>) -> BrickHea
         .find(|brick| brick.id == replica.setting().me.0)
         .map(|brick| brick.path.clone())
         .unwrap_or_default();
-    let split = replica.split_brain_entries();
+    let split = replica.split_brain().heal_entries();
     report.total += split.len() as u64;
     report.split_brain = split.len() as u64;
     report.entries.splice(0..0, split);
     report.status = "Connected".to_owned();
-    report.closed = replica.is_fenced_by_split_brain();
+    report.closed = replica.split_brain().is_fenced();
     report.not_in_sync = match replica.role().0 {
         Role::Primary | Role::Backup | Role::Recovering => false,
         Role::Starting

@@ -84,7 +84,7 @@ impl BrickHost {
         };
         let replica = Arc::clone(replica);
         let spawned = mortar_sys::spawn("scrub", move || {
-            if let Some(scrubber) = replica.begin_scrub(scope) {
+            if let Some(scrubber) = replica.scrubs().begin(scope) {
                 scrubber.run(&*host);
             }
         });

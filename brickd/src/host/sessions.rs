@@ -31,8 +31,8 @@ pub(super) fn serve(host: &BrickHost, request: &SessionsRequest) -> SessionsRepl
                 || VolumePaths::new(host, volume, PATHS_TIMEOUT),
                 &mut reply,
             ),
-            SessionsStep::SessionsSuspend => replica.suspend_sessions(&sessions),
-            SessionsStep::SessionsEnd if replica.evict_sessions(&sessions) => {}
+            SessionsStep::SessionsSuspend => replica.sessions().suspend(&sessions),
+            SessionsStep::SessionsEnd if replica.sessions().evict(&sessions) => {}
             SessionsStep::SessionsEnd => continue,
         }
         reply.sets.push(replica.setting().set);

@@ -115,8 +115,8 @@ impl BrickHost {
         let Some(partner) = partner_of(volume, me) else {
             return;
         };
-        let merges = replica.is_fenced_by_split_brain()
-            && !replica.is_ahead_of_restore()
+        let merges = replica.split_brain().is_fenced()
+            && !replica.split_brain().is_ahead_of_restore()
             && (merges_split_brain(volume) || self.is_fenced_without_changes(volume));
         if !merges || !self.merging.lock().insert(me) {
             return;
@@ -169,7 +169,7 @@ impl BrickHost {
     pub(super) fn standalone_changes(&self, volume: &Volume) -> StandaloneChanges {
         let changed_nothing = |replica: &Arc<Replica>| {
             let partner = partner_of(volume, replica.setting().me);
-            let changes = partner.map(|partner| replica.standalone_log(partner));
+            let changes = partner.map(|partner| replica.split_brain().standalone_log(partner));
             // Without a heal log, assume that everything changed.
             let changes = changes.and_then(Result::ok).flatten();
             changes.is_some_and(|changes| has_nothing_to_keep(replica, &changes))
@@ -198,13 +198,18 @@ impl BrickHost {
         partner: BrickId,
     ) -> Result<MergeStats, MergeFailure> {
         let Some(incarnation) = replica
+            .split_brain()
             .query_partner_before_merge(partner)
             .map_err(MergeError::from)?
         else {
             return Err(MergeFailure::NoReply(partner));
         };
-        replica.on_merge_read_started();
-        let changes = match replica.standalone_log(partner).map_err(MergeError::from)? {
+        replica.split_brain().on_merge_read_started();
+        let changes = match replica
+            .split_brain()
+            .standalone_log(partner)
+            .map_err(MergeError::from)?
+        {
             Some(changes) if has_nothing_to_keep(replica, &changes) => DirtyRecords::new(),
             Some(changes) => changes.with_records(DirtyRecords::clone),
             None => {
@@ -229,7 +234,7 @@ impl BrickHost {
         let session = self.open_session_to_set(&volume.name, set);
         let session = session.map_err(MergeFailure::VolumeUnavailable)?;
         let survivor = RemoteSurvivor(Arc::clone(&session));
-        let is_open = |gfid| replica.may_be_open(gfid);
+        let is_open = |gfid| replica.split_brain().may_be_open(gfid);
         let mut merger =
             Merger::new(&**replica.store(), changes, &survivor, side).with_open_files(&is_open);
         let merged = merger.run().map_err(MergeFailure::from).and_then(|report| {

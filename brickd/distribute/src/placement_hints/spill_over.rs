@@ -38,7 +38,7 @@ impl Distributor {
         let (cache, now) = (&self.placement_hints.spill_over, now_ms());
         if now >= cache.checked_ms.load(Ordering::Relaxed) + CHECK_INTERVAL_MS {
             cache.checked_ms.store(now, Ordering::Relaxed);
-            let is_nearly_full = self.replica.is_nearly_full();
+            let is_nearly_full = self.replica.space().is_nearly_full();
             cache
                 .is_nearly_full
                 .store(is_nearly_full, Ordering::Relaxed);

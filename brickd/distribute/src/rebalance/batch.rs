@@ -65,7 +65,10 @@ impl Distributor {
         throttle: Throttle<'_>,
     ) -> Result<(), SkipReason> {
         let (replica, store) = (&self.replica, self.replica.store());
-        let check_sound = || match (replica.is_in_conflict(file)?, replica.is_damaged(file)) {
+        let check_sound = || match (
+            replica.split_brain().is_in_conflict(file)?,
+            replica.damaged_files().contains(file),
+        ) {
             (false, false) => Ok(()),
             // A file of the history migrates with its lost ranges.
             (false, true) if file.is_pointer() => Ok(()),

@@ -239,7 +239,7 @@ impl Distributor {
                 None => return Ok(()),
                 found => found,
             },
-            libc::ENOSPC if self.replica.is_nearly_full() => None,
+            libc::ENOSPC if self.replica.space().is_nearly_full() => None,
             _ => return Ok(()),
         };
         let (mut state, now_ms) = (spill.state.lock(), now_ms());

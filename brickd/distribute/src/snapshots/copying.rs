@@ -45,23 +45,25 @@ impl Distributor {
         if !matches!(
             read.what,
             Some(What::Data(_) | What::Seek(_) | What::Header(_))
-        ) || self.replica.is_fully_covered()
+        ) || self.replica.integrity().is_fully_covered()
         {
             return Ok(());
         }
         let replica = &self.replica;
         let Some((file, range)) = self.with_other_sets(|others| {
-            replica.read_history(others, ProjectId::NONE, |it| it.base_of(read))
+            replica
+                .snapshots()
+                .read_history(others, ProjectId::NONE, |it| it.base_of(read))
         })?
         else {
             return Ok(());
         };
-        if replica.covers(file, &(0..u64::MAX)) {
+        if replica.integrity().covers(file, &(0..u64::MAX)) {
             return Ok(());
         }
         let mut verifier = self.verifiers.0.lock().pop().unwrap_or_default();
         verifier.forget_verified();
-        let is_repaired = |()| !replica.is_damaged(file);
+        let is_repaired = |()| !replica.damaged_files().contains(file);
         let verified = match read.what {
             Some(What::Data(_)) => verifier.verify(replica, file, range, None).map(is_repaired),
             Some(What::Seek(_)) => verifier.verify_holes(replica, file, range).map(is_repaired),
@@ -138,6 +140,7 @@ impl Distributor {
                 .iter()
                 .filter_map(|gfid| {
                     self.replica
+                        .snapshots()
                         .read_history(others, ProjectId::NONE, |it| it.locate(*gfid))
                         .transpose()
                 })

@@ -25,7 +25,7 @@ impl Distributor {
     /// Starts a background pass that frees unneeded blocks of removed files in snapshots, if files
     /// are queued or it is time to retry the failed ones.
     pub(super) fn trim_if_due(&self) {
-        let (trimmer, cache) = (&self.reclaimer.trimmer, self.replica.history_cache());
+        let (trimmer, cache) = (&self.reclaimer.trimmer, self.replica.snapshots().cache());
         let is_retry_due = now_ms() >= trimmer.retry_at_ms.load(Ordering::Relaxed);
         let Some(cache) = cache.filter(|it| is_retry_due || it.trims.is_busy()) else {
             return;
@@ -52,7 +52,7 @@ impl Distributor {
     }
 
     fn trim_all_folders(&self, queue: &TrimQueue) -> Result<(), HistoryFailure> {
-        for number in self.replica.catalog()?.numbers(..) {
+        for number in self.replica.snapshots().catalog()?.numbers(..) {
             for file in files_in(self.store(), number) {
                 let (name, file) = file?;
                 if !self.is_current() {
@@ -83,6 +83,6 @@ impl Distributor {
             self.check_history_is_idle(name.owner)?;
             history.trim(name, self.store(), cursor)
         };
-        self.with_other_sets(|others| self.replica.run_rounds(others, plan))
+        self.with_other_sets(|others| self.replica.snapshots().run_rounds(others, plan))
     }
 }

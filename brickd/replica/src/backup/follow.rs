@@ -25,6 +25,7 @@ use mortar_proto::frame::{self, FrameError, Kind};
 use mortar_sys::{Mutex, MutexGuard, Signal, now_ms};
 use tracing::{debug, info};
 
+use super::apply_pool::ApplyPool;
 use super::standby::Standby;
 use crate::Replica;
 use crate::core::Role;
@@ -42,10 +43,11 @@ const ACK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A replica's state for the replication stream that it receives from the primary.
 #[derive(Default)]
-pub struct Follower {
+pub(crate) struct FollowerState {
     state: Mutex<State>,
     /// Signalled whenever a change has been applied.
     applied: Signal,
+    apply_pool: ApplyPool,
 }
 
 #[derive(Default)]
@@ -66,7 +68,7 @@ struct State {
     streams_opened: u64,
 }
 
-impl Follower {
+impl FollowerState {
     /// Shuts down the socket of the current replication stream, if any.
     pub(crate) fn disconnect(&self) {
         if let Some(socket) = &self.lock().ack_socket {
@@ -126,6 +128,40 @@ impl Follower {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock()
     }
+
+    /// Makes `connection` the current replication stream from the primary. Shuts down the previous
+    /// stream and discards its unsent acks. Returns the new stream's sequence number, which lets a
+    /// reader detect that it was replaced.
+    fn adopt_stream(&self, connection: &Socket) -> Result<u64, FrameError> {
+        let answers = connection.clone();
+        let mut state = self.lock();
+        if let Some(old) = state.ack_socket.replace(answers) {
+            let _ = old.shutdown(Shutdown::Both);
+        }
+        state.outbox.clear();
+        state.streams_opened += 1;
+        Ok(state.streams_opened)
+    }
+
+    /// Sends `ack` and any buffered acks on the current replication stream. Without a stream the
+    /// ack is dropped, and the primary will retransmit the change.
+    pub(crate) fn send_ack(&self, ack: Ack) {
+        let mut state = self.lock();
+        state.push(&ack);
+        state.flush();
+    }
+
+    fn buffer_ack(&self, ack: &Ack) {
+        let mut state = self.lock();
+        state.push(ack);
+        if state.outbox.len() >= OUTBOX_BYTES_MAX {
+            state.flush();
+        }
+    }
+
+    fn flush_acks(&self) {
+        self.lock().flush();
+    }
 }
 
 /// Returns whether `failure` stems from a limit or an attribute of the disk, which no heal can cure.
@@ -142,33 +178,50 @@ fn is_refused_by_disk(failure: &BrickError) -> bool {
     errors.contains(&failure.fs_error()) && !mortar_sys::is_planted("hide-refused-heal")
 }
 
+/// The part of a replica that receives and applies the primary's replication stream.
+#[derive(Clone, Copy)]
+pub struct Follower<'a> {
+    replica: &'a Arc<Replica>,
+    state: &'a FollowerState,
+}
+
 impl Replica {
+    /// Returns the part of this replica that receives and applies the primary's replication stream.
+    pub fn follower(self: &Arc<Self>) -> Follower<'_> {
+        Follower {
+            replica: self,
+            state: &self.follower_state,
+        }
+    }
+}
+
+impl Follower<'_> {
     /// Handles an incoming replication stream on the calling thread: accepts or refuses the
     /// primary's `hello`, then applies and acknowledges changes until the stream ends.
-    pub fn follow(
-        self: &Arc<Self>,
-        mut connection: Socket,
-        hello: &Hello,
-    ) -> Result<(), FrameError> {
+    pub fn follow(self, mut connection: Socket, hello: &Hello) -> Result<(), FrameError> {
         let from = BrickId(hello.from_brick);
         let incarnation = Incarnation(hello.from_incarnation);
         let epoch = hello.epoch.unwrap_or_default();
-        let accepted =
-            self.lock_core()
-                .accept_stream(from, incarnation, epoch, hello.joined, now_ms());
+        let accepted = self.replica.lock_core().accept_stream(
+            from,
+            incarnation,
+            epoch,
+            hello.joined,
+            now_ms(),
+        );
         let is_rolled_back = {
-            let core = self.lock_core();
+            let core = self.replica.lock_core();
             core.is_rolled_back() || core.has_missed_restore()
         };
-        let stored = self.store.stored_state();
+        let stored = self.replica.store.stored_state();
         let mut answer = Hello {
-            from_brick: self.setting().me.0,
-            from_incarnation: self.setting().incarnation.0,
-            last_number: self.follower.lock().received_max,
-            synced: self.recorded_sync.load(Ordering::Relaxed),
+            from_brick: self.replica.setting().me.0,
+            from_incarnation: self.replica.setting().incarnation.0,
+            last_number: self.state.lock().received_max,
+            synced: self.replica.recorded_sync.load(Ordering::Relaxed),
             lost_files: is_rolled_back || stored.emptied || stored.copied,
-            page_caches: vec![self.own_page_cache()],
-            page_cache: self.heal_tracker.page_cache_id().id(),
+            page_caches: vec![self.replica.own_page_cache()],
+            page_cache: self.replica.heal_tracker.page_cache_id().id(),
             ..Hello::new(HelloRole::Stream)
         };
         let commands = match accepted {
@@ -179,34 +232,39 @@ impl Replica {
                 return frame::send(&mut connection, Kind::Hello, &answer, &[]);
             }
         };
-        self.heal_tracker.learn_page_cache(hello);
-        self.run_commands(commands);
+        self.replica.heal_tracker.learn_page_cache(hello);
+        self.replica.run_commands(commands);
         if !hello.joined {
-            self.refusals.clear();
-            self.follower.forget_failed();
+            self.replica.undecided_refusals.clear();
+            self.state.forget_failed();
         }
-        if !self.refusals.follow(from, answer.last_number) || self.has_failed_inherited_change() {
-            self.leave_after_refusal();
+        if !self
+            .replica
+            .undecided_refusals
+            .follow(from, answer.last_number)
+            || self.has_failed_inherited_change()
+        {
+            self.replica.refusals().leave_epoch();
             return Err(FrameError::Closed);
         }
         if !hello.joined {
-            if !self.fetch_lost_epochs(from, epoch) {
+            if !self.replica.fetch_lost_epochs(from, epoch) {
                 answer.refusal = "the primary has not reported its state".to_owned();
                 return frame::send(&mut connection, Kind::Hello, &answer, &[]);
             }
-            self.store_heal_start();
-            answer.clean_stop = self.heal_tracker.take_clean_stop();
+            self.replica.store_heal_start();
+            answer.clean_stop = self.replica.heal_tracker.take_clean_stop();
         }
-        let stream = self.adopt_stream(&connection)?;
+        let stream = self.state.adopt_stream(&connection)?;
         connection.set_write_timeout(Some(ACK_TIMEOUT))?;
         frame::send(&mut connection, Kind::Hello, &answer, &[])?;
         info!(
-            primary = self.ports.name_of(from),
+            primary = self.replica.ports.name_of(from),
             joined = hello.joined,
             "accepted a replication stream from the primary"
         );
         let ended = self.read_stream(&mut connection, from, stream);
-        let mut state = self.follower.lock();
+        let mut state = self.state.lock();
         if state.streams_opened == stream {
             state.ack_socket = None;
         }
@@ -214,38 +272,27 @@ impl Replica {
     }
 
     /// Returns whether this replica has failed a change of an earlier primary. The current one would never hear of it.
-    fn has_failed_inherited_change(&self) -> bool {
-        let failed = self.follower.first_failed();
-        failed.is_some_and(|it| self.refusals.is_inherited(it))
-    }
-
-    /// Makes `connection` the current replication stream from the primary. Shuts down the previous
-    /// stream and discards its unsent acks. Returns the new stream's sequence number, which lets a
-    /// reader detect that it was replaced.
-    fn adopt_stream(&self, connection: &Socket) -> Result<u64, FrameError> {
-        let answers = connection.clone();
-        let mut state = self.follower.lock();
-        if let Some(old) = state.ack_socket.replace(answers) {
-            let _ = old.shutdown(Shutdown::Both);
-        }
-        state.outbox.clear();
-        state.streams_opened += 1;
-        Ok(state.streams_opened)
+    fn has_failed_inherited_change(self) -> bool {
+        let failed = self.state.first_failed();
+        failed.is_some_and(|it| self.replica.undecided_refusals.is_inherited(it))
     }
 
     fn read_stream(
-        self: &Arc<Self>,
+        self,
         connection: &mut Socket,
         from: BrickId,
         stream: u64,
     ) -> Result<(), FrameError> {
         let mut input = BufReader::with_capacity(READ_BUFFER_BYTES, connection.clone());
-        let replica = Arc::clone(self);
+        let replica = Arc::clone(self.replica);
         let standby = Standby::new(move |input| {
-            replica.read_frame(input, from, stream).map(|it| {
-                it.into_iter()
-                    .for_each(|it| replica.submit_to_apply_pool(it))
-            })
+            replica
+                .follower()
+                .read_frame(input, from, stream)
+                .map(|it| {
+                    it.into_iter()
+                        .for_each(|it| replica.follower().submit_to_apply_pool(it))
+                })
         });
         loop {
             let Some(numbered) = self.read_frame(&mut input, from, stream)? else {
@@ -265,45 +312,48 @@ impl Replica {
             };
             match numbered.change.step.as_ref().is_none_or(is_memory_only) {
                 true => apply(),
-                false => input = standby.cover(input, apply, || self.flush_acks())?,
+                false => input = standby.cover(input, apply, || self.state.flush_acks())?,
             }
         }
     }
 
     /// Reads and dispatches one frame. Returns a change that the caller must apply.
     fn read_frame(
-        self: &Arc<Self>,
+        self,
         connection: &mut BufReader<Socket>,
         from: BrickId,
         stream: u64,
     ) -> Result<Option<Arc<OrderedChange>>, FrameError> {
         if connection.buffer().is_empty() {
-            self.flush_acks();
+            self.state.flush_acks();
         }
         let frame = frame::receive(connection)?;
         let ordered: Ordered = frame.decode()?;
         cpu_latency::count_request();
-        if self.follower.lock().streams_opened != stream {
+        if self.state.lock().streams_opened != stream {
             return Err(FrameError::Closed);
         }
-        self.heal_tracker.import_sync_points(&ordered.synced);
+        self.replica
+            .heal_tracker
+            .import_sync_points(&ordered.synced);
         if ordered.table_begins {
-            self.lock_session_state().clear();
-            self.lock_grace.adopt(ordered.lock_grace_ms);
+            self.replica.lock_session_state().clear();
+            self.replica.lock_grace.adopt(ordered.lock_grace_ms);
         }
         if !ordered.table.is_empty() || !ordered.sessions.is_empty() {
-            let mut session_state = self.lock_session_state();
+            let mut session_state = self.replica.lock_session_state();
             session_state.import(&ordered.table, &ordered.sessions);
         }
         if !ordered.pending_unlinks.is_empty() || !ordered.unsynced_pointers.is_empty() {
-            self.lock_session_state()
+            self.replica
+                .lock_session_state()
                 .import_pointers(&ordered, now_ms());
         }
         if ordered.table_ends {
-            self.follower.lock().is_joining = true;
+            self.state.lock().is_joining = true;
             // Only a replica that holds the session state may become primary.
             let kind = AckKind::AckTable.into();
-            self.send_ack(Ack {
+            self.state.send_ack(Ack {
                 kind,
                 ..Default::default()
             });
@@ -312,11 +362,15 @@ impl Replica {
             return Ok(None);
         };
         let epoch = change.epoch.unwrap_or_default();
-        let accepted =
-            self.lock_core()
-                .received(from, change.number, epoch, ordered.complete, now_ms());
+        let accepted = self.replica.lock_core().received(
+            from,
+            change.number,
+            epoch,
+            ordered.complete,
+            now_ms(),
+        );
         match accepted {
-            Ok(commands) => self.run_commands(commands),
+            Ok(commands) => self.replica.run_commands(commands),
             Err(refusal) => {
                 info!(
                     number = change.number,
@@ -327,22 +381,26 @@ impl Replica {
                 return Err(FrameError::Closed);
             }
         }
-        if let Err(failure) = self.heal_tracker.clear_suspected_divergence(from, epoch) {
-            self.disk_failed(&failure);
+        if let Err(failure) = self
+            .replica
+            .heal_tracker
+            .clear_suspected_divergence(from, epoch)
+        {
+            self.replica.disk_failed(&failure);
         }
         let numbered = Arc::new(OrderedChange {
             change,
             payload: frame.payload,
             restore: None,
         });
-        self.tail.push(&numbered, ordered.complete);
+        self.replica.tail.push(&numbered, ordered.complete);
         Ok(self.dispatch_received(numbered, connection.buffer().len()))
     }
 
     /// Queues a change behind which `unread_bytes` of the stream wait. Returns it if it is best applied inline.
     /// A duplicate is only acknowledged again.
     fn dispatch_received(
-        self: &Arc<Self>,
+        self,
         numbered: Arc<OrderedChange>,
         unread_bytes: usize,
     ) -> Option<Arc<OrderedChange>> {
@@ -352,7 +410,7 @@ impl Replica {
             unread_bytes > 0 && numbered.change.session != 0 && needs_early_ack(&numbered);
         let slow = is_slow(&numbered) || is_logged || has_rival;
         let runs_now = {
-            let mut state = self.follower.lock();
+            let mut state = self.state.lock();
             if number <= state.received_max {
                 let kind = if state.unapplied.contains(&number) {
                     AckKind::AckHeld
@@ -367,8 +425,12 @@ impl Replica {
                     ..Default::default()
                 };
                 // The first answer may have been lost with the previous connection.
-                let declined = self.own_refusal(number).map(|it| declining(number, it));
-                self.send_ack(failed.or(declined).unwrap_or(ack));
+                let declined = self
+                    .replica
+                    .refusals()
+                    .own(number)
+                    .map(|it| declining(number, it));
+                self.state.send_ack(failed.or(declined).unwrap_or(ack));
                 return None;
             }
             state.received_max = number;
@@ -382,7 +444,7 @@ impl Replica {
         let here = runs_now && !slow;
         // The ack of the next frame implies this one.
         if (!here || needs_early_ack(&numbered)) && !(is_logged && unread_bytes > 0) {
-            self.send_ack(Ack {
+            self.state.send_ack(Ack {
                 number,
                 kind: AckKind::AckHeld.into(),
                 ..Default::default()
@@ -395,9 +457,9 @@ impl Replica {
         here.then_some(numbered)
     }
 
-    fn submit_to_apply_pool(self: &Arc<Self>, numbered: Arc<OrderedChange>) {
-        let replica = Arc::clone(self);
-        self.apply_pool.submit(Box::new(move || {
+    fn submit_to_apply_pool(self, numbered: Arc<OrderedChange>) {
+        let replica = Arc::clone(self.replica);
+        self.state.apply_pool.submit(Box::new(move || {
             let mut next = Some(numbered);
             while let Some(numbered) = next {
                 // The primary needs the acks of a change log only together.
@@ -405,32 +467,34 @@ impl Replica {
                     .change
                     .logged
                     .map_or(FlushMode::Now, |_| FlushMode::Deferred);
-                let mut ready = replica.apply_and_ack(&numbered, flush);
+                let mut ready = replica.follower().apply_and_ack(&numbered, flush);
                 next = ready.pop_if(|it| it.change.logged.is_some());
                 ready
                     .into_iter()
-                    .for_each(|it| replica.submit_to_apply_pool(it));
+                    .for_each(|it| replica.follower().submit_to_apply_pool(it));
             }
-            replica.flush_acks();
+            replica.follower_state.flush_acks();
         }));
     }
 
     /// Returns the changes that have waited for this one.
     fn apply_and_ack(
-        self: &Arc<Self>,
+        self,
         numbered: &Arc<OrderedChange>,
         flush: FlushMode,
     ) -> Vec<Arc<OrderedChange>> {
         let number = numbered.change.number;
         let ack = match self.apply_received(numbered) {
             Ok((Applied::Declined(error), _)) => {
-                if self.refusals.is_inherited(number) && self.role().0 == Role::Backup {
-                    self.leave_after_refusal();
+                if self.replica.undecided_refusals.is_inherited(number)
+                    && self.replica.role().0 == Role::Backup
+                {
+                    self.replica.refusals().leave_epoch();
                 }
                 declining(number, error)
             }
             Ok((Applied::Yes, synced)) => {
-                self.event(|core, now| core.on_applied(number, now));
+                self.replica.event(|core, now| core.on_applied(number, now));
                 let kind = AckKind::AckApplied.into();
                 Ack {
                     number,
@@ -443,9 +507,9 @@ impl Replica {
                 let refused = matches!(failure, BrickError::Refused { .. });
                 let kind = AckKind::AckFailed.into();
                 if !refused {
-                    self.disk_failed(&failure);
+                    self.replica.disk_failed(&failure);
                 } else if failure.is_out_of_resources() || is_refused_by_disk(&failure) {
-                    self.space.refused(&failure);
+                    self.replica.space_tracker.refused(&failure);
                 }
                 Ack {
                     number,
@@ -460,7 +524,7 @@ impl Replica {
             self.record_failure(&ack);
         }
         let next: Vec<Arc<OrderedChange>> = {
-            let mut state = self.follower.lock();
+            let mut state = self.state.lock();
             state.unapplied.remove(&number);
             let ready = state.queue.done(&number);
             state
@@ -469,31 +533,31 @@ impl Replica {
                 .take(ready.len())
                 .collect()
         };
-        self.follower.applied.notify_all();
+        self.state.applied.notify_all();
         if flush == FlushMode::Now || ack.kind() != AckKind::AckApplied {
-            self.send_ack(ack);
+            self.state.send_ack(ack);
         } else {
             // Sent when the stream goes idle, or with the next ack.
-            self.buffer_ack(&ack);
+            self.state.buffer_ack(&ack);
         }
         next
     }
 
     /// Keeps this replica from staying in sync if its primary never gets `ack`, the answer to a failed change.
-    fn record_failure(self: &Arc<Self>, ack: &Ack) {
+    fn record_failure(self, ack: &Ack) {
         // The join ends after the role has changed.
-        let is_joining = self.follower.lock().is_joining;
-        let must_leave = match self.role().0 {
+        let is_joining = self.state.lock().is_joining;
+        let must_leave = match self.replica.role().0 {
             _ if mortar_sys::is_planted("forget-failed-change") => false,
             role @ (Role::Backup | Role::Recovering) => {
-                self.follower.lock().failed.get_or_insert(ack.clone());
-                role == Role::Backup && self.refusals.is_inherited(ack.number)
+                self.state.lock().failed.get_or_insert(ack.clone());
+                role == Role::Backup && self.replica.undecided_refusals.is_inherited(ack.number)
             }
             Role::Starting | Role::Waiting(_) | Role::Out | Role::Syncing => is_joining,
             Role::Primary | Role::SplitBrain | Role::Stopped(_) => false,
         };
         if must_leave {
-            self.leave_after_refusal();
+            self.replica.refusals().leave_epoch();
         }
     }
 
@@ -502,42 +566,19 @@ impl Replica {
     /// A sync request waits for all earlier changes, flushes the brick, and returns its own change
     /// number: everything up to that number is now durable. Any other change returns 0, and is
     /// preceded by a free space check if this replica is being healed.
-    fn apply_received(
-        self: &Arc<Self>,
-        numbered: &OrderedChange,
-    ) -> Result<(Applied, u64), BrickError> {
+    fn apply_received(self, numbered: &OrderedChange) -> Result<(Applied, u64), BrickError> {
         let number = numbered.change.number;
         if !matches!(numbered.change.step, Some(Step::Sync(_))) {
-            self.check_space_while_syncing(&numbered.change)?;
-            return Ok((self.apply_locally(numbered)?, 0));
+            self.replica.space().check_while_syncing(&numbered.change)?;
+            return Ok((self.replica.apply_locally(numbered)?, 0));
         }
-        self.follower.end_join();
-        let state = self.follower.lock();
-        drop(self.follower.applied.wait_while(state, |state| {
+        self.state.end_join();
+        let state = self.state.lock();
+        drop(self.state.applied.wait_while(state, |state| {
             state.unapplied.first().is_some_and(|first| *first < number)
         }));
-        self.store.sync_all()?;
+        self.replica.store.sync_all()?;
         Ok((Applied::Yes, number))
-    }
-
-    /// Sends `ack` and any buffered acks on the current replication stream. Without a stream the
-    /// ack is dropped, and the primary will retransmit the change.
-    pub(crate) fn send_ack(&self, ack: Ack) {
-        let mut state = self.follower.lock();
-        state.push(&ack);
-        state.flush();
-    }
-
-    fn buffer_ack(&self, ack: &Ack) {
-        let mut state = self.follower.lock();
-        state.push(ack);
-        if state.outbox.len() >= OUTBOX_BYTES_MAX {
-            state.flush();
-        }
-    }
-
-    fn flush_acks(&self) {
-        self.follower.lock().flush();
     }
 }
 

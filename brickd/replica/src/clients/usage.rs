@@ -209,9 +209,13 @@ impl Replica {
             states.filter(|it| it.0.mount_point != mortar_proto::INTER_SET_MOUNT_POINT),
         );
         drop(session_state);
-        let mut states = Vec::from_iter(mounts.into_iter().map(|(client, mount)| ClientState {
-            stalled_secs: self.stalled_secs(SessionId(client.session), mount),
-            ..client
+        let mut states = Vec::from_iter(mounts.into_iter().map(|(client, mount)| {
+            ClientState {
+                stalled_secs: self
+                    .delegations()
+                    .stalled_secs(SessionId(client.session), mount),
+                ..client
+            }
         }));
         self.usage.retain_sessions(&sessions);
         let clients = self.usage.clients();

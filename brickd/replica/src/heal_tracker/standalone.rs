@@ -8,7 +8,7 @@
 //! The heal log also lists changes that the partner is only possibly missing. Those count as
 //! standalone changes only if the partner has restarted since its eviction, because only then can
 //! it have lost them. Two replicas therefore query each other's incarnation before they merge
-//! (`Replica::query_partner_before_merge`).
+//! (`SplitBrain::query_partner_before_merge`).
 
 use std::sync::Arc;
 

@@ -8,7 +8,7 @@ use mortar_common::{FsError, Gfid};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, Cover, CoverStage, Op};
 
-use crate::Replica;
+use super::Integrity;
 use crate::core::Role;
 use crate::primary::replica_client::ReplicaClient;
 
@@ -23,9 +23,9 @@ enum Opinion {
     Intact,
 }
 
-impl Replica {
-    pub(super) fn yield_to_intact_directory(&self, digests: BrickDigests<'_>) {
-        let clients = ReplicaClient::in_sync(self, &self.others_in_sync().1);
+impl Integrity<'_> {
+    pub(super) fn yield_to_intact_directory(self, digests: BrickDigests<'_>) {
+        let clients = ReplicaClient::in_sync(self.replica, &self.replica.others_in_sync().1);
         for gfid in digests.damaged_directories().into_keys() {
             let opinions = clients.iter().map(|it| ask(it, gfid));
             match opinions.max().unwrap_or(Opinion::Unverified) {
@@ -35,7 +35,7 @@ impl Replica {
                     digests.give_up_directory(gfid)
                 }
                 Opinion::Intact if self.is_still_damaged(digests, gfid) => {
-                    return self.disk_failed(&digests.request_full_heal());
+                    return self.replica.disk_failed(&digests.request_full_heal());
                 }
                 Opinion::Intact => {}
             }
@@ -43,13 +43,14 @@ impl Replica {
     }
 
     /// Returns whether this round makes an attempt.
-    pub(super) fn has_turn(&self) -> bool {
-        self.role().1.in_sync.len() == 1 || mortar_sys::random_below(ROUNDS_PER_ATTEMPT) == 0
+    pub(super) fn has_turn(self) -> bool {
+        self.replica.role().1.in_sync.len() == 1
+            || mortar_sys::random_below(ROUNDS_PER_ATTEMPT) == 0
     }
 
-    fn is_still_damaged(&self, digests: BrickDigests<'_>, gfid: Gfid) -> bool {
+    fn is_still_damaged(self, digests: BrickDigests<'_>, gfid: Gfid) -> bool {
         self.serves()
-            && self.role().1.in_sync.len() > 1
+            && self.replica.role().1.in_sync.len() > 1
             && matches!(
                 digests.check_directory(gfid),
                 Err(BrickError::DamagedDirectory(..))
@@ -57,11 +58,11 @@ impl Replica {
     }
 
     /// Answers `COVER_VERIFY`. The last replica in sync must not leave, so one that may leave refuses.
-    pub(crate) fn vouch_for_directory(&self, gfid: Gfid) -> Result<data::Result, FsError> {
-        let digests = self.store.digests().ok_or(FsError::NotSupported)?;
+    pub(super) fn vouch_for_directory(self, gfid: Gfid) -> Result<data::Result, FsError> {
+        let digests = self.replica.store.digests().ok_or(FsError::NotSupported)?;
         let is_verified = digests.check_directory(gfid).map_err(|it| it.fs_error())?;
-        let stays = !self.integrity.may_leave.load(Ordering::SeqCst)
-            && matches!(self.role().0, Role::Primary | Role::Backup);
+        let stays = !self.state.may_leave.load(Ordering::SeqCst)
+            && matches!(self.replica.role().0, Role::Primary | Role::Backup);
         match (is_verified, stays) {
             (false, _) => Err(FsError::Io),
             (true, false) => Err(FsError::Again),

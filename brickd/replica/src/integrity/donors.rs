@@ -14,6 +14,7 @@ use mortar_proto::wire::LEVEL_DIGESTS;
 use mortar_sys::{is_planted, now_ms};
 use prost::Message;
 
+use super::Integrity;
 use crate::Replica;
 use crate::core::Role;
 use crate::heal_tracker::Omission;
@@ -41,36 +42,38 @@ impl Donors for Partners {
             return Vec::new();
         };
         let partners = replica.partner_bricks().into_iter();
-        let donations = partners.filter_map(|it| replica.fetch_from(it, (gfid, &bytes), least));
+        let donations =
+            partners.filter_map(|it| replica.integrity().fetch_from(it, (gfid, &bytes), least));
         donations.collect()
     }
 }
 
-impl Replica {
-    pub(crate) fn connect_donors(&self) {
-        if let Some(digests) = self.store.digests() {
-            digests.set_donors(Arc::new(Partners(self.this.clone())));
+impl Integrity<'_> {
+    pub(crate) fn connect_donors(self) {
+        if let Some(digests) = self.replica.store.digests() {
+            digests.set_donors(Arc::new(Partners(self.replica.this.clone())));
         }
     }
 
-    pub(super) fn forget_idle_donors(&self) {
+    pub(super) fn forget_idle_donors(self) {
         let is_needed = |it: &Donor| now_ms() < it.spared_until_ms.max(it.used_ms + IDLE_MS);
-        let mut donors = self.integrity.donors.lock();
+        let mut donors = self.state.donors.lock();
         let idle = Vec::from_iter(donors.extract_if(|_, it| !is_needed(it)));
         drop(donors);
         drop(idle);
     }
 
     /// Answers the request of a replica that repairs its copy.
-    pub(crate) fn serve_blocks(&self, request: &FetchBlocks) -> Result<data::Result, FsError> {
-        let digests = self.store.digests().ok_or(FsError::NotSupported)?;
+    pub(super) fn serve_blocks(self, request: &FetchBlocks) -> Result<data::Result, FsError> {
+        let digests = self.replica.store.digests().ok_or(FsError::NotSupported)?;
         let range = request.offset..request.offset.saturating_add(request.len.into());
         let blocks = digests.raw_blocks(request.gfid.unwrap_or_default(), range);
         let blocks = blocks.map_err(|it| it.fs_error())?;
-        let stored = self.store.stored_state();
-        let is_suspect = stored.copied || stored.emptied || self.lock_core().is_rolled_back();
+        let stored = self.replica.store.stored_state();
+        let is_suspect =
+            stored.copied || stored.emptied || self.replica.lock_core().is_rolled_back();
         let blocks = RawBlocks {
-            incarnation: self.setting.incarnation.0,
+            incarnation: self.replica.setting.incarnation.0,
             entered: (!is_suspect).then(|| stored.last_entered()),
             synced: stored.synced,
             ..blocks
@@ -82,25 +85,25 @@ impl Replica {
     }
 
     /// Returns whether all other replicas are in sync, and reply that they cannot verify the block at `offset`.
-    pub fn is_lost_everywhere(&self, gfid: Gfid, offset: u64) -> bool {
+    pub fn is_lost_everywhere(self, gfid: Gfid, offset: u64) -> bool {
         let is_verified = |it: &RawBlock| it.state() == BlockState::BlockVerified;
-        self.partner_bricks().into_iter().all(|brick| {
+        self.replica.partner_bricks().into_iter().all(|brick| {
             let donation = self.fetch_from(brick, (gfid, &(offset..offset + 1)), Standing::Stale);
             let is_in_sync = self.in_sync_incarnation(brick).is_some();
             // An older release does not know the request.
-            let is_old = self.ports.min_peer_level() < LEVEL_DIGESTS;
+            let is_old = self.replica.ports.min_peer_level() < LEVEL_DIGESTS;
             is_in_sync && donation.map_or(is_old, |it| !it.blocks.blocks.iter().any(is_verified))
         })
     }
 
     fn fetch_from(
-        &self,
+        self,
         brick: BrickId,
         (gfid, bytes): (Gfid, &Range<u64>),
         least: Standing,
     ) -> Option<Donation> {
         let is_in_sync = self.in_sync_incarnation(brick).is_some();
-        let omission = || self.heal_tracker.omission(brick, gfid, bytes);
+        let omission = || self.replica.heal_tracker.omission(brick, gfid, bytes);
         let before = omission();
         if least > Standing::Stale && !is_in_sync && before.is_none() {
             return None;
@@ -124,8 +127,8 @@ impl Replica {
     }
 
     /// Returns the incarnation of `brick`, if that is known to have every change that this replica has.
-    fn in_sync_incarnation(&self, brick: BrickId) -> Option<u64> {
-        let (role, epoch) = self.role();
+    fn in_sync_incarnation(self, brick: BrickId) -> Option<u64> {
+        let (role, epoch) = self.replica.role();
         let is_known = match role {
             Role::Recovering | Role::Primary | Role::Backup => true,
             Role::Syncing => epoch.primary == brick.0,
@@ -138,23 +141,24 @@ impl Replica {
     }
 
     /// Returns whether the `blocks` of a replica that is out of sync have every acknowledged change.
-    fn proves_current(&self, omission: Omission, blocks: &RawBlocks) -> bool {
+    fn proves_current(self, omission: Omission, blocks: &RawBlocks) -> bool {
         let has_lost_power = self
+            .replica
             .store
             .digests()
             .is_some_and(|it| it.last_stop() == LastStop::PowerLoss);
         let has_lost_no_more =
             blocks.has_page_cache || has_lost_power || is_planted("trust-donor-after-power-loss");
-        matches!(self.role().0, Role::Primary | Role::Backup)
+        matches!(self.replica.role().0, Role::Primary | Role::Backup)
             && blocks.entered == Some(omission.evicted_from)
             && blocks.synced >= omission.synced
             && (omission.is_log_complete || has_lost_no_more)
     }
 
     /// Returns whether a change of the data of `gfid` is in flight. A heal target may apply it first.
-    fn is_being_written(&self, gfid: Gfid) -> bool {
-        let complete = self.lock_core().complete();
-        let changes = self.tail.above(complete);
+    fn is_being_written(self, gfid: Gfid) -> bool {
+        let complete = self.replica.lock_core().complete();
+        let changes = self.replica.tail.above(complete);
         let mut steps = changes.iter().filter_map(|it| it.change.step.as_ref());
         steps.any(|step| {
             step_info(step)
@@ -164,14 +168,14 @@ impl Replica {
     }
 
     fn query_blocks(
-        &self,
+        self,
         brick: BrickId,
         is_in_sync: bool,
         (gfid, bytes): (Gfid, &Range<u64>),
     ) -> Option<RawBlocks> {
-        let (began, mut donors) = (mortar_sys::now(), self.integrity.donors.lock());
+        let (began, mut donors) = (mortar_sys::now(), self.state.donors.lock());
         let donor = donors.entry(brick).or_insert_with(|| Donor {
-            client: Arc::new(ReplicaClient::new(self, brick)),
+            client: Arc::new(ReplicaClient::new(self.replica, brick)),
             used_ms: 0,
             spared_until_ms: 0,
         });
@@ -207,7 +211,7 @@ impl Replica {
                 used_ms: 0,
                 spared_until_ms,
             };
-            self.integrity.donors.lock().insert(brick, donor);
+            self.state.donors.lock().insert(brick, donor);
             return None;
         };
         match results.pop()?.ok? {

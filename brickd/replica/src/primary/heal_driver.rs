@@ -28,7 +28,7 @@ use crate::core::Role;
 
 /// Tracks the heals that this primary is running, one per out-of-sync replica.
 #[derive(Default)]
-pub struct HealDriver {
+pub(crate) struct HealState {
     runs: Mutex<HashMap<BrickId, Arc<HealRun>>>,
     control: HealControl,
     /// Signalled when an ack or a sync confirmation arrives.
@@ -39,7 +39,7 @@ pub struct HealDriver {
 }
 
 /// State of the heal of one replica.
-pub struct HealRun {
+struct HealRun {
     stopped: AtomicBool,
     /// Set when the target failed to apply a heal change.
     failed: AtomicBool,
@@ -48,9 +48,9 @@ pub struct HealRun {
     progress: Progress,
 }
 
-impl HealDriver {
+impl HealState {
     /// Signals the heal of brick `target` to stop, if one is running.
-    pub fn stop(&self, target: BrickId) {
+    pub(super) fn signal_stop(&self, target: BrickId) {
         if let Some(run) = self.runs().remove(&target) {
             run.stopped.store(true, Ordering::Relaxed);
         }
@@ -59,7 +59,7 @@ impl HealDriver {
 
     /// Aborts the running heal of brick `target`, if any, after the brick failed to apply a change.
     /// Does not wait for the heal thread to exit. The heal is retried later.
-    pub fn fail(&self, target: BrickId) {
+    pub(super) fn fail(&self, target: BrickId) {
         if let Some(run) = self.runs().get(&target) {
             run.failed.store(true, Ordering::Relaxed);
         }
@@ -67,14 +67,14 @@ impl HealDriver {
     }
 
     /// Wakes the heal threads after a replica has acknowledged a change.
-    pub fn notify_ack(&self) {
+    pub(super) fn notify_ack(&self) {
         self.progressed.notify_all();
     }
 
     /// Records that the replica `target` has flushed all replicated writes to disk, up to and
     /// including sequence number `number`. Wakes the heal threads, which may be waiting for that
     /// flush. A number lower than the recorded one has no effect.
-    pub fn record_sync(&self, target: BrickId, number: u64) {
+    pub(super) fn record_sync(&self, target: BrickId, number: u64) {
         let mut synced = self.record_sync.lock();
         let newest = synced.entry(target).or_default();
         *newest = number.max(*newest);
@@ -83,7 +83,7 @@ impl HealDriver {
 
     /// Returns the switch that pauses and resumes this primary's heals (`volume heal V
     /// enable|disable`).
-    pub fn control(&self) -> &HealControl {
+    fn control(&self) -> &HealControl {
         &self.control
     }
 
@@ -101,31 +101,53 @@ pub struct BrickMove {
     pub pace: RebalanceThrottle,
 }
 
+/// The part of a replica that runs the heals of the other replicas.
+#[derive(Clone, Copy)]
+pub struct HealDriver<'a> {
+    replica: &'a Replica,
+    state: &'a HealState,
+}
+
 impl Replica {
+    /// Returns the part of this replica that runs the heals of the other replicas.
+    pub fn heal_driver(&self) -> HealDriver<'_> {
+        HealDriver {
+            replica: self,
+            state: &self.heal_state,
+        }
+    }
+}
+
+impl HealDriver<'_> {
     /// Records that this replica set is being moved to new bricks, so that the heals that fill
     /// those bricks are throttled. `None` means that no move is in progress.
-    pub fn set_brick_move(&self, brick_move: Option<BrickMove>) {
-        *self.heal_driver.brick_move.lock() = brick_move;
+    pub fn set_brick_move(self, brick_move: Option<BrickMove>) {
+        *self.state.brick_move.lock() = brick_move;
     }
 
-    pub(crate) fn start_heal(&self, target: BrickId) {
-        if self.heal_driver.runs().contains_key(&target) {
+    pub(crate) fn start(self, target: BrickId) {
+        if self.state.runs().contains_key(&target) {
             return; // The running heal picks up new dirty records by itself.
         }
         let marks = match self
+            .replica
             .heal_tracker
-            .ensure_heal_log(target, self.ports.last_in_sync(target, u64::MAX))
+            .ensure_heal_log(target, self.replica.ports.last_in_sync(target, u64::MAX))
         {
             Ok(marks) => marks,
-            Err(failure) => return self.disk_failed(&failure),
+            Err(failure) => return self.replica.disk_failed(&failure),
         };
         {
-            let _order = self.streams.lock();
-            let number = self.lock_core().last_number();
-            let in_flight = self.tail.above(0);
+            let _order = self.replica.streams.lock();
+            let number = self.replica.lock_core().last_number();
+            let in_flight = self.replica.tail.above(0);
             let changes = in_flight.iter().map(|numbered| &numbered.change);
-            if let Err(failure) = self.heal_tracker.on_heal_started(target, number, changes) {
-                return self.disk_failed(&failure);
+            if let Err(failure) = self
+                .replica
+                .heal_tracker
+                .on_heal_started(target, number, changes)
+            {
+                return self.replica.disk_failed(&failure);
             }
         }
         let run = Arc::new(HealRun {
@@ -134,31 +156,33 @@ impl Replica {
             waits_for_space: AtomicBool::new(false),
             progress: Progress::new(),
         });
-        self.heal_driver.runs().insert(target, Arc::clone(&run));
-        self.in_background(move |replica| {
-            replica.run_heal(target, &run, marks);
+        self.state.runs().insert(target, Arc::clone(&run));
+        self.replica.in_background(move |replica| {
+            replica.heal_driver().run(target, &run, marks);
         });
     }
 
-    fn run_heal(&self, target: BrickId, run: &Arc<HealRun>, marks: Arc<HealLog>) {
-        let name = self.ports.name_of(target);
+    fn run(self, target: BrickId, run: &Arc<HealRun>, marks: Arc<HealLog>) {
+        let name = self.replica.ports.name_of(target);
         info!(
             copy = name,
             marks = marks.with_records(|marks| marks.len()),
             "heal started"
         );
-        let port = DriverPort::new(self, target, marks, Arc::clone(run));
+        let port = DriverPort::new(self.replica, target, marks, Arc::clone(run));
         let compares_all = port.heal_log().with_records(|it| it.scope()) == CompareScope::All;
         // A heal from a brick that has just been emptied would remove the last copy of its files.
-        let intact = self.check_entries_if_healable(DeletionCheck::Immediate);
+        let intact = self
+            .replica
+            .check_entries_if_healable(DeletionCheck::Immediate);
         let intact = intact.map_err(HealError::Source);
         let ended = match intact.and_then(|()| port.import_standalone_records()) {
-            Ok(()) => Healer::new(&port, self.heal_driver.control(), &run.progress).run(),
+            Ok(()) => Healer::new(&port, self.state.control(), &run.progress).run(),
             Err(error) => error,
         };
-        if compares_all && self.is_in_sync(target) {
+        if compares_all && self.replica.is_in_sync(target) {
             // The differences that a scrub has found are gone, or the next one finds them again.
-            self.scrub.lock().take_if(|it| it.has_ended());
+            self.replica.scrubs().forget_ended();
         }
         let (bytes, count) = (run.progress.bytes_healed(), run.progress.records_healed());
         match ended {
@@ -171,17 +195,19 @@ impl Replica {
             | HealError::TargetLost(_)
             | HealError::Source(BrickError::DamagedDirectory(..)) => {
                 info!(copy = name, bytes, marks = count, "heal interrupted");
-                self.stop_heal(target);
-                self.event(|core, now| core.heal_failed(target, now));
+                self.stop(target);
+                self.replica
+                    .event(|core, now| core.heal_failed(target, now));
             }
-            HealError::Source(failure) => self.disk_failed(&failure),
+            HealError::Source(failure) => self.replica.disk_failed(&failure),
             HealError::InvalidReply(words) => {
                 warn!(
                     copy = name,
                     words, "heal failed: invalid reply from the target replica"
                 );
-                self.stop_heal(target);
-                self.event(|core, now| core.heal_failed(target, now));
+                self.stop(target);
+                self.replica
+                    .event(|core, now| core.heal_failed(target, now));
             }
         }
     }
@@ -189,23 +215,24 @@ impl Replica {
     /// Stops the heal of brick `target` and cleans up. If the brick is now in sync, deletes its
     /// heal log and flushes the local disk in the background. Otherwise puts the changes that the
     /// brick has not flushed to disk back into its heal log, for the next attempt.
-    pub(crate) fn stop_heal(&self, target: BrickId) {
-        self.heal_driver.stop(target);
-        if self.is_in_sync(target) {
-            self.heal_tracker.on_partner_in_sync(target);
+    pub(crate) fn stop(self, target: BrickId) {
+        self.state.signal_stop(target);
+        if self.replica.is_in_sync(target) {
+            self.replica.heal_tracker.on_partner_in_sync(target);
             // The healed data is durable on the target. Make it durable here too, so that it can be
             // distinguished from later changes.
-            self.in_background(|replica| replica.sync_and_confirm());
+            self.replica
+                .in_background(|replica| replica.sync_and_confirm());
         } else {
-            self.heal_tracker.on_heal_aborted(target);
+            self.replica.heal_tracker.on_heal_aborted(target);
         }
     }
 
     /// If `full` is true, schedules a comparison of every object (`volume heal V full`) with each
     /// replica for which this brick has a heal log loaded. Otherwise does nothing, because ordinary
     /// heals start automatically.
-    pub fn launch_heal(&self, full: bool) {
-        for marks in self.heal_tracker.heal_logs() {
+    pub fn launch(self, full: bool) {
+        for marks in self.replica.heal_tracker.heal_logs() {
             if full && let Err(failure) = marks.require_comparison(CompareScope::All) {
                 warn!(%failure, "cannot start a full heal: recording the request in the heal log failed");
             }
@@ -213,34 +240,39 @@ impl Replica {
     }
 
     /// Enables or disables heals according to the option `cluster.self-heal-daemon`.
-    pub fn enable_heal(&self, wanted: SelfHeal) {
+    pub fn enable(self, wanted: SelfHeal) {
         match wanted {
-            SelfHeal::On => self.heal_driver.control().enable(),
-            SelfHeal::Off => self.heal_driver.control().disable(),
+            SelfHeal::On => self.state.control().enable(),
+            SelfHeal::Off => self.state.control().disable(),
         }
     }
 
     /// Returns whether heals are enabled (`cluster.self-heal-daemon`).
-    pub fn is_heal_enabled(&self) -> bool {
-        self.heal_driver.control().wait_enabled(Duration::ZERO)
+    pub fn is_enabled(self) -> bool {
+        self.state.control().wait_enabled(Duration::ZERO)
     }
 
     /// Builds this brick's report for `volume heal V info`: entries that other replicas still need
     /// healed, heal progress, damaged files and scrub findings.
-    pub fn heal_report(&self) -> BrickHeal {
+    pub fn report(self) -> BrickHeal {
         let mut whole = BrickHeal::default();
-        let runs = self.heal_driver.runs().clone();
-        let bricks = self.ports.bricks();
-        let mut heal_logs = self.heal_tracker.heal_logs();
+        let runs = self.state.runs().clone();
+        let bricks = self.replica.ports.bricks();
+        let mut heal_logs = self.replica.heal_tracker.heal_logs();
         // Skip heal logs of just replaced bricks. They are dropped shortly.
         heal_logs.retain(|marks| bricks.contains(&marks.partner()));
         let mut reported = Vec::new();
         for marks in heal_logs {
             let target = marks.partner();
             let run = runs.get(&target);
-            let name = self.ports.name_of(target);
+            let name = self.replica.ports.name_of(target);
             let progress = run.map(|run| &run.progress);
-            let one = brickd_repair::heal::progress::report(&marks, &*self.store, progress, &name);
+            let one = brickd_repair::heal::progress::report(
+                &marks,
+                &*self.replica.store,
+                progress,
+                &name,
+            );
             if one.total > 0 {
                 reported.push(target);
             }
@@ -256,20 +288,31 @@ impl Replica {
             whole.total += 1;
             whole.entries.push(HealEntry {
                 path: "/".to_owned(),
-                why: format!("brick {} is not in sync yet", self.ports.name_of(target)),
+                why: format!(
+                    "brick {} is not in sync yet",
+                    self.replica.ports.name_of(target)
+                ),
                 ..HealEntry::default()
             });
         }
-        let unreadable = self.damaged_files();
+        let unreadable = self.replica.damaged_files().heal_entries();
         whole.unreadable = unreadable.len() as u64;
         whole.total += whole.unreadable;
         whole.entries.splice(0..0, unreadable);
-        let others = self.partner_bricks();
-        if let Some(scrub) = self.scrub().filter(|scrub| scrub.involves_any(&others)) {
+        let others = self.replica.partner_bricks();
+        if let Some(scrub) = self
+            .replica
+            .scrubs()
+            .latest()
+            .filter(|scrub| scrub.involves_any(&others))
+        {
             let others = others.into_iter();
-            let names: Vec<String> = others.map(|brick| self.ports.name_of(brick)).collect();
-            let (entries, total) =
-                scrub.entries(&names.join(", "), |gfids| self.store.paths_of(gfids));
+            let names: Vec<String> = others
+                .map(|brick| self.replica.ports.name_of(brick))
+                .collect();
+            let (entries, total) = scrub.entries(&names.join(", "), |gfids| {
+                self.replica.store.paths_of(gfids)
+            });
             whole.entries.extend(entries);
             whole.total += total;
             whole.differing = scrub.finding_count();
@@ -280,13 +323,13 @@ impl Replica {
     /// Returns the out-of-sync bricks of this replica set that are not in `reported`, so that
     /// `volume heal V info` also lists bricks whose heal log is empty or missing. Returns nothing
     /// unless this replica is in sync.
-    fn unreported_out_of_sync(&self, reported: &[BrickId]) -> Vec<BrickId> {
-        let (role, epoch) = self.role();
+    fn unreported_out_of_sync(self, reported: &[BrickId]) -> Vec<BrickId> {
+        let (role, epoch) = self.replica.role();
         if !matches!(role, Role::Primary | Role::Backup) {
             return Vec::new();
         }
         let is_in_sync = |brick: &BrickId| epoch.lists(brick.0);
-        let mut bricks = self.ports.bricks();
+        let mut bricks = self.replica.ports.bricks();
         bricks.retain(|brick| !reported.contains(brick) && !is_in_sync(brick));
         bricks
     }

@@ -25,25 +25,28 @@ use mortar_sys::{MutexGuard, Signal, now_ms};
 
 use crate::clients::invalidated_dentries::DENTRY_TTL_MS;
 use crate::core::Predecessor;
-use crate::{Replica, RequestHandler};
+use crate::{NotServed, Replica, RequestHandler};
 
-pub(super) use delegations::Recalls;
-pub use delegations::SilentHolder;
+pub(super) use delegations::DelegationTenure;
+pub use delegations::{Delegations, SilentHolder};
+pub(crate) use writes::WriteLeaseState;
+pub(super) use writes::WriteLeaseTenure;
+pub use writes::WriteLeases;
 
-/// The state of the driver. The table itself is part of the session state.
-pub struct LeaseDriver {
+/// A replica's state for leases. The lease table itself is part of the session state.
+pub(crate) struct LeaseState {
     started_ms: u64,
     is_supported: AtomicBool,
-    writes: writes::WriteLeases,
+
     acknowledged: Signal,
 }
 
-impl Default for LeaseDriver {
+impl Default for LeaseState {
     fn default() -> Self {
-        LeaseDriver {
+        LeaseState {
             started_ms: now_ms(),
             is_supported: AtomicBool::new(false),
-            writes: Default::default(),
+
             acknowledged: Signal::default(),
         }
     }
@@ -99,23 +102,41 @@ pub fn author_of(request: &Request) -> Author {
     }
 }
 
+/// The part of a replica that grants and recalls the leases under which mounts cache what they
+/// read.
+#[derive(Clone, Copy)]
+pub struct Leases<'a> {
+    replica: &'a Replica,
+    state: &'a LeaseState,
+}
+
 impl Replica {
+    /// Returns the part of this replica that grants and recalls the leases under which mounts cache
+    /// what they read.
+    pub fn leases(&self) -> Leases<'_> {
+        Leases {
+            replica: self,
+            state: &self.lease_state,
+        }
+    }
+}
+
+impl<'a> Leases<'a> {
     /// Starts the lease table over, with all that `predecessor` may have granted.
-    pub(super) fn take_over_leases(
-        &self,
-        state: &mut SessionTable,
-        predecessor: Predecessor,
-        now_ms: u64,
-    ) {
+    pub(super) fn take_over(self, state: &mut SessionTable, predecessor: Predecessor, now_ms: u64) {
         let (known_ms, unknown_ms, writers_until_ms) = match predecessor {
             Predecessor::None => (0, 0, 0),
             // A dead process resets its connections, so clients with buffers retry at once.
-            Predecessor::DeadSince(died_ms) => (died_ms, self.leases.started_ms, 0),
+            Predecessor::DeadSince(died_ms) => (died_ms, self.state.started_ms, 0),
             Predecessor::Unknown => (now_ms, now_ms, now_ms + WRITER_GRACE_MS),
         };
         let mut sessions = state.sessions();
         sessions.retain(|it| !state.is_inter_set_session(*it) && !state.is_silent(*it));
-        let writers = self.leases.writes.may_exist().then(|| state.last_writers());
+        let writers = self
+            .replica
+            .write_lease_state
+            .may_exist()
+            .then(|| state.last_writers());
         state.leases.take_over(&Takeover {
             writers: writers.unwrap_or_default(),
             seed: random_id(),
@@ -127,26 +148,31 @@ impl Replica {
         });
     }
 
-    fn notify_holders(&self, mut state: MutexGuard<'_, SessionTable>) {
+    fn notify_holders(self, mut state: MutexGuard<'_, SessionTable>) {
         let sessions = state.leases.take_notifications();
         drop(state);
-        sessions.into_iter().for_each(|it| self.callbacks.wake(it));
+        sessions
+            .into_iter()
+            .for_each(|it| self.replica.callbacks.wake(it));
     }
 
     /// Does the periodic work of a primary.
-    pub(crate) fn maintain_leases(&self) {
-        let is_supported = self.min_peer_level() >= LEVEL_LEASES;
-        self.leases
+    pub(crate) fn maintain(self) {
+        let is_supported = self.replica.min_peer_level() >= LEVEL_LEASES;
+        self.state
             .is_supported
             .store(is_supported, Ordering::Relaxed);
-        let (mut state, now_ms) = self.lock_leases_checked(None);
+        let (mut state, now_ms) = self.replica.write_leases().lock_after_outage_check(None);
         state.leases.forget_old_changes(now_ms);
         self.notify_holders(state);
     }
 
     /// Records the acknowledgements in `request`, which is about to be executed.
-    pub(super) fn receive_lease(&self, request: &Request) -> Arrival<'_> {
-        let (session, mut state) = (SessionId(request.session), self.lock_session_state());
+    pub(super) fn receive(self, request: &Request) -> Arrival<'a> {
+        let (session, mut state) = (
+            SessionId(request.session),
+            self.replica.lock_session_state(),
+        );
         state.leases.record_contact(session, now_ms());
         let began = state.leases.receive(session, request.lease.as_ref());
         cached_names::record(&mut state, request);
@@ -160,12 +186,12 @@ impl Replica {
         let batch = Some((request.slot, request.seq))
             .filter(|it| is_batch && state.leases.begin_batch(session, *it));
         drop(state);
-        self.leases.acknowledged.notify_all();
+        self.state.acknowledged.notify_all();
         if is_batch && batch.is_none() {
-            self.with_recalls(|it| it.evicted.forget(session));
+            self.replica.delegations().forget_evicted(session);
         }
         Arrival {
-            replica: self,
+            replica: self.replica,
             session,
             began,
             batch,
@@ -174,8 +200,8 @@ impl Replica {
     }
 
     /// Returns the lease part of the reply to `request`.
-    pub(super) fn lease_reply(
-        &self,
+    pub(super) fn reply(
+        self,
         request: &Request,
         mut arrival: Arrival<'_>,
         results: &[data::Result],
@@ -186,27 +212,32 @@ impl Replica {
         drop(arrival);
         let Some(renews) = request.lease.map(|it| it.renew) else {
             if cached_names::directories_of(request).next().is_some() {
-                cached_names::record(&mut self.lock_session_state(), request);
+                cached_names::record(&mut self.replica.lock_session_state(), request);
             }
             return None;
         };
         let mut facts = facts_of(request, results);
-        self.review_delegations(request, results);
+        self.replica.delegations().review(request, results);
         facts.retain(|fact| match *fact {
             Fact::Attributes(gfid, object) => {
-                handler.owns(gfid, object) && self.is_outside_merge(gfid)
+                handler.owns(gfid, object) && self.replica.split_brain().is_outside_merge(gfid)
             }
             Fact::Found(_) | Fact::Changed(_) | Fact::NewDirectory(_) | Fact::Page(..) => true,
         });
-        let is_supported = self.leases.is_supported.load(Ordering::Relaxed)
-            || self.min_peer_level() >= LEVEL_LEASES;
+        let is_supported = self.state.is_supported.load(Ordering::Relaxed)
+            || self.replica.min_peer_level() >= LEVEL_LEASES;
         let status = match is_supported {
-            true if renews && self.may_read() => LeaseStatus::LeaseRenewed,
+            true if renews && self.replica.may_read() => LeaseStatus::LeaseRenewed,
             true => LeaseStatus::LeaseUnchanged,
             false => LeaseStatus::LeaseUnsupported,
         };
-        let (author, changed) = (author_of(request), self.bufferable_file(request, results));
-        let mut state = self.lock_session_state();
+        let (author, changed) = (
+            author_of(request),
+            self.replica
+                .write_leases()
+                .bufferable_file(request, results),
+        );
+        let mut state = self.replica.lock_session_state();
         let session = author.session();
         let writable = changed.and_then(|(file, is_bufferable)| {
             let is_writable =
@@ -238,29 +269,21 @@ impl Replica {
         let reply = state.leases.reply(&served, now_ms());
         self.notify_holders(state);
         Some(LeaseReply {
-            time: has_delegations.then(|| self.present_time()),
+            time: has_delegations.then(|| self.replica.present_time()),
             ..reply
         })
     }
 
-    fn is_outside_merge(&self, file: Gfid) -> bool {
-        let states = (
-            self.is_in_conflict(file),
-            self.conflicts.is_staged(&*self.store, file),
-        );
-        matches!(states, (Ok(false), Ok(false)))
-    }
-
     /// Recalls `keys` from all sessions but that of `author`. Blocks for at most one lease term.
-    pub(crate) fn recall(&self, keys: Vec<BrokenKey>, author: Author) -> Recalled<'_> {
+    pub(super) fn recall(self, keys: Vec<BrokenKey>, author: Author) -> Recalled<'a> {
         let mut recalled = Recalled {
-            replica: self,
+            replica: self.replica,
             keys,
             author,
             had_holders: false,
         };
         if !recalled.keys.is_empty() {
-            let (mut state, now_ms) = (self.lock_session_state(), now_ms());
+            let (mut state, now_ms) = (self.replica.lock_session_state(), now_ms());
             state.leases.begin_change(&recalled.keys, author, now_ms);
             let awaited = state.leases.wait_until(
                 &recalled.keys,
@@ -276,31 +299,31 @@ impl Replica {
     }
 
     /// Recalls all keys of `objects`, and gives even idle holders one term to register their opens.
-    pub fn recall_for_migration(&self, objects: &[Gfid]) -> Recalled<'_> {
-        self.recall_writes(objects, None);
+    pub fn recall_for_migration(self, objects: &[Gfid]) -> Recalled<'a> {
+        self.replica.write_leases().recall(objects, None);
         let deadline_ms = now_ms() + LEASE_WAIT_MS;
         let recalled = self.recall(broken_by_migration(objects), Author::Server);
         // A write lease may have been granted in between.
-        self.recall_writes(objects, None);
+        self.replica.write_leases().recall(objects, None);
         self.wait_for_holders(&recalled, RecallStage::Settled, deadline_ms);
         recalled
     }
 
     /// Recalls every key without waiting, because replies would now differ although nothing changed.
-    pub fn revoke_leases(&self) {
-        let mut state = self.lock_session_state();
+    pub fn revoke_all(self) {
+        let mut state = self.replica.lock_session_state();
         state.leases.revoke_all();
         self.notify_holders(state);
     }
 
     /// Blocks until the holders have reached `stage`, or both their leases and `deadline_ms` are over.
-    fn wait_for_holders(&self, recalled: &Recalled<'_>, stage: RecallStage, deadline_ms: u64) {
+    fn wait_for_holders(self, recalled: &Recalled<'_>, stage: RecallStage, deadline_ms: u64) {
         if !recalled.had_holders {
             return;
         }
         // The keys are not granted meanwhile, so later recalls do not extend the wait.
         let limit_ms = now_ms() + LEASE_WAIT_MS;
-        let mut state = self.lock_session_state();
+        let mut state = self.replica.lock_session_state();
         while let Some(lease_ms) =
             state
                 .leases
@@ -311,9 +334,30 @@ impl Replica {
                 .saturating_sub(now_ms())
         {
             state = self
-                .leases
+                .state
                 .acknowledged
                 .wait_timeout(state, Duration::from_millis(left_ms));
         }
+    }
+
+    /// Returns the status of a `request` that has waited in vain for the changes of `holder`.
+    fn held_up_by(self, holder: SessionId, request: Option<&Request>) -> NotServed {
+        let mount = match request.is_some_and(|it| it.confined_to != 0) {
+            // A confined client must learn nothing about other hosts.
+            true => "another mount".to_owned(),
+            false => format!(
+                "the mount on {}",
+                self.replica.sessions().mount_name(holder)
+            ),
+        };
+        NotServed::not_ready(format!(
+            "{mount} has not sent the changes that it has buffered"
+        ))
+    }
+
+    /// Returns the signal that a client may have acknowledged a recall. It is waited for with the
+    /// lock of the session state.
+    fn acknowledgements(self) -> &'a Signal {
+        &self.state.acknowledged
     }
 }

@@ -5,10 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use brickd_namespace::Origin;
+use brickd_namespace::keys::keys_of;
+use brickd_namespace::session_state::SessionTable;
 use brickd_store::brick::BrickError;
 use brickd_store::steps::{is_batched, is_memory_only};
 use bytes::Bytes;
-use mortar_common::{BrickId, FsError, SessionId};
+use mortar_common::{BrickId, FsError, Gfid, SessionId};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Change, CopySynced, LogStamp, LostName, Revocation, SettledStep, Time};
 use mortar_sys::{HashMap, now_ms};
@@ -20,6 +22,9 @@ use super::refusals::{Applied, undo_step};
 use super::streams::{FlushMode, OrderedChange, OutgoingStream};
 use crate::Replica;
 use crate::core::{ChangeAck, Command, NotServing, Role, WaitFor};
+
+/// How long a change that no client has requested waits for the replica set to be ready.
+const MAINTENANCE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Why a change did not complete on this primary.
 #[derive(Debug)]
@@ -238,10 +243,12 @@ impl Replica {
         }
         self.apply_when_held(numbered, waiter)?;
         let change = &numbered.change;
-        let _guard = guard
-            .filter(|_| undo_step(numbered).is_some() || self.own_refusal(change.number).is_some());
+        let _guard = guard.filter(|_| {
+            undo_step(numbered).is_some() || self.refusals().own(change.number).is_some()
+        });
         self.wait_for_backups(waiter)?;
-        self.decide_refusals([(change.number, Origin::default())].into_iter())
+        self.refusals()
+            .decide([(change.number, Origin::default())].into_iter())
     }
 
     /// Applies a change locally once all in-sync backups have received it.
@@ -260,9 +267,12 @@ impl Replica {
             });
         }
         let change = &numbered.change;
-        match self.apply_as_primary(numbered)? {
+        match self.space().apply_or_wait(numbered)? {
             Applied::Yes => self.event(|core, now| core.on_applied(change.number, now)),
-            Applied::Declined(error) => self.on_declined(self.setting.me, numbered, error),
+            Applied::Declined(error) => {
+                self.refusals()
+                    .on_declined(self.setting.me, numbered, error)
+            }
         }
         Ok(())
     }
@@ -271,7 +281,7 @@ impl Replica {
     pub(super) fn wait_for_backups(&self, waiter: &Arc<Waiter>) -> Result<(), ChangeError> {
         match self.wait_for_stage(waiter, Stage::MayReply) {
             // This replica has just been fenced, and the split-brain merge will include the change.
-            Stage::Abandoned if self.merge_will_include_change() => Ok(()),
+            Stage::Abandoned if self.split_brain().merge_will_include_change() => Ok(()),
             Stage::Abandoned => Err(ChangeError::Abandoned),
             Stage::Ordered | Stage::MayApply | Stage::MayReply => Ok(()),
         }
@@ -286,24 +296,28 @@ impl Replica {
         let memory_only = change.step.as_ref().is_some_and(is_memory_only);
         if !memory_only {
             self.heal_tracker.record_change(change)?;
-            if let Some(declined) = self.decline_if_dependent(numbered) {
+            if let Some(declined) = self.refusals().decline_if_dependent(numbered) {
                 return Ok(declined);
             }
             self.invalidated_dentries.record_change(change, now_ms());
             if let Err(failure) = self.store.apply(change, &numbered.payload)
-                && !self.space.record_if_failed_reservation(change, &failure)
+                && !self
+                    .space_tracker
+                    .record_if_failed_reservation(change, &failure)
             {
-                if let Some(declined) = self.decline_if_beyond_limit(numbered, &failure) {
+                if let Some(declined) = self.refusals().decline_if_beyond_limit(numbered, &failure)
+                {
                     return Ok(declined);
                 }
                 self.log_apply_failure(change.number, &failure);
                 return Err(self.diagnose_refusal(failure));
             }
-            self.conflicts.on_change_applied(change);
+            self.split_brain().on_change_applied(change);
             self.write_tracker.record_change(change);
         }
         if let Some(revocation) = &change.revocation {
-            self.apply_revocation(change.number, revocation)?;
+            self.refusals()
+                .apply_revocation(change.number, revocation)?;
         }
         let bytes = numbered.payload.len() as u64;
         self.usage.add_applied(bytes);
@@ -362,5 +376,45 @@ impl Replica {
     /// Returns the total payload bytes of the changes applied since this replica started.
     pub(crate) fn written_bytes(&self) -> u64 {
         self.usage.bytes_applied()
+    }
+
+    /// Replicates `step`, an internal change that no client requested, and waits until all in-sync
+    /// replicas have applied it. Returns `false` and does nothing unless `is_due` holds under its conflict keys.
+    pub(super) fn run_internal_step(
+        &self,
+        step: &Step,
+        is_due: impl FnOnce(&SessionTable) -> bool,
+    ) -> Result<bool, ChangeError> {
+        let guard = self.lock_keys(keys_of(step));
+        if !is_due(&self.lock_session_state()) {
+            return Ok(false);
+        }
+        self.order_maintenance(&mut |_| Some(step.clone()), Some(guard))
+            .map(|()| true)
+    }
+
+    /// Replicates the step that `step_at` returns, if the replica set is ready soon.
+    pub(super) fn order_maintenance(
+        &self,
+        step_at: &mut dyn FnMut(Time) -> Option<Step>,
+        guard: Option<KeyGuard<'_>>,
+    ) -> Result<(), ChangeError> {
+        let (numbered, waiter) = self.order(
+            step_at,
+            Bytes::new(),
+            Origin::default(),
+            WaitFor::Everyone,
+            MAINTENANCE_TIMEOUT,
+        )?;
+        self.complete_change(&numbered, &waiter, guard)
+    }
+
+    /// Returns whether object `gfid` still exists on the local brick. A disk error counts as
+    /// existing.
+    ///
+    /// Call this with the object locked before replicating an fsync. An fsync of a deleted object
+    /// would fail on every replica, and each would treat that as its own failure.
+    pub(crate) fn object_exists(&self, gfid: Gfid) -> bool {
+        !matches!(self.store.object(gfid), Err(BrickError::Refused { .. }))
     }
 }

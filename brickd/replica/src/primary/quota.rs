@@ -27,7 +27,7 @@ type Charges = BTreeMap<Gfid, (ProjectId, Usage)>;
 
 /// The quotas of the volume, as one replica knows them.
 #[derive(Default)]
-pub struct QuotaEnforcer(Mutex<State>);
+pub(crate) struct QuotaState(Mutex<State>);
 
 /// All tables are by tag.
 #[derive(Default)]
@@ -106,21 +106,38 @@ fn charges_of(
     charges.collect()
 }
 
-impl QuotaEnforcer {
+/// The part of a replica that tracks the usage of quotas across all replica sets.
+#[derive(Clone, Copy)]
+pub struct QuotaEnforcer<'a> {
+    replica: &'a Replica,
+    state: &'a QuotaState,
+}
+
+impl Replica {
+    /// Returns the part of this replica that tracks the usage of quotas across all replica sets.
+    pub fn quota_enforcer(&self) -> QuotaEnforcer<'_> {
+        QuotaEnforcer {
+            replica: self,
+            state: &self.quota_state,
+        }
+    }
+}
+
+impl QuotaEnforcer<'_> {
     /// Returns the quotas, if there are any.
-    pub fn quotas(&self) -> Option<Arc<Quotas>> {
-        let quotas = &self.0.lock().quotas;
+    pub fn quotas(self) -> Option<Arc<Quotas>> {
+        let quotas = &self.state.0.lock().quotas;
         (!quotas.projects.is_empty()).then(|| Arc::clone(quotas))
     }
 
     /// Returns the version of the settings in force.
-    pub fn version(&self) -> u64 {
-        self.0.lock().quotas.version
+    pub fn version(self) -> u64 {
+        self.state.0.lock().quotas.version
     }
 
     /// Replaces the usage of another replica set, unless a newer report has overtaken this one.
-    pub fn record_usage(&self, report: UsageReport) {
-        let mut state = self.0.lock();
+    pub fn record_usage(self, report: UsageReport) {
+        let mut state = self.state.0.lock();
         let known = state.other_sets.entry(SetIndex(report.set)).or_default();
         known.is_silent = false;
         if known.version.0 != report.incarnation || known.version.1 <= report.serial {
@@ -131,13 +148,20 @@ impl QuotaEnforcer {
     }
 
     /// Records that `set` has not answered. It counts with its last report.
-    pub fn record_silence(&self, set: SetIndex) {
-        self.0.lock().other_sets.entry(set).or_default().is_silent = true;
+    pub fn record_silence(self, set: SetIndex) {
+        self.state
+            .0
+            .lock()
+            .other_sets
+            .entry(set)
+            .or_default()
+            .is_silent = true;
     }
 
     /// Returns whether `set` has not answered the last request.
-    pub fn is_silent(&self, set: SetIndex) -> bool {
-        self.0
+    pub fn is_silent(self, set: SetIndex) -> bool {
+        self.state
+            .0
             .lock()
             .other_sets
             .get(&set)
@@ -145,20 +169,17 @@ impl QuotaEnforcer {
     }
 
     /// Forgets the sets that have left the volume.
-    pub fn retain_sets(&self, sets: &[SetIndex]) {
-        self.0.lock().other_sets.retain(|it, _| sets.contains(it));
-    }
-}
-
-impl Replica {
-    /// Returns the quota state.
-    pub fn quota_enforcer(&self) -> &QuotaEnforcer {
-        &self.quota_enforcer
+    pub fn retain_sets(self, sets: &[SetIndex]) {
+        self.state
+            .0
+            .lock()
+            .other_sets
+            .retain(|it, _| sets.contains(it));
     }
 
     /// Adopts the registry's settings.
-    pub fn set_quotas(&self, quotas: Option<&Quotas>) {
-        let old = Arc::clone(&self.quota_enforcer.0.lock().quotas);
+    pub fn set_quotas(self, quotas: Option<&Quotas>) {
+        let old = Arc::clone(&self.state.0.lock().quotas);
         if *quotas.unwrap_or(&Quotas::default()) == *old {
             return;
         }
@@ -172,11 +193,11 @@ impl Replica {
                 .filter(|it| it.is_provisioned && !quotas.projects.contains_key(&it.id))
                 .map(|it| it.id),
         );
-        if !deleted.is_empty() && self.tenure().is_some() {
-            self.in_background(move |replica| {
+        if !deleted.is_empty() && self.replica.tenure().is_some() {
+            self.replica.in_background(move |replica| {
                 deleted
                     .into_iter()
-                    .for_each(|claim| replica.end_holders_in_quota(&old, claim))
+                    .for_each(|claim| replica.silent_sessions().end_holders_in_quota(&old, claim))
             });
         }
         for tag in quotas.projects.keys().chain(quotas.heirs.keys()) {
@@ -184,7 +205,7 @@ impl Replica {
                 tags.entry(quota.id).or_default().push(ProjectId(*tag));
             }
         }
-        let mut state = self.quota_enforcer.0.lock();
+        let mut state = self.state.0.lock();
         state
             .unannounced
             .projects
@@ -194,13 +215,13 @@ impl Replica {
     }
 
     /// Returns what this replica set stores and has reserved.
-    pub fn usage_report(&self, others: &dyn OtherUsage) -> UsageReport {
+    pub fn usage_report(self, others: &dyn OtherUsage) -> UsageReport {
         let Transient {
             excluded,
             mut reserved,
         } = self.transient_usage(others);
-        let mut state = self.quota_enforcer.0.lock();
-        let mut stored = self.store.usage();
+        let mut state = self.state.0.lock();
+        let mut stored = self.replica.store.usage();
         stored
             .projects
             .retain(|tag, _| state.quotas.of_tag(*tag).is_some());
@@ -212,24 +233,24 @@ impl Replica {
         }
         state.last_serial += 1;
         UsageReport {
-            set: self.setting.set,
-            incarnation: self.setting.incarnation.0,
+            set: self.replica.setting.set,
+            incarnation: self.replica.setting.incarnation.0,
             serial: state.last_serial,
             stored: Some(stored),
             reserved: Some(reserved),
         }
     }
 
-    fn transient_usage(&self, others: &dyn OtherUsage) -> Transient {
+    fn transient_usage(self, others: &dyn OtherUsage) -> Transient {
         let mut found = Transient::default();
-        if self.quota_enforcer.quotas().is_none() {
+        if self.quotas().is_none() {
             return found;
         }
         let look_up = |gfid: Gfid| {
             if gfid.is_in_every_set() {
                 return None;
             }
-            let object = self.store.object(gfid).ok()?;
+            let object = self.replica.store.object(gfid).ok()?;
             Some((
                 ProjectId(object.project),
                 Usage::of_object(object.mode, object.size),
@@ -237,12 +258,13 @@ impl Replica {
         };
         let mut migrating = BTreeMap::from_iter(others.migrating());
         let removed = Vec::from_iter(
-            self.lock_session_state()
+            self.replica
+                .lock_session_state()
                 .removed_objects(mortar_sys::now_ms()),
         );
-        let known = Arc::clone(&self.quota_enforcer.0.lock().removed);
+        let known = Arc::clone(&self.state.0.lock().removed);
         let removed = Arc::new(charges_of(&removed, &known, look_up));
-        self.quota_enforcer.0.lock().removed = Arc::clone(&removed);
+        self.state.0.lock().removed = Arc::clone(&removed);
         migrating.retain(|gfid, _| !removed.contains_key(gfid));
         let migrating = migrating
             .into_iter()
@@ -262,11 +284,11 @@ impl Replica {
 
     /// Returns the usage of `project` in all replica sets, and the limits that leave it the least room of
     /// all quotas above it.
-    pub(super) fn quota_space(&self, project: ProjectId) -> Option<QuotaSpace> {
-        let state = self.quota_enforcer.0.lock();
+    pub(super) fn space(self, project: ProjectId) -> Option<QuotaSpace> {
+        let state = self.state.0.lock();
         let usage = |it| {
             state
-                .stored(it, &*self.store)
+                .stored(it, &*self.replica.store)
                 .plus(state.in_flight.sum(state.tags_of(it)))
         };
         let chain = Vec::from_iter(state.quotas.chain(project.0).map(|it| (it, usage(it))));
@@ -290,8 +312,8 @@ impl Replica {
     }
 
     /// Returns how many more bytes fit in `project`.
-    pub(super) fn quota_bytes_left(&self, project: ProjectId) -> u64 {
-        self.quota_space(project)
+    pub(super) fn bytes_left(self, project: ProjectId) -> u64 {
+        self.space(project)
             .and_then(|it| Some(it.bytes?.saturating_sub(it.used?.bytes)))
             .unwrap_or(u64::MAX)
     }

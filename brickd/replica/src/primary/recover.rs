@@ -97,9 +97,12 @@ impl Replica {
     /// Executes [`crate::core::Command::Recover`] on a dedicated thread. Returns early if
     /// the replica stops, its disk fails, or a new epoch supersedes the recovery.
     pub(crate) fn recover(&self) {
-        self.follower.disconnect();
+        self.follower_state.disconnect();
         let (_, epoch) = self.role();
-        while !self.follower.wait_until_applied(Duration::from_millis(100)) {
+        while !self
+            .follower_state
+            .wait_until_applied(Duration::from_millis(100))
+        {
             if self.is_stopped() {
                 return;
             }
@@ -112,7 +115,7 @@ impl Replica {
         }
         match self
             .ensure_heal_logs()
-            .and_then(|()| self.inherit_refusals())
+            .and_then(|()| self.refusals().inherit())
         {
             Ok(true) => {}
             Ok(false) => return,
@@ -121,7 +124,7 @@ impl Replica {
         let last = self
             .lock_core()
             .last_number()
-            .max(self.follower.received_max());
+            .max(self.follower_state.received_max());
         info!(
             volume = self.setting().volume_name,
             last, "primary recovery complete: all received changes are applied"
@@ -168,7 +171,7 @@ impl Replica {
                 number: epoch.number,
                 id: epoch.id,
             }),
-            last_number: self.follower.received_max(),
+            last_number: self.follower_state.received_max(),
             ..Hello::new(HelloRole::Tail)
         };
         let (mut connection, answer) = self.ports.connect(from, hello)?;
@@ -193,7 +196,7 @@ impl Replica {
     }
 
     fn apply_fetched(&self, numbered: &Arc<OrderedChange>) -> Result<(), BrickError> {
-        if self.follower.note_fetched(numbered.change.number) {
+        if self.follower_state.note_fetched(numbered.change.number) {
             self.apply_locally(numbered)?;
             self.tail.push(numbered, 0);
         }

@@ -41,9 +41,9 @@ use tracing::info;
 use self::undo::releases_of;
 pub(super) use self::undo::{restoring_step, undo_step};
 use super::order::{ChangeError, Provenance};
-use super::space::SelfStopReason;
 use super::streams::OrderedChange;
 use crate::Replica;
+use crate::SelfStopReason;
 use crate::core::{NotServing, PartialRefusal, Role, WaitFor};
 
 /// The error with which a replica declines a change that depends on a declined one.
@@ -64,7 +64,7 @@ pub(crate) enum Applied {
 /// The undecided refusals that a replica knows of: its own and, on the primary, those of the backups.
 /// Each is a change in flight, which bounds their number.
 #[derive(Default)]
-pub struct Refusals {
+pub(crate) struct UndecidedRefusals {
     /// Spares all other changes the lock.
     has_undecided: AtomicBool,
     state: Mutex<State>,
@@ -95,7 +95,7 @@ impl Refusal {
     }
 }
 
-impl Refusals {
+impl UndecidedRefusals {
     pub(crate) fn is_empty(&self) -> bool {
         !self.has_undecided.load(Ordering::Acquire)
     }
@@ -164,19 +164,39 @@ impl Refusals {
     }
 }
 
+/// The part of a replica that declines the changes that a disk cannot store, and settles them.
+#[derive(Clone, Copy)]
+pub(crate) struct Refusals<'a> {
+    replica: &'a Replica,
+    undecided: &'a UndecidedRefusals,
+}
+
 impl Replica {
+    /// Returns the part of this replica that declines the changes that a disk cannot store, and
+    /// settles them.
+    pub(crate) fn refusals(&self) -> Refusals<'_> {
+        Refusals {
+            replica: self,
+            undecided: &self.undecided_refusals,
+        }
+    }
+}
+
+impl Refusals<'_> {
     /// Returns the error with which this replica has declined the change `number`, while that is undecided.
-    pub(crate) fn own_refusal(&self, number: u64) -> Option<FsError> {
-        self.refusals.get(number)?.error_of(self.setting.me)
+    pub(crate) fn own(self, number: u64) -> Option<FsError> {
+        self.undecided
+            .get(number)?
+            .error_of(self.replica.setting.me)
     }
 
     /// Declines `numbered` if it must follow one that this replica has declined.
-    pub(super) fn decline_if_dependent(&self, numbered: &OrderedChange) -> Option<Applied> {
+    pub(super) fn decline_if_dependent(self, numbered: &OrderedChange) -> Option<Applied> {
         let change = &numbered.change;
-        if self.refusals.is_empty() || change.revocation.is_some() {
+        if self.undecided.is_empty() || change.revocation.is_some() {
             return None;
         }
-        let (me, keys) = (self.setting.me, keys_of_step(change));
+        let (me, keys) = (self.replica.setting.me, keys_of_step(change));
         let blocks = |earlier: &Refusal| {
             earlier.error_of(me).is_some()
                 && keys_of_step(&earlier.change).iter().any(|(held, mode)| {
@@ -184,7 +204,7 @@ impl Replica {
                         .any(|(key, later)| key == held && mode.blocks(later))
                 })
         };
-        let state = self.refusals.state.lock();
+        let state = self.undecided.state.lock();
         let mut earlier = state.undecided.range(..change.number).rev();
         let is_dependent = earlier.any(|(_, it)| blocks(it));
         drop(state);
@@ -194,18 +214,18 @@ impl Replica {
     /// Declines `numbered` if `failure` is a limit of the disk that has left the brick as it was. A
     /// replica that is being healed does not decline: the primary heals whatever it rejects.
     pub(super) fn decline_if_beyond_limit(
-        &self,
+        self,
         numbered: &OrderedChange,
         failure: &BrickError,
     ) -> Option<Applied> {
-        if self.role().0 == Role::Syncing
+        if self.replica.role().0 == Role::Syncing
             || is_planted("never-decline")
-            || !self.store.take_back(&numbered.change, failure)
+            || !self.replica.store.take_back(&numbered.change, failure)
         {
             return None;
         }
         let now_ms = now_ms();
-        let is_due = self.refusals.update(|state| {
+        let is_due = self.undecided.update(|state| {
             let is_due = now_ms >= state.next_log_ms;
             if is_due {
                 state.next_log_ms = now_ms + LOG_INTERVAL_MS;
@@ -213,20 +233,20 @@ impl Replica {
             is_due
         });
         if is_due {
-            info!(volume = self.setting.volume_name, %failure, "the brick's file system has refused a change although it is not full");
+            info!(volume = self.replica.setting.volume_name, %failure, "the brick's file system has refused a change although it is not full");
         }
         Some(self.decline(numbered, failure.fs_error()))
     }
 
-    fn decline(&self, numbered: &OrderedChange, error: FsError) -> Applied {
+    fn decline(self, numbered: &OrderedChange, error: FsError) -> Applied {
         let split = self.partial_refusal(numbered, error);
-        self.refusals
-            .insert(numbered, (self.setting.me, error), split);
+        self.undecided
+            .insert(numbered, (self.replica.setting.me, error), split);
         Applied::Declined(error)
     }
 
     /// Returns what becomes of `numbered` if some replicas decline it with `error`, and others apply it.
-    fn partial_refusal(&self, numbered: &OrderedChange, error: FsError) -> PartialRefusal {
+    fn partial_refusal(self, numbered: &OrderedChange, error: FsError) -> PartialRefusal {
         // Other errors, such as EPERM, mean that one brick was tampered with. It must not stop the others.
         let is_limit = matches!(
             error,
@@ -239,25 +259,25 @@ impl Replica {
                 | FsError::Quota
         );
         let can_undo = undo_step(numbered).is_some() && !is_planted("evict-after-any-refusal");
-        match is_limit && can_undo && self.min_peer_level() >= LEVEL_REFUSALS {
+        match is_limit && can_undo && self.replica.min_peer_level() >= LEVEL_REFUSALS {
             true => PartialRefusal::Undo,
             false => PartialRefusal::Evict,
         }
     }
 
     /// Handles the answer of the in-sync replica `from`, which may be this primary, that it has declined `numbered`.
-    pub(crate) fn on_declined(&self, from: BrickId, numbered: &OrderedChange, error: FsError) {
+    pub(super) fn on_declined(self, from: BrickId, numbered: &OrderedChange, error: FsError) {
         let (change, split) = (&numbered.change, self.partial_refusal(numbered, error));
-        if from == self.setting.me {
+        if from == self.replica.setting.me {
             // A heal target may have applied it.
-            for brick in self.partner_bricks() {
-                self.heal_tracker.log_unapplied(brick, change);
+            for brick in self.replica.partner_bricks() {
+                self.replica.heal_tracker.log_unapplied(brick, change);
             }
         }
-        self.event(|core, now| {
+        self.replica.event(|core, now| {
             // Under the core's lock, the change cannot complete before the refusal is known.
             if core.is_in_flight(change.number) {
-                self.refusals.insert(numbered, (from, error), split);
+                self.undecided.insert(numbered, (from, error), split);
             }
             core.on_declined(from, change.number, split, now)
         });
@@ -268,22 +288,22 @@ impl Replica {
     ///
     /// # Errors
     /// [`ChangeError::Declined`] if some are void. The caller holds their conflict keys until then.
-    pub(super) fn decide_refusals(
-        &self,
+    pub(super) fn decide(
+        self,
         changes: impl Iterator<Item = (u64, Origin)>,
     ) -> Result<(), ChangeError> {
-        if self.refusals.is_empty() {
+        if self.undecided.is_empty() {
             return Ok(());
         }
         let mut void = Vec::new();
         for (number, origin) in changes {
-            match self.refusals.get(number) {
+            match self.undecided.get(number) {
                 // The replicas that have declined it are evicted by now.
                 Some(it)
                     if it.split == PartialRefusal::Evict
-                        && it.error_of(self.setting.me).is_none() =>
+                        && it.error_of(self.replica.setting.me).is_none() =>
                 {
-                    self.refusals.remove(number);
+                    self.undecided.remove(number);
                 }
                 refusal => void.extend(refusal.map(|it| (it, origin))),
             }
@@ -291,9 +311,11 @@ impl Replica {
         let Some((first, origin)) = void.first() else {
             return Ok(());
         };
-        let in_sync = self.lock_core().in_sync();
+        let in_sync = self.replica.lock_core().in_sync();
         let is_unanimous = |it: &Refusal| in_sync.iter().all(|by| it.error_of(by.0).is_some());
-        let error = first.error_of(self.setting.me).unwrap_or(first.by[0].1);
+        let error = first
+            .error_of(self.replica.setting.me)
+            .unwrap_or(first.by[0].1);
         let revocation = Revocation {
             numbers: Vec::from_iter(void.iter().map(|it| it.0.change.number)),
             session: first.change.session,
@@ -315,30 +337,31 @@ impl Replica {
             Ok(()) if error == DEPENDS_ON_DECLINED => Err(ChangeError::NotNow(NotServing::Wait)),
             Ok(()) => Err(ChangeError::Declined(error)),
             Err(_) => {
-                let is_undecided = self.refusals.get(first.change.number).is_some();
-                if is_undecided && self.role().0 == Role::Primary {
-                    self.leave_after_refusal();
+                let is_undecided = self.undecided.get(first.change.number).is_some();
+                if is_undecided && self.replica.role().0 == Role::Primary {
+                    self.leave_epoch();
                 }
                 Err(ChangeError::Abandoned)
             }
         }
     }
 
-    fn undo(&self, revocation: Revocation, refusal: &Refusal) -> Result<(), ChangeError> {
+    fn undo(self, revocation: Revocation, refusal: &Refusal) -> Result<(), ChangeError> {
         let (change, step) = (
             &refusal.change,
             refusal.undo.clone().ok_or(ChangeError::Failed)?,
         );
         if let Some(Step::Create(create)) = &change.step {
             let gfid = create.gfid.unwrap_or_default();
-            let openers = self.lock_session_state().openers(gfid);
+            let openers = self.replica.lock_session_state().openers(gfid);
             let mut openers = openers.iter().map(|it| it.0);
             let is_used = openers.any(|it| it != change.session && it != create.opened_by)
                 || self
+                    .replica
                     .store
                     .object(gfid)
                     .is_ok_and(|it| it.data_counter.max(it.attr_counter) > change.number);
-            if self.role().0 != Role::Primary
+            if self.replica.role().0 != Role::Primary
                 || Site::RefusedCreate.confirm(!is_used, gfid).is_err()
             {
                 return Err(ChangeError::Failed);
@@ -347,56 +370,51 @@ impl Replica {
         self.revoke(revocation, step, Origin::default())?;
         releases_of(change)
             .into_iter()
-            .try_for_each(|it| self.order_internal(it).map(drop))
+            .try_for_each(|it| self.replica.order_internal(it).map(drop))
     }
 
-    fn revoke(
-        &self,
-        revocation: Revocation,
-        step: Step,
-        origin: Origin,
-    ) -> Result<(), ChangeError> {
+    fn revoke(self, revocation: Revocation, step: Step, origin: Origin) -> Result<(), ChangeError> {
         let provenance = Provenance {
             origin,
             logged: None,
             revocation: Some(&revocation),
             restore: None,
         };
-        let (numbered, waiter) = self.order_with(
+        let (numbered, waiter) = self.replica.order_with(
             &mut |_| Some(step.clone()),
             Bytes::new(),
             provenance,
             WaitFor::Everyone,
             REVOCATION_TIMEOUT,
         )?;
-        self.complete_change(&numbered, &waiter, None)
+        self.replica.complete_change(&numbered, &waiter, None)
     }
 
     /// Ends the refusals that the change `number` revokes.
     pub(super) fn apply_revocation(
-        &self,
+        self,
         number: u64,
         revocation: &Revocation,
     ) -> Result<(), BrickError> {
         for void in &revocation.numbers {
-            if let Some(refusal) = self.refusals.get(*void) {
+            if let Some(refusal) = self.undecided.get(*void) {
                 // A replica that has applied and synced it may have been evicted since.
-                self.heal_tracker.record_change(&Change {
+                self.replica.heal_tracker.record_change(&Change {
                     number,
                     ..refusal.change
                 })?;
-                self.refusals.remove(*void);
+                self.undecided.remove(*void);
             }
         }
-        self.lock_session_state().forget_results(revocation);
+        self.replica.lock_session_state().forget_results(revocation);
         Ok(())
     }
 
     /// Leaves the epoch, because this replica may differ from the others in a change that a disk has refused.
     /// The brick restarts at once, and is then healed.
-    pub(crate) fn leave_after_refusal(&self) {
+    pub(crate) fn leave_epoch(self) {
         let first = self
-            .refusals
+            .undecided
             .state
             .lock()
             .undecided
@@ -405,20 +423,21 @@ impl Replica {
             .cloned();
         let cause = first.map_or_else(
             || "a disk has refused a change".to_owned(),
-            |it| self.describe_refusal(&it),
+            |it| self.describe(&it),
         );
         let reason = format!("{cause}; another replica may have applied it");
-        self.take_offline(reason, Some(SelfStopReason::Refusal));
+        self.replica
+            .take_offline(reason, Some(SelfStopReason::Refusal));
     }
 
     /// Names the brick, the call, the file and the errno of `refusal`.
-    fn describe_refusal(&self, refusal: &Refusal) -> String {
-        let me = self.setting.me;
+    fn describe(self, refusal: &Refusal) -> String {
+        let me = self.replica.setting.me;
         let (brick, error) = refusal.error_of(me).map_or(refusal.by[0], |it| (me, it));
         let info = refusal.change.step.as_ref().map(step_info);
         let effects = || info.iter().flat_map(|it| it.effects());
         let path_of = |gfid: Gfid| {
-            let path = self.store.paths_of(&[gfid]).remove(&gfid);
+            let path = self.replica.store.paths_of(&[gfid]).remove(&gfid);
             path.unwrap_or_else(|| format!("<gfid {gfid}>"))
         };
         let entry = effects().filter_map(|it| match it {
@@ -435,7 +454,7 @@ impl Replica {
         };
         format!(
             "the file system of brick {} has refused the {} of '{}': {error}",
-            self.ports.name_of(brick),
+            self.replica.ports.name_of(brick),
             info.as_ref().map_or("change", |it| it.verb),
             file.escape_debug(),
         )
@@ -446,19 +465,22 @@ impl Replica {
     ///
     /// # Errors
     /// If a heal log cannot be written.
-    pub(super) fn inherit_refusals(&self) -> Result<bool, BrickError> {
-        if self.refusals.follow(self.setting.me, u64::MAX) && self.follower.first_failed().is_none()
+    pub(super) fn inherit(self) -> Result<bool, BrickError> {
+        if self.undecided.follow(self.replica.setting.me, u64::MAX)
+            && self.replica.follower_state.first_failed().is_none()
         {
             return Ok(true);
         }
-        if self.lock_core().in_sync().len() > 1 {
-            self.leave_after_refusal();
+        if self.replica.lock_core().in_sync().len() > 1 {
+            self.leave_epoch();
             return Ok(false);
         }
         // A failed change is in the tail, which the heal logs already list.
-        self.follower.forget_failed();
-        let undecided = self.refusals.update(|it| std::mem::take(&mut it.undecided));
-        for log in self.heal_tracker.heal_logs() {
+        self.replica.follower_state.forget_failed();
+        let undecided = self
+            .undecided
+            .update(|it| std::mem::take(&mut it.undecided));
+        for log in self.replica.heal_tracker.heal_logs() {
             undecided.values().try_for_each(|it| log.mark(&it.change))?;
         }
         Ok(true)

@@ -42,7 +42,7 @@ impl Replica {
     }
 
     pub(crate) fn close_stream(&self, to: BrickId) {
-        self.heal_driver.stop(to);
+        self.heal_state.signal_stop(to);
         self.streams.close(to);
     }
 
@@ -255,7 +255,7 @@ impl Replica {
         let ack: Ack = frame::receive(reader)?.decode()?;
         if ack.synced > 0 {
             self.heal_tracker.confirm_sync(from, ack.synced);
-            self.heal_driver.record_sync(from, ack.synced);
+            self.heal_state.record_sync(from, ack.synced);
         }
         let answer = match ack.kind() {
             AckKind::AckConfirm => {
@@ -272,7 +272,8 @@ impl Replica {
                 let numbered = lock_unacked(unacked).remove(&ack.number);
                 // Otherwise this answers a retransmission of a change that it has answered before.
                 if let Some(numbered) = numbered {
-                    self.on_declined(from, &numbered, FsError::from_errno(ack.declined));
+                    self.refusals()
+                        .on_declined(from, &numbered, FsError::from_errno(ack.declined));
                 }
                 return Ok(());
             }
@@ -280,7 +281,7 @@ impl Replica {
         };
         if answer != ChangeAck::Held {
             lock_unacked(unacked).remove(&ack.number);
-            self.heal_driver.notify_ack();
+            self.heal_state.notify_ack();
         }
         let number = ack.number;
         self.event(|core, now| core.on_ack(from, number, answer, now));
@@ -310,7 +311,7 @@ impl Replica {
                     copy = self.ports.name_of(from),
                     ack.reason, "heal: the target replica rejected a repair; restarting the heal"
                 );
-                self.heal_driver.fail(from); // The heal restarts from the dirty records, which still exist.
+                self.heal_state.fail(from); // The heal restarts from the dirty records, which still exist.
             } else {
                 self.heal_tracker.log_unapplied(from, &numbered.change);
             }
@@ -411,7 +412,7 @@ impl Replica {
                 self.heal_tracker
                     .start_standalone_log(brick, eviction, ordered, changes)
             };
-            if let Err(failure) = self.retry_while_disk_full(note) {
+            if let Err(failure) = self.space().retry_while_disk_full(note) {
                 error!(%failure, "cannot start logging the changes made without the evicted \
                     replica. With two voters, both replicas may accept writes, and a split-brain \
                     merge needs this log; taking this brick offline");
@@ -424,7 +425,7 @@ impl Replica {
             self.heal_tracker
                 .on_partner_evicted(brick, eviction.epoch, changes)
         };
-        if let Err(failure) = self.retry_while_disk_full(note) {
+        if let Err(failure) = self.space().retry_while_disk_full(note) {
             error!(%failure, "cannot write the heal log for an evicted replica; taking this brick offline");
             self.disk_failed(&failure);
         }
@@ -460,7 +461,9 @@ impl Replica {
             (core.role().clone(), core.last_number())
         };
         match role {
-            crate::core::Role::Backup | crate::core::Role::Syncing => self.follower.received_max(),
+            crate::core::Role::Backup | crate::core::Role::Syncing => {
+                self.follower_state.received_max()
+            }
             _ => last,
         }
     }
@@ -519,9 +522,9 @@ impl Replica {
         let up_to = if is_primary {
             self.lock_core().complete()
         } else {
-            self.follower.applied_up_to()
+            self.follower_state.applied_up_to()
         };
-        let up_to = self.refusals.decided_up_to(up_to);
+        let up_to = self.undecided_refusals.decided_up_to(up_to);
         let synced = self.store.sync_all();
         match synced.and_then(|()| self.store_synced(up_to)) {
             Ok(()) => {}
@@ -532,7 +535,7 @@ impl Replica {
         self.heal_tracker.confirm_sync(self.setting().me, up_to);
         if !is_primary {
             let kind = AckKind::AckConfirm.into();
-            self.send_ack(Ack {
+            self.follower_state.send_ack(Ack {
                 kind,
                 synced: up_to,
                 ..Default::default()

@@ -45,7 +45,7 @@ use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::result::Ok as Answer;
 use mortar_proto::data::{self, Lookup, Op};
 use mortar_proto::wire::LEVEL_LOSE;
-use mortar_sys::now_ms;
+use mortar_sys::{Mutex, now_ms};
 use tracing::{info, warn};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -53,10 +53,12 @@ use super::conflict_scheduler::KeyGuard;
 use super::replica_client::ReplicaClient;
 use crate::Replica;
 use crate::core::Role;
+use bad_blocks::BadBlocks;
 use damaged::Damage;
 
 pub use self::versions::save_backup_version;
-pub use bad_blocks::BadBlocks;
+
+pub(super) use damaged::DamageList;
 pub use damaged::DamagedFiles;
 pub use error::ScrubError;
 pub use verify::Verifier;
@@ -139,10 +141,35 @@ pub struct Scrubber<'a> {
     paused_at: Cell<Instant>,
 }
 
+/// A replica's state for scrubs and repairs. It outlives the tenure.
+#[derive(Default)]
+pub(crate) struct ScrubState {
+    /// The running or most recent scrub, with its findings. Never locked together with another lock.
+    latest: Mutex<Option<Arc<Scrub>>>,
+    bad_blocks: BadBlocks,
+}
+
+/// The part of a replica that starts scrubs, and repairs bad blocks.
+#[derive(Clone, Copy)]
+pub struct Scrubs<'a> {
+    replica: &'a Replica,
+    state: &'a ScrubState,
+}
+
 impl Replica {
+    /// Returns the part of this replica that starts scrubs, and repairs bad blocks.
+    pub fn scrubs(&self) -> Scrubs<'_> {
+        Scrubs {
+            replica: self,
+            state: &self.scrub_state,
+        }
+    }
+}
+
+impl<'a> Scrubs<'a> {
     /// Returns the state of the running or most recent scrub, if any.
-    pub(crate) fn scrub(&self) -> Option<Arc<Scrub>> {
-        self.scrub.lock().clone()
+    pub(crate) fn latest(self) -> Option<Arc<Scrub>> {
+        self.state.latest.lock().clone()
     }
 
     /// Sets up a scrub (a comparison of the replicas) for the caller to run. Returns `None` unless
@@ -152,15 +179,19 @@ impl Replica {
     /// - a new scheduled scrub (`ScrubScope::Due`) is skipped, and `None` is returned;
     /// - a new full scrub (`ScrubScope::All`) cancels and replaces a scheduled scrub;
     /// - a new full scrub makes a running full scrub repeat, and `None` is returned.
-    pub fn begin_scrub(&self, extent: ScrubScope) -> Option<Scrubber<'_>> {
-        let (role, epoch) = self.role();
-        let bricks = self.ports.bricks();
-        let has_checksums = self.store.digests().is_some_and(|it| it.is_allowed());
+    pub fn begin(self, extent: ScrubScope) -> Option<Scrubber<'a>> {
+        let (role, epoch) = self.replica.role();
+        let bricks = self.replica.ports.bricks();
+        let has_checksums = self
+            .replica
+            .store
+            .digests()
+            .is_some_and(|it| it.is_allowed());
         let whole = (bricks.len() > 1 || has_checksums) && epoch.in_sync.len() == bricks.len();
         if role != Role::Primary || !whole {
             return None;
         }
-        let mut last = self.scrub.lock();
+        let mut last = self.state.latest.lock();
         if let Some(running) = last.as_ref().filter(|last| !last.has_ended()) {
             match (running.scope(), extent) {
                 (_, ScrubScope::Due(_)) => return None,
@@ -168,10 +199,15 @@ impl Replica {
                 (_, ScrubScope::All) => running.end(),
             }
         }
-        let others = self.partner_bricks();
+        let others = self.replica.partner_bricks();
         let scrub = Arc::new(Scrub::new(others.clone(), extent));
         *last = Some(Arc::clone(&scrub));
-        Some(Scrubber::new(self, scrub, epoch.id, others))
+        Some(Scrubber::new(self.replica, scrub, epoch.id, others))
+    }
+
+    /// Drops the findings of the most recent scrub, unless it is still running.
+    pub(super) fn forget_ended(self) {
+        self.state.latest.lock().take_if(|it| it.has_ended());
     }
 }
 
@@ -366,7 +402,9 @@ impl<'a> Scrubber<'a> {
             if can_lose {
                 self.mark_lost(&mismatch)?;
             }
-            self.replica.record_damage(gfid, Damage::Unreadable)?;
+            self.replica
+                .damaged_files()
+                .record(gfid, Damage::Unreadable)?;
         }
         self.check_running()
     }

@@ -202,7 +202,7 @@ impl Replica {
                 frame::send(&mut connection, Kind::Reply, &reply, &[])?;
                 continue;
             }
-            let stamp = self.receive_lease(&request);
+            let stamp = self.leases().receive(&request);
             let results = if let Err(denied) = privilege.check(&request) {
                 Ok(vec![plan::error_reply(denied)])
             } else if from_peer {
@@ -217,7 +217,7 @@ impl Replica {
             let mut reply = self.reply_header(&request, handler.layout_version());
             match results {
                 Ok(results) => {
-                    reply.lease = self.lease_reply(&request, stamp, &results, handler);
+                    reply.lease = self.leases().reply(&request, stamp, &results, handler);
                     reply.results = results;
                 }
                 Err(not_served) => {
@@ -287,12 +287,13 @@ impl Replica {
             .iter()
             .map(|op| {
                 match self
+                    .integrity()
                     .serve_repair(op)
                     .or_else(|| brickd_repair::heal::serve_query(&*self.store, op))
                 {
                     Some(result) => result,
                     None if let Some(OpKind::AloneMarks(query)) = &op.op => {
-                        self.serve_standalone_log(query)
+                        self.split_brain().serve_standalone_log(query)
                     }
                     None => plan::read(
                         op,
@@ -331,7 +332,7 @@ impl Replica {
             self.usage.store_report(session, alive);
             return Ok(vec![self.serve_keepalive(session, alive)]);
         }
-        if self.waits_for_merge(request) {
+        if self.split_brain().waits_for_merge(request) {
             let words = "a split-brain merge is in progress";
             return Err(NotServed {
                 effect: RequestEffect::AwaitingMerge,
@@ -341,6 +342,7 @@ impl Replica {
         self.check_lease_and_session(request, session)
             .map_err(NotServed::without_effect)?;
         if let Some(result) = self
+            .split_brain()
             .handle_merge_request(request)
             .map_err(|it| brick_failed(&it))?
         {
@@ -374,7 +376,7 @@ impl Replica {
             let lease = self.lock_core().may_read(now_ms());
             // A split-brain merge preserves what a fenced replica has done.
             if let Err(lost) = lease
-                && !(progress.has_changed() && self.merge_will_include_change())
+                && !(progress.has_changed() && self.split_brain().merge_will_include_change())
             {
                 return Err(progress.ended_by(NotServed::from(lost).without_effect()));
             }
@@ -415,7 +417,8 @@ impl Replica {
                     ..Operation::of_request(op, request, index)
                 };
                 let executed = self
-                    .end_silent_rivals(&operation)
+                    .silent_sessions()
+                    .end_rivals(&operation)
                     .and_then(|()| execute(&operation))
                     .or_else(|it| operation.detach_from_flush(it))
                     .map_err(|it| progress.ended_by(it))?;
@@ -469,9 +472,9 @@ impl Replica {
         }
         self.wait_until_readable()?;
         let locked_in = keep_alive_of(request).map_or(request.locked_in, |it| it.locked_in);
-        self.check_lock_origin(session, locked_in)?;
+        self.sessions().check_lock_origin(session, locked_in)?;
         if let Some(alive) = keep_alive_of(request).filter(|it| it.resume) {
-            self.resume_session(request, alive)?;
+            self.silent_sessions().resume(request, alive)?;
         }
         let mut sessions = self.lock_session_state();
         match sessions.session_status(session) {
@@ -562,9 +565,9 @@ impl Replica {
             store: &*self.store,
             session_state: &self.session_state as &dyn SessionAccess,
             limits: *self.limits.lock(),
-            space: self.space_left(),
+            space: self.space().left(),
             held_keys: held,
-            quotas: self.quota_enforcer.quotas(),
+            quotas: self.quota_enforcer().quotas(),
             confined_to: ProjectId(operation.request.confined_to),
             split: operation.request.split_brain_work(),
             others,

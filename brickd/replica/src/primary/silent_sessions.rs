@@ -1,7 +1,7 @@
 //! Makes sessions silent, resumes them, and ends them when they are in somebody's way.
 //! See `brickd/namespace/src/session_state/silence.rs`. No caller may hold a conflict key.
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use brickd_namespace::plan::{self, Context};
 use brickd_namespace::session_state::{Need, SessionTable};
@@ -9,11 +9,10 @@ use mortar_common::{Gfid, SessionId};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op;
 use mortar_proto::data::{
-    GetLock, KeepAlive, Lock, LockStep, Object, Request, ServiceLockRef, SetLock, SilenceStep,
+    GetLock, KeepAlive, Lock, LockStep, Object, Request, SetLock, SilenceStep,
 };
 use mortar_proto::quota::Resource;
 use mortar_proto::registry::Quotas;
-use mortar_proto::service_locks::ServiceLockStanding;
 use mortar_proto::wire::{LEVEL_SERVICE_LOCK_FENCES, LEVEL_SILENT_SESSIONS};
 use mortar_sys::{is_planted, now_ms};
 use tracing::{debug, info};
@@ -26,30 +25,64 @@ const FREE_BYTES_MIN: u64 = 4 << 20;
 /// An idle session goes silent this much later than the session timeout, at most.
 const SILENCE_DELAY_MAX_MS: u64 = 5_000;
 
+/// A replica's state for silent sessions. The sessions themselves are part of the session state.
+pub(crate) struct SilenceState {
+    /// `client.silence-timeout`.
+    timeout_ms: AtomicU64,
+}
+
+impl Default for SilenceState {
+    fn default() -> Self {
+        SilenceState {
+            timeout_ms: u64::MAX.into(),
+        }
+    }
+}
+
+/// The part of a replica that keeps the sessions that have timed out until their state is in
+/// somebody's way.
+#[derive(Clone, Copy)]
+pub struct SilentSessions<'a> {
+    replica: &'a Replica,
+    state: &'a SilenceState,
+}
+
 impl Replica {
+    /// Returns the part of this replica that keeps the sessions that have timed out until their
+    /// state is in somebody's way.
+    pub fn silent_sessions(&self) -> SilentSessions<'_> {
+        SilentSessions {
+            replica: self,
+            state: &self.silence_state,
+        }
+    }
+}
+
+impl SilentSessions<'_> {
     /// Applies the volume option `client.silence-timeout`.
-    pub fn set_silence_timeout(&self, timeout_ms: u64) {
-        self.silence_timeout_ms.store(timeout_ms, Ordering::Relaxed);
+    pub fn set_timeout(self, timeout_ms: u64) {
+        self.state.timeout_ms.store(timeout_ms, Ordering::Relaxed);
     }
 
     /// Handles a session whose client has sent no keepalive within the session timeout.
-    pub(super) fn time_out(&self, session: SessionId) {
-        let is_enabled = self.silence_timeout_ms.load(Ordering::Relaxed) > 0
-            && self.min_peer_level() >= LEVEL_SILENT_SESSIONS;
+    pub(super) fn time_out(self, session: SessionId) {
+        let is_enabled = self.state.timeout_ms.load(Ordering::Relaxed) > 0
+            && self.replica.min_peer_level() >= LEVEL_SILENT_SESSIONS;
         let Some(last) = self
+            .replica
             .lock_session_state()
             .silence_of(session)
             .filter(|_| is_enabled)
         else {
             info!(%session, "expiring a client session: no keepalive within the session timeout");
-            return self.end_session(session);
+            return self.replica.sessions().end(session);
         };
         let step = Step::Silence(SilenceStep {
             silences: last.silences + 1,
             silent_ms: Some(0),
             ..last
         });
-        match self.run_internal_step(&step, |_| true) {
+        match self.replica.run_internal_step(&step, |_| true) {
             Ok(_) => {
                 info!(%session, "a client is silent: it keeps its locks until they are needed")
             }
@@ -59,30 +92,30 @@ impl Replica {
 
     /// Revives the session of `request`, whose operation is `alive`. It stays silent if it has gone silent
     /// again since the request was sent, or if its client does not know of all its broken locks.
-    pub(super) fn resume_session(
-        &self,
-        request: &Request,
-        alive: &KeepAlive,
-    ) -> Result<(), NotServed> {
+    pub(super) fn resume(self, request: &Request, alive: &KeepAlive) -> Result<(), NotServed> {
         let (session, silences) = (SessionId(request.session), request.silences);
-        self.check_lock_origin(session, request.epoch)?;
+        self.replica
+            .sessions()
+            .check_lock_origin(session, request.epoch)?;
         let fenced = alive.fenced.as_ref().map_or(&[][..], |it| &it.locks);
         let is_informed = |table: &SessionTable| {
             let mut broken = table.broken_locks(session).iter();
             broken.all(|it| fenced.contains(it)) || is_planted("resume-with-broken-locks")
         };
-        if alive.fenced.is_none() && !is_informed(&self.lock_session_state()) {
+        if alive.fenced.is_none() && !is_informed(&self.replica.lock_session_state()) {
             // An older client can lose its locks only together with its session.
-            return self.end_silent_session(session, Need::Lock);
+            return self.end(session, Need::Lock);
         }
-        self.lock_session_state().record_activity(session, now_ms());
+        self.replica
+            .lock_session_state()
+            .record_activity(session, now_ms());
         let step = Step::Silence(SilenceStep {
             session: session.0,
             silences,
-            lasted_ms: self.lock_session_state().silence_ms(session),
+            lasted_ms: self.replica.lock_session_state().silence_ms(session),
             ..SilenceStep::default()
         });
-        if self.run_internal_step(&step, |it| {
+        if self.replica.run_internal_step(&step, |it| {
             it.is_silent(session) && it.silences(session) == silences && is_informed(it)
         })? {
             info!(%session, "a silent client has resumed its session");
@@ -91,9 +124,9 @@ impl Replica {
     }
 
     /// Returns for how long the client of `session` was unheard before it last resumed, at most.
-    pub(super) fn outage_ms(&self, session: SessionId) -> u64 {
-        let unnoticed_ms = self.setting.timing.session_timeout_ms + SILENCE_DELAY_MAX_MS;
-        let silence_ms = self.lock_session_state().silence_ms(session);
+    pub(super) fn outage_ms(self, session: SessionId) -> u64 {
+        let unnoticed_ms = self.replica.setting.timing.session_timeout_ms + SILENCE_DELAY_MAX_MS;
+        let silence_ms = self.replica.lock_session_state().silence_ms(session);
         silence_ms.saturating_add(unnoticed_ms)
     }
 
@@ -101,35 +134,48 @@ impl Replica {
     ///
     /// # Errors
     /// The status for a client if the replica set is not ready.
-    pub fn end_silent_session(&self, session: SessionId, need: Need) -> Result<(), NotServed> {
+    pub fn end(self, session: SessionId, need: Need) -> Result<(), NotServed> {
         let mount = self
+            .replica
             .lock_session_state()
             .session_state(session)
             .map(|it| format!("{}:{}", it.host, it.mount_point));
-        if self.end_session_if(session, |it| it.is_silent(session))? {
+        if self
+            .replica
+            .sessions()
+            .end_if(session, |it| it.is_silent(session))?
+        {
             info!(%session, mount, "evicting a client session that is silent: {need}");
         }
         Ok(())
     }
 
-    pub(super) fn expire_silent_sessions(&self) {
+    pub(super) fn expire(self) {
         let expired = self
+            .replica
             .lock_session_state()
-            .expired_silences(self.silence_timeout_ms.load(Ordering::Relaxed));
+            .expired_silences(self.state.timeout_ms.load(Ordering::Relaxed));
         // The next round repeats a failed attempt.
         let _ = expired
             .into_iter()
-            .try_for_each(|it| self.end_silent_session(it, Need::Expiry));
-        let has_silent = !self.lock_session_state().silent_sessions().is_empty();
-        if has_silent && self.space_left().bytes_left < FREE_BYTES_MIN {
-            self.lock_session_state().leases.forget_presumed_opens();
+            .try_for_each(|it| self.end(it, Need::Expiry));
+        let has_silent = !self
+            .replica
+            .lock_session_state()
+            .silent_sessions()
+            .is_empty();
+        if has_silent && self.replica.space().left().bytes_left < FREE_BYTES_MIN {
+            self.replica
+                .lock_session_state()
+                .leases
+                .forget_presumed_opens();
             self.end_holder_of_orphans(|it| it.blocks > 0);
         }
     }
 
     /// Takes from the silent sessions what would make `operation` fail. A lock test counts, because some
     /// programs take only shared locks, and find their rivals with F_OFD_GETLK.
-    pub(super) fn end_silent_rivals(&self, operation: &Operation<'_>) -> Result<(), NotServed> {
+    pub(super) fn end_rivals(self, operation: &Operation<'_>) -> Result<(), NotServed> {
         if let Some(
             Op::Setlock(SetLock {
                 gfid: Some(file),
@@ -142,8 +188,8 @@ impl Replica {
             }),
         ) = &operation.op.op
         {
-            std::iter::from_fn(|| self.lock_session_state().silent_rival(*file, lock))
-                .try_for_each(|held| self.break_silent_lock(*file, held))
+            std::iter::from_fn(|| self.replica.lock_session_state().silent_rival(*file, lock))
+                .try_for_each(|held| self.break_lock(*file, held))
                 .map_err(NotServed::without_effect)?;
         }
         if let Some(Op::SessionOpen(_)) = &operation.op.op {
@@ -151,27 +197,22 @@ impl Replica {
                 let oldest = table.silent_sessions().first().copied();
                 oldest.filter(|_| !table.can_add_session())
             };
-            std::iter::from_fn(|| oldest_if_full(&self.lock_session_state()))
-                .try_for_each(|it| self.end_silent_session(it, Need::Table))
+            std::iter::from_fn(|| oldest_if_full(&self.replica.lock_session_state()))
+                .try_for_each(|it| self.end(it, Need::Table))
                 .map_err(NotServed::without_effect)?;
         }
         Ok(())
     }
 
-    /// Returns whether `service_lock` is still held. May wait for the registry.
-    pub fn standing_of(&self, service_lock: ServiceLockRef) -> ServiceLockStanding {
-        self.ports.standing_of(service_lock)
-    }
-
     /// Frees the locks on `file` of the owner of `held`, whose session is silent. The other programs on
     /// that mount keep their locks and data.
-    fn break_silent_lock(&self, file: Gfid, held: Lock) -> Result<(), NotServed> {
+    fn break_lock(self, file: Gfid, held: Lock) -> Result<(), NotServed> {
         let session = SessionId(held.session);
-        if self.min_peer_level() < LEVEL_SERVICE_LOCK_FENCES
-            || !self.lock_session_state().can_break_lock(session)
+        if self.replica.min_peer_level() < LEVEL_SERVICE_LOCK_FENCES
+            || !self.replica.lock_session_state().can_break_lock(session)
             || is_planted("evict-for-one-lock")
         {
-            return self.end_silent_session(session, Need::Lock);
+            return self.end(session, Need::Lock);
         }
         let step = Step::Lock(LockStep {
             gfid: Some(file),
@@ -182,8 +223,8 @@ impl Replica {
         });
         let is_due =
             |it: &SessionTable| it.is_silent(session) && it.holds_overlapping_lock(file, &held);
-        if self.run_internal_step(&step, is_due)? {
-            let mount = self.mount_name(session);
+        if self.replica.run_internal_step(&step, is_due)? {
+            let mount = self.replica.sessions().mount_name(session);
             info!(%session, mount, %file, pid = held.pid, "breaking a lock of a silent client: another client needs it");
         }
         Ok(())
@@ -191,12 +232,18 @@ impl Replica {
 
     /// Returns whether `operation`, which lacks space, would fit without the unlinked files of silent sessions.
     pub(super) fn would_fit_without_orphans(
-        &self,
+        self,
         operation: &Operation<'_>,
         context: &Context<'_>,
     ) -> bool {
-        let (orphans, mut context) = (self.lock_session_state().silent_orphans(), context.clone());
-        for file in orphans.iter().flat_map(|it| self.store.object(it.1)) {
+        let (orphans, mut context) = (
+            self.replica.lock_session_state().silent_orphans(),
+            context.clone(),
+        );
+        for file in orphans
+            .iter()
+            .flat_map(|it| self.replica.store.object(it.1))
+        {
             context.space.bytes_left = context.space.bytes_left.saturating_add(file.blocks * 512);
             context.space.objects_left = context.space.objects_left.saturating_add(1);
         }
@@ -205,22 +252,30 @@ impl Replica {
 
     /// Ends the oldest silent session that keeps an unlinked file for which `is_needed` holds.
     /// Returns whether there was one.
-    pub(super) fn end_holder_of_orphans(&self, is_needed: impl Fn(&Object) -> bool) -> bool {
-        let orphans = self.lock_session_state().silent_orphans();
+    pub(super) fn end_holder_of_orphans(self, is_needed: impl Fn(&Object) -> bool) -> bool {
+        let orphans = self.replica.lock_session_state().silent_orphans();
         orphans
             .into_iter()
-            .find(|it| self.store.object(it.1).is_ok_and(|it| is_needed(&it)))
-            .is_some_and(|it| self.end_silent_session(it.0, Need::Space).is_ok())
+            .find(|it| {
+                self.replica
+                    .store
+                    .object(it.1)
+                    .is_ok_and(|it| is_needed(&it))
+            })
+            .is_some_and(|it| self.end(it.0, Need::Space).is_ok())
     }
 
     /// Ends the silent sessions whose unlinked files count towards `quota`.
-    pub(super) fn end_holders_in_quota(&self, quotas: &Quotas, quota: u32) {
+    pub(super) fn end_holders_in_quota(self, quotas: &Quotas, quota: u32) {
         let is_charged = |file: &Object| {
             quotas.chain(file.project).any(|it| {
                 it.id == quota && (file.size > 0 || it.limit(Resource::Objects).is_some())
             })
         };
-        self.lock_session_state().leases.forget_presumed_opens();
+        self.replica
+            .lock_session_state()
+            .leases
+            .forget_presumed_opens();
         while self.end_holder_of_orphans(is_charged) {}
     }
 }

@@ -39,9 +39,16 @@ const PAGES_PER_BLOCK: u64 = 16;
 /// Minimum time between two warnings about versions that differ, which every retry finds again.
 const WARNING_INTERVAL_MS: u64 = 600_000;
 
-/// A primary's state for snapshots. It ends with the tenure.
+/// The state for snapshots that a replica keeps in every role.
 #[derive(Default)]
-pub(super) struct HistoryState {
+pub(crate) struct SnapshotState {
+    /// The number of the newest snapshot from before this replica set was added, or 0.
+    preceding: AtomicU32,
+}
+
+/// The state for snapshots that ends with a primary's tenure.
+#[derive(Default)]
+pub(super) struct SnapshotTenure {
     barrier: barrier::Barrier,
     cache: Arc<Cache>,
     /// The last folder that was reported as full.
@@ -102,25 +109,47 @@ fn catalog_key() -> Keys {
     keys
 }
 
+/// The part of a replica that takes snapshots, and saves what they need before a change.
+#[derive(Clone, Copy)]
+pub struct Snapshots<'a> {
+    replica: &'a Replica,
+    state: &'a SnapshotState,
+}
+
 impl Replica {
+    /// Returns the part of this replica that takes snapshots, and saves what they need before a
+    /// change.
+    pub fn snapshots(&self) -> Snapshots<'_> {
+        Snapshots {
+            replica: self,
+            state: &self.snapshot_state,
+        }
+    }
+}
+
+impl Snapshots<'_> {
     /// Sets the newest snapshot that was taken before this replica set was added.
-    pub fn set_preceding_snapshot(&self, number: u32) {
-        self.preceding_snapshot.store(number, Ordering::Relaxed);
+    pub fn set_preceding(self, number: u32) {
+        self.state.preceding.store(number, Ordering::Relaxed);
     }
 
     /// Durably notes that this brick is about to serve although its files may be from different moments.
-    pub(crate) fn distrust_history(&self) -> Result<(), BrickError> {
-        self.store
+    pub(crate) fn distrust_history(self) -> Result<(), BrickError> {
+        self.replica
+            .store
             .digests()
             .map_or(Ok(()), |it| it.doubt_everything())?;
-        match self.object_exists(Gfid::HISTORY) {
-            true => self.store.replace_records(DISTRUST_RECORD, &[vec![1]]),
+        match self.replica.object_exists(Gfid::HISTORY) {
+            true => self
+                .replica
+                .store
+                .replace_records(DISTRUST_RECORD, &[vec![1]]),
             false => Ok(()),
         }
     }
 
     /// Returns how much more space a small write may need than its own.
-    pub(super) fn write_amplification(&self) -> u64 {
+    pub(super) fn write_amplification(self) -> u64 {
         if self
             .loaded_catalog()
             .is_some_and(|it| it.1.newest(..).is_some())
@@ -132,19 +161,21 @@ impl Replica {
     }
 
     /// Returns what this primary remembers of the history, or `None` in another role.
-    pub fn history_cache(&self) -> Option<Arc<Cache>> {
-        self.tenure().map(|it| Arc::clone(&it.history.cache))
+    pub fn cache(self) -> Option<Arc<Cache>> {
+        self.replica
+            .tenure()
+            .map(|it| Arc::clone(&it.snapshots.cache))
     }
 
     /// Returns whether blocks of removed files are about to be freed. A standalone replica frees none.
-    pub(super) fn is_trimming(&self) -> bool {
-        self.history_cache().is_some_and(|it| it.trims.is_busy()) && !self.is_standalone()
+    pub(super) fn is_trimming(self) -> bool {
+        self.cache().is_some_and(|it| it.trims.is_busy()) && !self.replica.is_standalone()
     }
 
-    fn refuse_for_full_folder(&self, number: u32) -> HistoryFailure {
+    fn refuse_for_full_folder(self, number: u32) -> HistoryFailure {
         let is_new =
-            |it: Arc<Tenure>| it.history.full_folder.swap(number, Ordering::Relaxed) != number;
-        if self.tenure().is_some_and(is_new) {
+            |it: Arc<Tenure>| it.snapshots.full_folder.swap(number, Ordering::Relaxed) != number;
+        if self.replica.tenure().is_some_and(is_new) {
             warn!(
                 "{}, so changes of older files fail with ENOSPC: take a new snapshot, or delete this one",
                 HistoryError::FolderFull(number)
@@ -153,28 +184,31 @@ impl Replica {
         FsError::NoSpace.into()
     }
 
-    fn loaded_catalog(&self) -> Option<(Arc<Tenure>, Arc<Catalog>)> {
-        let tenure = self.tenure()?;
-        tenure.history.barrier.catalog().map(|it| (tenure, it))
+    fn loaded_catalog(self) -> Option<(Arc<Tenure>, Arc<Catalog>)> {
+        let tenure = self.replica.tenure()?;
+        tenure.snapshots.barrier.catalog().map(|it| (tenure, it))
     }
 
     /// Returns the folders. The first call of a tenure loads them, so the caller must hold no conflict key.
-    pub fn catalog(&self) -> Outcome<Arc<Catalog>> {
+    pub fn catalog(self) -> Outcome<Arc<Catalog>> {
         if let Some((_, catalog)) = self.loaded_catalog() {
             return Ok(catalog);
         }
-        let _guard = self.lock_keys(catalog_key());
-        let tenure = self.tenure();
-        self.wait_until_readable()?;
+        let _guard = self.replica.lock_keys(catalog_key());
+        let tenure = self.replica.tenure();
+        self.replica.wait_until_readable()?;
         let tenure = tenure.ok_or_else(|| NotServed::not_ready("the primary is taking over"))?;
-        if let Some(catalog) = tenure.history.barrier.catalog() {
+        if let Some(catalog) = tenure.snapshots.barrier.catalog() {
             return Ok(catalog);
         }
-        let stored = Catalog::load(&(&*self.store as &dyn brickd_store::brick::Store))?;
+        let stored = Catalog::load(&(&*self.replica.store as &dyn brickd_store::brick::Store))?;
         let mut catalog = stored.clone();
-        if stored != Catalog::default() && !self.store.read_records(DISTRUST_RECORD)?.is_empty() {
+        if stored != Catalog::default()
+            && !self.replica.store.read_records(DISTRUST_RECORD)?.is_empty()
+        {
             catalog.damage();
             let steps = self
+                .replica
                 .with_internal_context(&Keys::none(), None, |it| catalog.steps_from(&stored, it))?;
             if !steps.is_empty() {
                 warn!(
@@ -183,18 +217,18 @@ impl Replica {
             }
             steps
                 .into_iter()
-                .try_for_each(|it| self.order_internal(it).map(drop))?;
-            self.store.replace_records(DISTRUST_RECORD, &[])?;
+                .try_for_each(|it| self.replica.order_internal(it).map(drop))?;
+            self.replica.store.replace_records(DISTRUST_RECORD, &[])?;
         }
         if catalog.numbers(..).next().is_some() {
             // The last primary may have died between writing a commit mark and syncing it.
-            self.sync_for_history()?;
+            self.sync_bricks()?;
         }
-        Ok(tenure.history.barrier.install(catalog))
+        Ok(tenure.snapshots.barrier.install(catalog))
     }
 
-    fn sync_for_history(&self) -> Result<u64, ChangeError> {
-        self.order_internal(Step::Fsync(FsyncStep {
+    fn sync_bricks(self) -> Result<u64, ChangeError> {
+        self.replica.order_internal(Step::Fsync(FsyncStep {
             gfid: Some(Gfid::HISTORY),
             data_only: false,
             whole_brick: true,
@@ -203,7 +237,7 @@ impl Replica {
 
     /// Changes the folders durably, and only then in memory. `edit` may run several times.
     pub fn edit_catalog(
-        &self,
+        self,
         others: Option<OtherSets<'_>>,
         edit: impl Fn(&mut Catalog) -> Result<(), FsError>,
     ) -> Outcome<()> {
@@ -222,13 +256,16 @@ impl Replica {
                 if steps.is_empty() {
                     return Ok(());
                 }
-                let _recalled = self.recall(broken_by(&steps), Author::Server);
+                let _recalled = self
+                    .replica
+                    .leases()
+                    .recall(broken_by(&steps), Author::Server);
                 let ordered = steps
                     .into_iter()
-                    .try_for_each(|it| self.order_internal(it).map(drop));
+                    .try_for_each(|it| self.replica.order_internal(it).map(drop));
                 match ordered {
-                    Ok(()) => drop(tenure.history.barrier.install(catalog)),
-                    Err(_) => tenure.history.barrier.unload(),
+                    Ok(()) => drop(tenure.snapshots.barrier.install(catalog)),
+                    Err(_) => tenure.snapshots.barrier.unload(),
                 }
                 Ok(ordered?)
             },
@@ -237,7 +274,7 @@ impl Replica {
 
     /// Calls `read` under the keys that it asks for. It may see only the project `confined_to`.
     pub fn read_history<T>(
-        &self,
+        self,
         others: Option<OtherSets<'_>>,
         confined_to: ProjectId,
         mut read: impl FnMut(&History<'_>) -> brickd_snapshots::Result<T>,
@@ -257,7 +294,7 @@ impl Replica {
 
     /// Orders the rounds that `plan` returns, each under its own keys, until none follows.
     pub fn run_rounds(
-        &self,
+        self,
         others: Option<OtherSets<'_>>,
         plan: impl Fn(&History<'_>, u64) -> brickd_snapshots::Result<Round>,
     ) -> Outcome<()> {
@@ -266,7 +303,7 @@ impl Replica {
             let plan = |history: &History<'_>| {
                 // The heal would then overwrite or free what an offline replica may have intact.
                 if !history.lost.is_empty()
-                    && !self.is_fully_replicated()
+                    && !self.replica.is_fully_replicated()
                     && !mortar_sys::is_planted("save-loss-while-degraded")
                 {
                     return Err(FsError::Io.into());
@@ -284,9 +321,9 @@ impl Replica {
                 if !round.steps.is_empty() {
                     self.confirm_entries(&round.unchecked, &mut verifier, tenure)?;
                 }
-                let _charge = self.charge(round.space());
+                let _charge = self.replica.space().charge(round.space());
                 round.steps.into_iter().try_for_each(|(step, payload)| {
-                    self.order_with_payload(step, payload).map(drop)
+                    self.replica.order_with_payload(step, payload).map(drop)
                 })?;
                 Ok(round.next)
             })?;
@@ -297,18 +334,20 @@ impl Replica {
     /// Fails with EAGAIN unless the other replicas have the same table entries. The only brick of a replica set
     /// is trusted, because nothing could correct it.
     fn confirm_entries(
-        &self,
+        self,
         entries: &Unchecked,
         verifier: &mut Verifier,
         tenure: &Tenure,
     ) -> Result<(), FsError> {
         for (version, range) in &entries.ranges {
-            match verifier.compare(self, *version, range.clone()) {
+            match verifier.compare(self.replica, *version, range.clone()) {
                 Ok(Some(true)) => {}
-                Ok(None) if !entries.needs_second_replica || self.partner_bricks().is_empty() => {}
+                Ok(None)
+                    if !entries.needs_second_replica
+                        || self.replica.partner_bricks().is_empty() => {}
                 Ok(None) | Err(_) => return Err(FsError::Again),
                 Ok(Some(false)) => {
-                    let next_ms = &tenure.history.next_warning_ms;
+                    let next_ms = &tenure.snapshots.next_warning_ms;
                     if now_ms() >= next_ms.load(Ordering::Relaxed) {
                         next_ms.store(now_ms() + WARNING_INTERVAL_MS, Ordering::Relaxed);
                         warn!(gfid = %version, "the replicas of a file in .mortar-history differ, so the space that depends on it is not freed: run 'mortar volume check'");
@@ -322,7 +361,7 @@ impl Replica {
 
     /// Supplies what `plan` asks for until it succeeds, and then runs `execute` under the same keys.
     fn with_history<P, T>(
-        &self,
+        self,
         (others, confined_to): (Option<OtherSets<'_>>, ProjectId),
         mut plan: impl FnMut(&History<'_>) -> brickd_snapshots::Result<P>,
         execute: impl FnOnce(&Tenure, P) -> Outcome<T>,
@@ -330,24 +369,26 @@ impl Replica {
         let (mut keys, mut repaired, mut lost) =
             (Keys::none(), Vec::<(Gfid, Range<u64>)>::new(), Vec::new());
         loop {
-            let guard = self.lock_keys(keys.clone());
+            let guard = self.replica.lock_keys(keys.clone());
             let Some((tenure, catalog)) = self.loaded_catalog() else {
                 drop(guard);
                 self.catalog()?;
                 continue;
             };
-            let planned = self.with_internal_context(&keys, others, |context| {
-                let context = &brickd_namespace::plan::Context {
-                    confined_to,
-                    ..context.clone()
-                };
-                plan(&History::new(
-                    context,
-                    &catalog,
-                    &tenure.history.cache,
-                    &lost,
-                ))
-            });
+            let planned = self
+                .replica
+                .with_internal_context(&keys, others, |context| {
+                    let context = &brickd_namespace::plan::Context {
+                        confined_to,
+                        ..context.clone()
+                    };
+                    plan(&History::new(
+                        context,
+                        &catalog,
+                        &tenure.snapshots.cache,
+                        &lost,
+                    ))
+                });
             let error = match planned {
                 Ok(planned) => return execute(&tenure, planned),
                 Err(error) => error,
@@ -368,7 +409,13 @@ impl Replica {
                 HistoryError::FolderFull(number) => return Err(self.refuse_for_full_folder(number)),
                 HistoryError::MoreKeys(more) => keys = keys.union(&more),
                 HistoryError::Unreadable(gfid, range) => {
-                    let repair = || Ok(self.read_and_repair(gfid, range.clone())?.is_some());
+                    let repair = || {
+                        Ok(self
+                            .replica
+                            .scrubs()
+                            .read_and_repair(gfid, range.clone())?
+                            .is_some())
+                    };
                     repair_or_lose((gfid, range.clone()), &repair)?;
                 }
                 HistoryError::Mismatch(_, gfid, ref ranges) => {
@@ -376,7 +423,7 @@ impl Replica {
                     let repair = || {
                         let mut verifier = Verifier::default();
                         let mut ranges = ranges.iter().cloned();
-                        ranges.try_for_each(|it| verifier.verify(self, gfid, it, None))?;
+                        ranges.try_for_each(|it| verifier.verify(self.replica, gfid, it, None))?;
                         Ok(true)
                     };
                     if !repair_or_lose((gfid, ranges.last().cloned().unwrap_or_default()), &repair)?
@@ -399,12 +446,12 @@ impl Replica {
         }
     }
 
-    fn give_up_version(&self, others: Option<OtherSets<'_>>, name: HistoryName) -> Outcome<()> {
+    fn give_up_version(self, others: Option<OtherSets<'_>>, name: HistoryName) -> Outcome<()> {
         self.run_rounds(others, |it, _| it.give_up(name))
     }
 
     /// Marks all folders as damaged.
-    pub fn damage_folders(&self) -> Outcome<()> {
+    pub fn damage_folders(self) -> Outcome<()> {
         self.edit_catalog(None, |it| {
             it.damage();
             Ok(())

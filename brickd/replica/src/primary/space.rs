@@ -49,23 +49,11 @@ const UNLIMITED: DiskSpace = DiskSpace {
 
 /// The known free space of all replicas' disks.
 #[derive(Default)]
-pub struct SpaceTracker {
+pub(crate) struct SpaceTracker {
     inner: Mutex<SpaceState>,
-    /// Why this replica fenced itself, if it will restart automatically.
-    self_stop_reason: Mutex<Option<SelfStopReason>>,
+
     /// Whether an overwrite may need new blocks on the local disk.
     copies_on_write: OnceLock<bool>,
-}
-
-/// A reason for which a replica fences itself and later restarts automatically.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum SelfStopReason {
-    /// The brick's disk was full.
-    DiskFull,
-    /// Files were deleted from the brick directory behind Mortar's back.
-    MissingFiles,
-    /// The file systems of only some replicas could store a change.
-    Refusal,
 }
 
 #[derive(Default)]
@@ -137,7 +125,7 @@ impl SpaceState {
 impl SpaceTracker {
     /// Records the free space that another replica reports in a heartbeat reply. An older release
     /// reports only its free bytes.
-    pub fn record_report(&self, answer: &BeaconAnswer) {
+    pub(crate) fn record_report(&self, answer: &BeaconAnswer) {
         let disk = answer.disk.unwrap_or(StatFs {
             block_size: 1,
             blocks_available: answer.free_bytes,
@@ -242,75 +230,99 @@ impl SpaceTracker {
     }
 }
 
+/// The part of a replica that accounts for the free space of the replica set, and handles a full
+/// disk.
+#[derive(Clone, Copy)]
+pub struct SpaceManager<'a> {
+    replica: &'a Replica,
+    tracker: &'a SpaceTracker,
+}
+
 impl Replica {
+    /// Returns the part of this replica that accounts for the free space of the replica set, and
+    /// handles a full disk.
+    pub fn space(&self) -> SpaceManager<'_> {
+        SpaceManager {
+            replica: self,
+            tracker: &self.space_tracker,
+        }
+    }
+}
+
+impl<'a> SpaceManager<'a> {
     /// Returns a fresh `statfs` of the local brick and updates the cached measurement. Bypasses the
     /// cache because the caller may be waiting for space to be freed.
-    pub(crate) fn refresh_local_disk(&self) -> StatFs {
+    pub(crate) fn refresh_local_disk(self) -> StatFs {
         let disk = self.measure_disk();
-        self.space.local_free(&|| disk, Duration::ZERO);
+        self.tracker.local_free(&|| disk, Duration::ZERO);
         disk
     }
 
     /// Subtracts the space of `planned`, which is being ordered, from the free space of every replica.
     /// The caller keeps the result until the change is complete.
-    pub(crate) fn charge_space(&self, planned: &Planned) -> Charge<'_> {
+    pub(super) fn charge_plan(self, planned: &Planned) -> Charge<'a> {
         self.charge(DiskSpace {
             bytes: planned.space_bytes,
             objects: planned.space_objects,
         })
     }
 
-    /// Like [`Replica::charge_space`], for any steps.
-    pub(crate) fn charge(&self, space: DiskSpace) -> Charge<'_> {
-        let charge = self.space.charge(space.bytes, space.objects);
+    /// Like [`Self::charge_plan`], for any steps.
+    pub(super) fn charge(self, space: DiskSpace) -> Charge<'a> {
+        let charge = self.tracker.charge(space.bytes, space.objects);
         if charge.needs_measurement {
             self.refresh_local_disk();
-            self.request_space_reports();
+            self.request_reports();
         }
         charge
     }
 
     /// Returns the minimum free space (bytes and inodes) across all in-sync replicas. Uses cached
     /// measurements, minus the changes ordered since.
-    pub(crate) fn space_left(&self) -> Space {
+    pub(super) fn left(self) -> Space {
         let measure = || self.measure_disk();
-        let mut space = self.space.min_free(&measure, &self.in_sync_bricks());
+        let mut space = self.tracker.min_free(&measure, &self.in_sync_bricks());
         space.copies_on_write |= self.copies_on_write();
         space
     }
 
     /// Returns whether an overwrite may need new blocks on the local disk.
-    pub(crate) fn copies_on_write(&self) -> bool {
-        let known = &self.space.copies_on_write;
-        *known.get_or_init(|| self.store.copies_on_write())
+    pub(crate) fn copies_on_write(self) -> bool {
+        let known = &self.tracker.copies_on_write;
+        *known.get_or_init(|| self.replica.store.copies_on_write())
     }
 
     /// Returns whether the disk of any in-sync replica is nearly full.
-    pub fn is_nearly_full(&self) -> bool {
+    pub fn is_nearly_full(self) -> bool {
         let measure = || self.measure_disk();
-        self.space.is_nearly_full(&measure, &self.in_sync_bricks())
+        self.tracker
+            .is_nearly_full(&measure, &self.in_sync_bricks())
     }
 
     /// Waits for up-to-date free space figures before a change fails with ENOSPC. Returns once
     /// every in-sync replica has applied all earlier changes, freed unused orphans and reported its
     /// space again. Gives up on timeout, on shutdown, or if a change is already blocked on the full
     /// local disk.
-    pub(crate) fn wait_for_fresh_space_reports(&self) {
-        self.lock_session_state().leases.forget_presumed_opens();
+    pub(super) fn wait_for_fresh_reports(self) {
+        self.replica
+            .lock_session_state()
+            .leases
+            .forget_presumed_opens();
         let begin = mortar_sys::now();
         // Fixed only once no orphans remain to be freed, because those frees are ordered too.
         let mut ordered = None;
         let mut settled_ms = None;
         while begin.elapsed() < REFRESH_TIMEOUT
-            && !self.is_stopped()
-            && !self.space.has_blocked_changes()
+            && !self.replica.is_stopped()
+            && !self.tracker.has_blocked_changes()
             // A backup gets no reports, and its caller must find the new primary.
-            && (self.role().0 == Role::Primary || mortar_sys::is_planted("wait-for-space-as-backup"))
+            && (self.replica.role().0 == Role::Primary || mortar_sys::is_planted("wait-for-space-as-backup"))
         {
             if settled_ms.is_none() {
-                let frees_soon = self.lock_session_state().frees_soon();
-                let is_trimming = begin.elapsed() < TRIM_TIMEOUT && self.is_trimming();
-                let core = self.lock_core();
+                let frees_soon = self.replica.lock_session_state().frees_soon();
+                let is_trimming =
+                    begin.elapsed() < TRIM_TIMEOUT && self.replica.snapshots().is_trimming();
+                let core = self.replica.lock_core();
                 if !frees_soon
                     && !is_trimming
                     && core.complete() >= *ordered.get_or_insert(core.last_number())
@@ -320,30 +332,31 @@ impl Replica {
             }
             let in_sync = self.in_sync_bricks();
             let measure = || self.measure_disk();
-            let is_fresh = |since| self.space.has_fresh_reports(&measure, &in_sync, since);
+            let is_fresh = |since| self.tracker.has_fresh_reports(&measure, &in_sync, since);
             if settled_ms.is_some_and(is_fresh) {
                 return;
             }
-            self.wait_for_core_change(REFRESH_POLL);
+            self.replica.wait_for_core_change(REFRESH_POLL);
         }
     }
 
     /// Asks the other in-sync replicas for their free space, which a heartbeat reply carries.
-    fn request_space_reports(&self) {
+    fn request_reports(self) {
         let others = self.in_sync_bricks().into_iter();
-        for brick in others.filter(|it| *it != self.setting.me) {
-            self.ports
-                .send(brick, self.build_heartbeat(brick, now_ms()));
+        for brick in others.filter(|it| *it != self.replica.setting.me) {
+            self.replica
+                .ports
+                .send(brick, self.replica.build_heartbeat(brick, now_ms()));
         }
     }
 
     /// Returns the `statfs` of the local brick, or all zeros (no free space) if it fails.
-    fn measure_disk(&self) -> StatFs {
-        self.store.stat_fs().unwrap_or_default()
+    fn measure_disk(self) -> StatFs {
+        self.replica.store.stat_fs().unwrap_or_default()
     }
 
-    fn in_sync_bricks(&self) -> Vec<BrickId> {
-        let in_sync = self.lock_core().in_sync();
+    fn in_sync_bricks(self) -> Vec<BrickId> {
+        let in_sync = self.replica.lock_core().in_sync();
         in_sync.into_iter().map(|(brick, _)| brick).collect()
     }
 }

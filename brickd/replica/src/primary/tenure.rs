@@ -4,14 +4,15 @@
 //! primary that has not yet taken over, or one with the state of an earlier tenure.
 
 use std::ops::{Deref, DerefMut};
-use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Once};
 
 use brickd_namespace::session_state::Reclaim;
-use mortar_common::ProjectId;
-use mortar_sys::{HashSet, Mutex, MutexGuard, now_ms};
+use mortar_sys::{MutexGuard, now_ms};
 
-use super::scrub::DamagedFiles;
+use super::leases::{DelegationTenure, WriteLeaseTenure};
+use super::scrub::DamageList;
+use super::sessions::SessionTenure;
+use super::snapshots::SnapshotTenure;
 use crate::Replica;
 use crate::core::{Core, Role, Succession};
 
@@ -20,15 +21,12 @@ pub struct Tenure {
     number: u64,
     began_ms: u64,
     first_turn: Once,
-    /// When the sessions were last checked for expiry.
-    pub(super) sessions_checked_ms: AtomicU64,
-    /// When this primary last checked for an outage, during which writers cannot reach it.
-    pub(super) outage_checked_ms: AtomicU64,
-    /// The projects whose files may have a write lease.
-    pub(super) buffered_projects: Mutex<HashSet<ProjectId>>,
-    pub(super) delegations: Mutex<super::leases::Recalls>,
-    pub(super) damaged: Arc<DamagedFiles>,
-    pub(super) history: super::snapshots::HistoryState,
+    // The state of each feature. Its fields are private to that feature.
+    pub(super) sessions: SessionTenure,
+    pub(super) write_leases: WriteLeaseTenure,
+    pub(super) delegations: DelegationTenure,
+    pub(super) damaged: Arc<DamageList>,
+    pub(super) snapshots: SnapshotTenure,
 }
 
 impl Tenure {
@@ -122,17 +120,17 @@ impl Replica {
         let (mut sessions, now_ms) = (self.lock_session_state(), now_ms());
         sessions.start_expiry_timers(now_ms);
         sessions.set_reclaim(Reclaim::Running);
-        self.take_over_leases(&mut sessions, succession.predecessor, now_ms);
+        self.leases()
+            .take_over(&mut sessions, succession.predecessor, now_ms);
         Tenure {
             number: succession.number,
             began_ms: now_ms,
             first_turn: Once::new(),
-            sessions_checked_ms: AtomicU64::new(now_ms),
-            outage_checked_ms: AtomicU64::new(now_ms),
-            buffered_projects: Mutex::default(),
+            sessions: SessionTenure::new(now_ms),
+            write_leases: WriteLeaseTenure::new(now_ms),
+            delegations: DelegationTenure::default(),
             damaged: Arc::default(),
-            delegations: Mutex::default(),
-            history: Default::default(),
+            snapshots: SnapshotTenure::default(),
         }
     }
 }

@@ -390,7 +390,12 @@ impl<'a> Copier<'a> {
                 .try_for_each(|it| self.copy_data(file, it..end.min(it + LOST_BYTES)));
         }
         // The migration frees the replicas that are offline too.
-        if !self.set.replica.is_lost_everywhere(file, offset) {
+        if !self
+            .set
+            .replica
+            .integrity()
+            .is_lost_everywhere(file, offset)
+        {
             return Err(SkipReason::Damaged);
         }
         self.payload.resize(self.payload.len() + len as usize, 0);

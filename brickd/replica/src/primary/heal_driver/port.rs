@@ -66,7 +66,12 @@ pub(super) struct DriverPort {
 }
 
 impl DriverPort {
-    pub fn new(replica: &Replica, target: BrickId, marks: Arc<HealLog>, run: Arc<HealRun>) -> Self {
+    pub(super) fn new(
+        replica: &Replica,
+        target: BrickId,
+        marks: Arc<HealLog>,
+        run: Arc<HealRun>,
+    ) -> Self {
         DriverPort {
             replica: replica.this.clone(),
             source: Arc::clone(&replica.store),
@@ -111,12 +116,12 @@ impl DriverPort {
                 let streams = replica.streams.lock();
                 Arc::clone(&streams.get(&self.target).ok_or(TargetLost)?.unacked)
             };
-            let synced = replica.heal_driver.record_sync.lock();
+            let synced = replica.heal_state.record_sync.lock();
             let confirmed = synced.get(&self.target).copied().unwrap_or(0);
             if done(confirmed, &lock_unacked(&unacked)) {
                 return Ok(());
             }
-            drop(replica.heal_driver.progressed.wait_timeout(synced, POLL));
+            drop(replica.heal_state.progressed.wait_timeout(synced, POLL));
         }
         Err(TargetLost)
     }
@@ -133,7 +138,7 @@ impl DriverPort {
     /// are not throttled. Fails if the heal has stopped.
     fn throttle_if_moving(&self) -> Result<(), TargetLost> {
         let replica = self.check_running()?;
-        let brick_move = replica.heal_driver.brick_move.lock().clone();
+        let brick_move = replica.heal_state.brick_move.lock().clone();
         let Some(brick_move) = brick_move.filter(|brick_move| brick_move.to.contains(&self.target))
         else {
             return Ok(());
@@ -261,7 +266,9 @@ impl HealPort for DriverPort {
         let Ok(replica) = self.check_running() else {
             return true;
         };
-        let fits = replica.reserve_heal_space(self.target, bytes, objects);
+        let fits = replica
+            .space()
+            .reserve_for_heal(self.target, bytes, objects);
         if fits && self.run.waits_for_space.swap(false, Ordering::Relaxed) {
             info!(
                 copy = replica.ports.name_of(self.target),
@@ -309,7 +316,7 @@ impl HealPort for DriverPort {
     fn report_unreadable(&self, gfid: Gfid, range: Range<u64>) {
         if let Ok(replica) = self.check_running() {
             // The healer retries the range later, whatever the outcome.
-            let _ = replica.read_and_repair(gfid, range);
+            let _ = replica.scrubs().read_and_repair(gfid, range);
         }
     }
 

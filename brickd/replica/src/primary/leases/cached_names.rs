@@ -9,7 +9,7 @@ use mortar_proto::data::Request;
 use mortar_proto::data::op::Op;
 use mortar_sys::now_ms;
 
-use crate::Replica;
+use super::Leases;
 use crate::clients::invalidated_dentries::DENTRY_TTL_MS;
 
 /// Returns the directories in which the sender of `request` may cache a name without a lease.
@@ -37,10 +37,10 @@ pub(super) fn record(state: &mut SessionTable, request: &Request) {
     }
 }
 
-impl Replica {
+impl Leases<'_> {
     /// Records that mounts may have cached names of `directory` while another replica set had it.
-    pub fn expect_cached_names(&self, directory: Gfid) {
-        let mut state = self.lock_session_state();
+    pub fn expect_cached_names(self, directory: Gfid) {
+        let mut state = self.replica.lock_session_state();
         state
             .leases
             .record_cached_names(directory, now_ms() + DENTRY_TTL_MS);

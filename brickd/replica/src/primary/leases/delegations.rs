@@ -22,7 +22,7 @@ use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, JobFence, Op, Request, SplitBrainWork};
 use mortar_proto::quota::Resource;
 use mortar_proto::wire::LEVEL_DELEGATIONS;
-use mortar_sys::{HashMap, now_ms};
+use mortar_sys::{HashMap, Mutex, now_ms};
 
 use self::stalled_sessions::{EvictedMounts, is_unresponsive};
 use super::writes::FREE_BYTES_MIN;
@@ -45,15 +45,20 @@ pub(super) const WAIT_MS_MAX: u64 = 1_500;
 const ESCALATE_AFTER_MS: u64 = 1_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// The state for delegations that ends with a primary's tenure. The delegations themselves are part
+/// of the session state.
+#[derive(Default)]
+pub(in crate::primary) struct DelegationTenure(Mutex<Recalls>);
+
 /// What a primary remembers of its recalls.
 #[derive(Default)]
-pub struct Recalls {
+struct Recalls {
     cooldown_until_ms: HashMap<Gfid, u64>,
     paused_until_ms: u64,
     stopping_until_ms: u64,
     /// The directories whose logged rmdir is running.
     removing: Vec<Gfid>,
-    pub(super) evicted: EvictedMounts,
+    evicted: EvictedMounts,
 }
 
 impl Recalls {
@@ -95,59 +100,88 @@ fn held_by_others(
         .collect()
 }
 
+/// The part of a replica that grants and recalls the delegations under which mounts log changes of
+/// a directory.
+#[derive(Clone, Copy)]
+pub struct Delegations<'a> {
+    replica: &'a Replica,
+}
+
 impl Replica {
-    pub(super) fn with_recalls<T>(&self, access: impl FnOnce(&mut Recalls) -> T) -> Option<T> {
-        self.tenure().map(|it| access(&mut it.delegations.lock()))
+    /// Returns the part of this replica that grants and recalls the delegations under which mounts
+    /// log changes of a directory.
+    pub fn delegations(&self) -> Delegations<'_> {
+        Delegations { replica: self }
+    }
+}
+
+impl Delegations<'_> {
+    fn with_recalls<T>(self, access: impl FnOnce(&mut Recalls) -> T) -> Option<T> {
+        self.replica
+            .tenure()
+            .map(|it| access(&mut it.delegations.0.lock()))
     }
 
     /// Returns the error for `op` if it asks for a delegation that `session` cannot have now.
-    pub(crate) fn delegation_refusal(
-        &self,
+    pub(in crate::primary) fn refusal(
+        self,
         op: &Op,
         session: Option<SessionId>,
     ) -> Option<FsError> {
         let Some(OpKind::Delegate(op)) = &op.op else {
             return None;
         };
-        let is_supported = self.min_peer_level() >= LEVEL_DELEGATIONS;
+        let is_supported = self.replica.min_peer_level() >= LEVEL_DELEGATIONS;
         let Some(directory) = op.directory else {
             // An older backup would not understand the step.
-            return (!is_supported && self.lock_session_state().delegations.count(session?) == 0)
+            return (!is_supported
+                && self
+                    .replica
+                    .lock_session_state()
+                    .delegations
+                    .count(session?)
+                    == 0)
                 .then_some(FsError::NotSupported);
         };
-        if !is_supported || !self.leases.writes.is_enabled() {
+        if !is_supported || !self.replica.write_lease_state.is_enabled() {
             return Some(FsError::NotSupported);
         }
-        let is_shared =
-            self.lock_session_state()
-                .leases
-                .is_directory_shared(directory, session?, now_ms());
-        let is_free = !is_shared
-            && self.with_recalls(|it| {
-                it.cooldown_until_ms
-                    .get(&directory)
-                    .is_none_or(|it| *it <= now_ms())
-            }) == Some(true)
-            && self
-                .store
-                .object(directory)
-                .is_ok_and(|it| !is_large_directory(&it) && self.may_log_in(ProjectId(it.project)));
+        let is_shared = self
+            .replica
+            .lock_session_state()
+            .leases
+            .is_directory_shared(directory, session?, now_ms());
+        let is_free =
+            !is_shared
+                && self.with_recalls(|it| {
+                    it.cooldown_until_ms
+                        .get(&directory)
+                        .is_none_or(|it| *it <= now_ms())
+                }) == Some(true)
+                && self.replica.store.object(directory).is_ok_and(|it| {
+                    !is_large_directory(&it) && self.may_log_in(ProjectId(it.project))
+                });
         (!is_free).then_some(FsError::Busy)
     }
 
-    fn may_log_in(&self, project: ProjectId) -> bool {
-        let space = self.space_left();
+    fn may_log_in(self, project: ProjectId) -> bool {
+        let space = self.replica.space().left();
         let in_quota = self
-            .quota_space(project)
+            .replica
+            .quota_enforcer()
+            .space(project)
             .and_then(|it| Some(it.objects?.saturating_sub(it.used?.of(Resource::Objects))));
         self.with_recalls(|it| it.paused_until_ms <= now_ms()) == Some(true)
-            && space.bytes_left.min(self.quota_bytes_left(project)) >= FREE_BYTES_MIN
+            && space
+                .bytes_left
+                .min(self.replica.quota_enforcer().bytes_left(project))
+                >= FREE_BYTES_MIN
             && space.objects_left.min(in_quota.unwrap_or(u64::MAX)) >= FREE_OBJECTS_MIN
-            && self.may_buffer_in(project)
+            && self.replica.write_leases().may_buffer_in(project)
     }
 
     /// Lets the reply to a grant or a batch recall the delegations whose conditions no longer hold.
-    pub(super) fn review_delegations(&self, request: &Request, results: &[data::Result]) {
+    pub(super) fn review(self, request: &Request, results: &[data::Result]) {
         let session = SessionId(request.session);
         let recalled = if let [
             op @ Op {
@@ -155,10 +189,10 @@ impl Replica {
             },
         ] = &request.ops[..]
         {
-            self.leases.acknowledged.notify_all();
+            self.replica.leases().acknowledgements().notify_all();
             delegate
                 .directory
-                .filter(|_| self.delegation_refusal(op, Some(session)).is_some())
+                .filter(|_| self.refusal(op, Some(session)).is_some())
         } else if !request.logged.is_empty() {
             let objects = || results.iter().flat_map(|it| &it.objects);
             let projects = BTreeSet::from_iter(objects().map(|it| it.project));
@@ -171,26 +205,16 @@ impl Replica {
             None
         };
         if let Some(directory) = recalled
-            && let mut state = self.lock_session_state()
+            && let mut state = self.replica.lock_session_state()
             && state.delegations.count(session) > 0
         {
             state.leases.recall_delegation(session, directory);
         }
     }
 
-    /// Returns the most links that an object may have; 0 = unlimited.
-    pub fn links_max(&self) -> u32 {
-        self.limits.lock().links
-    }
-
-    /// Returns the length of the longest target that a symlink may have; 0 = unknown.
-    pub fn target_bytes_max(&self) -> u32 {
-        self.limits.lock().symlink_bytes
-    }
-
     /// Runs `execute`, the logged rmdir of `directory`. If its entry is a pointer, that sends a request to this
     /// set, which must not wait for the log.
-    pub fn while_removing<T>(&self, directory: Gfid, execute: impl FnOnce() -> T) -> T {
+    pub fn while_removing<T>(self, directory: Gfid, execute: impl FnOnce() -> T) -> T {
         self.with_recalls(|it| it.removing.push(directory));
         let outcome = execute();
         self.with_recalls(|it| it.removing.retain(|it| *it != directory));
@@ -198,7 +222,11 @@ impl Replica {
     }
 
     /// Returns the directories among the `keys` of `operation` that another session must return first.
-    pub(crate) fn delegated_to_others(&self, operation: &Operation<'_>, keys: &Keys) -> Vec<Gfid> {
+    pub(in crate::primary) fn held_by_others(
+        self,
+        operation: &Operation<'_>,
+        keys: &Keys,
+    ) -> Vec<Gfid> {
         let is_mount = operation.requester().is_some() && !operation.request.for_set;
         // A server syncs a directory only for its own changes.
         let used = keys
@@ -211,7 +239,11 @@ impl Replica {
                     None
                 }
             });
-        let held = held_by_others(&self.lock_session_state(), used, operation.requester());
+        let held = held_by_others(
+            &self.replica.lock_session_state(),
+            used,
+            operation.requester(),
+        );
         let is_own_removal = |gfid: &Gfid| {
             !is_mount
                 && matches!(operation.op.op, Some(OpKind::Rmdir(_)))
@@ -224,8 +256,8 @@ impl Replica {
     }
 
     /// Waits until `operation` may use `objects`. Returns the number of delegations that had ended by then.
-    pub(crate) fn recall_delegations_for(
-        &self,
+    pub(in crate::primary) fn recall_for(
+        self,
         operation: &Operation<'_>,
         objects: &[Gfid],
     ) -> Result<u64, NotServed> {
@@ -236,23 +268,26 @@ impl Replica {
             .inspect_err(|_| {
                 // The requests of a holder from the other side of a split-brain wait for this merge.
                 if operation.request.split_brain_work() == SplitBrainWork::Merge {
-                    let holders =
-                        Vec::from_iter(held(&self.lock_session_state()).iter().map(|it| it.1));
+                    let holders = Vec::from_iter(
+                        held(&self.replica.lock_session_state())
+                            .iter()
+                            .map(|it| it.1),
+                    );
                     holders
                         .iter()
-                        .for_each(|it| self.lock_session_state().suspend(*it, now_ms()));
-                    self.evict_sessions(&holders);
+                        .for_each(|it| self.replica.lock_session_state().suspend(*it, now_ms()));
+                    self.replica.sessions().evict(&holders);
                 }
             })
     }
 
-    pub(crate) fn is_delegated_to_other(
-        &self,
+    pub(in crate::primary) fn is_held_by_other(
+        self,
         operation: &Operation<'_>,
         objects: &[Gfid],
     ) -> bool {
         !held_by_others(
-            &self.lock_session_state(),
+            &self.replica.lock_session_state(),
             objects.iter().copied(),
             operation.requester(),
         )
@@ -260,7 +295,10 @@ impl Replica {
     }
 
     /// Waits until only silent or stalled sessions hold any of `objects`.
-    pub(crate) fn recall_from_responsive(&self, objects: &[Gfid]) -> Result<(), NotServed> {
+    pub(in crate::primary) fn recall_from_responsive(
+        self,
+        objects: &[Gfid],
+    ) -> Result<(), NotServed> {
         let held = |state: &SessionTable| {
             let mut all = held_by_others(state, objects.iter().copied(), None);
             all.retain(|it| !is_unresponsive(state, it.1));
@@ -274,11 +312,7 @@ impl Replica {
     ///
     /// # Errors
     /// Fails if a holder takes too long.
-    pub fn recall_delegations(
-        &self,
-        objects: &[Gfid],
-        silent: SilentHolder,
-    ) -> Result<(), NotServed> {
+    pub fn recall(self, objects: &[Gfid], silent: SilentHolder) -> Result<(), NotServed> {
         self.await_returns(
             silent,
             None,
@@ -292,7 +326,7 @@ impl Replica {
     ///
     /// # Errors
     /// Fails if one takes too long.
-    pub fn flush_change_logs(&self) -> Result<(), NotServed> {
+    pub fn flush_change_logs(self) -> Result<(), NotServed> {
         self.flush_logs_of(|_| true)
     }
 
@@ -300,22 +334,23 @@ impl Replica {
     ///
     /// # Errors
     /// Fails if a mount takes too long.
-    pub fn drain_mounts(&self) -> Result<(), NotServed> {
+    pub fn drain_mounts(self) -> Result<(), NotServed> {
         self.with_recalls(|it| it.stopping_until_ms = now_ms() + COOLDOWN_MS);
         let flushed = self.flush_change_logs();
-        self.flush_write_leases();
+        self.replica.write_leases().flush_all();
         flushed
     }
 
-    pub(super) fn expects_stop(&self) -> bool {
+    pub(super) fn expects_stop(self) -> bool {
         self.with_recalls(|it| now_ms() < it.stopping_until_ms) != Some(false)
     }
 
     /// Keeps a backup running for a moment, in case its primary is stopping too and still accepts logs.
-    pub(super) fn linger_for_logs(&self) {
+    pub(super) fn linger_for_logs(self) {
         let until_ms = now_ms() + PAUSE_MS;
         while now_ms() < until_ms
             && self
+                .replica
                 .lock_session_state()
                 .delegations
                 .sessions()
@@ -326,8 +361,8 @@ impl Replica {
         }
     }
 
-    pub(crate) fn flush_logs_of(
-        &self,
+    pub(in crate::primary) fn flush_logs_of(
+        self,
         is_wanted: impl Fn(SessionId) -> bool,
     ) -> Result<(), NotServed> {
         let pause = || {
@@ -350,10 +385,10 @@ impl Replica {
     ///
     /// # Errors
     /// Fails if a holder takes too long.
-    pub fn end_delegations_behind(&self, fence: &JobFence) -> Result<(), NotServed> {
+    pub fn end_behind(self, fence: &JobFence) -> Result<(), NotServed> {
         // A batch may have made further directories.
         loop {
-            let state = self.lock_session_state();
+            let state = self.replica.lock_session_state();
             let mut left = Vec::from_iter(
                 state
                     .delegations
@@ -362,20 +397,21 @@ impl Replica {
             );
             drop(state);
             left.retain(|it| {
-                self.store
-                    .object(*it)
-                    .map_or_else(|_| self.object_exists(*it), |it| fence.excludes(it.project))
+                self.replica.store.object(*it).map_or_else(
+                    |_| self.replica.object_exists(*it),
+                    |it| fence.excludes(it.project),
+                )
             });
             if left.is_empty() {
                 return Ok(());
             }
-            self.recall_delegations(&left, SilentHolder::Evict)?;
+            self.recall(&left, SilentHolder::Evict)?;
         }
     }
 
     /// Recalls what `held` lists for `request` until nothing is left. Calls `on_poll` before each look.
     fn await_returns(
-        &self,
+        self,
         silent: SilentHolder,
         request: Option<&Request>,
         held: &dyn Fn(&SessionTable) -> Vec<(Gfid, SessionId)>,
@@ -385,7 +421,7 @@ impl Replica {
         let (mut began_ms, mut asked) = (None, BTreeSet::new());
         loop {
             on_poll();
-            let state = self.lock_session_state();
+            let state = self.replica.lock_session_state();
             let left = held(&state);
             if left.is_empty() {
                 return Ok(state.delegations.ended());
@@ -406,11 +442,17 @@ impl Replica {
                 || waited_ms > WAIT_MS_MAX
                 || mute.is_some() && silent == SilentHolder::Spare
             {
-                return Err(self.held_up_by(mute.unwrap_or(left[0].1), request));
+                return Err(self
+                    .replica
+                    .leases()
+                    .held_up_by(mute.unwrap_or(left[0].1), request));
             }
             if let Some(session) = mute {
                 match is_silent {
-                    true => self.end_silent_session(session, Need::Delegation)?,
+                    true => self
+                        .replica
+                        .silent_sessions()
+                        .end(session, Need::Delegation)?,
                     false => self.evict_stalled(session)?,
                 }
                 continue;
@@ -426,18 +468,18 @@ impl Replica {
                 )
             });
             let wanted = Vec::from_iter(wanted.filter(|it| asked.insert(*it)));
-            let mut state = self.lock_session_state();
+            let mut state = self.replica.lock_session_state();
             for (directory, session) in &wanted {
                 if state.delegations.count(*session) > 0 {
                     state.await_return(*session, *directory, now_ms);
                 }
             }
-            self.notify_holders(state);
+            self.replica.leases().notify_holders(state);
             BTreeSet::from_iter(wanted.iter().map(|it| it.1))
                 .into_iter()
-                .for_each(|it| self.callbacks.summon(it));
-            drop(self.leases.acknowledged.wait_timeout_while(
-                self.lock_session_state(),
+                .for_each(|it| self.replica.callbacks.summon(it));
+            drop(self.replica.leases().acknowledgements().wait_timeout_while(
+                self.replica.lock_session_state(),
                 POLL_INTERVAL,
                 |it| !held(it).is_empty(),
             ));

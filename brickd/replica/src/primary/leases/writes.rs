@@ -1,6 +1,6 @@
 //! Decides which files may have a write lease, and makes requests wait for its recall.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use brickd_namespace::lease_table::{FLUSH_WAIT_MAX_MS, Stamp};
@@ -9,7 +9,7 @@ use brickd_options::WriteBehind;
 use mortar_common::{Gfid, ProjectId, SessionId};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, Presence, Request};
-use mortar_sys::{MutexGuard, now_ms};
+use mortar_sys::{HashSet, Mutex, MutexGuard, now_ms};
 use tracing::warn;
 
 use super::delegations::WAIT_MS_MAX;
@@ -27,52 +27,91 @@ const WAIT_STEP_MS: u64 = 100;
 /// If such a request wakes up this much too late, this host was stalled.
 const OVERSLEEP_MAX_MS: u64 = 200;
 
+/// A replica's state for write leases.
 #[derive(Default)]
-pub(super) struct WriteLeases {
+pub(crate) struct WriteLeaseState {
+    /// Whether new write leases may be granted.
     is_enabled: AtomicBool,
+    /// Whether that has been so at any time since the replica started.
     was_enabled: AtomicBool,
 }
 
-impl WriteLeases {
-    pub fn is_enabled(&self) -> bool {
+impl WriteLeaseState {
+    pub(super) fn is_enabled(&self) -> bool {
         self.is_enabled.load(Ordering::SeqCst)
     }
 
-    pub fn may_exist(&self) -> bool {
+    pub(super) fn may_exist(&self) -> bool {
         self.was_enabled.load(Ordering::SeqCst)
     }
 }
 
+/// The state for write leases that ends with a primary's tenure.
+pub(in crate::primary) struct WriteLeaseTenure {
+    /// When this primary last checked for an outage, during which writers cannot reach it.
+    outage_checked_ms: AtomicU64,
+    /// The projects whose files may have a write lease.
+    buffered_projects: Mutex<HashSet<ProjectId>>,
+}
+
+impl WriteLeaseTenure {
+    /// Returns the state of a tenure that begins at `now_ms`.
+    pub(in crate::primary) fn new(now_ms: u64) -> Self {
+        WriteLeaseTenure {
+            outage_checked_ms: AtomicU64::new(now_ms),
+            buffered_projects: Mutex::default(),
+        }
+    }
+}
+
+/// The part of a replica that grants and recalls the leases under which mounts buffer their writes.
+#[derive(Clone, Copy)]
+pub struct WriteLeases<'a> {
+    replica: &'a Replica,
+    state: &'a WriteLeaseState,
+}
+
 impl Replica {
+    /// Returns the part of this replica that grants and recalls the leases under which mounts
+    /// buffer their writes.
+    pub fn write_leases(&self) -> WriteLeases<'_> {
+        WriteLeases {
+            replica: self,
+            state: &self.write_lease_state,
+        }
+    }
+}
+
+impl<'a> WriteLeases<'a> {
     /// Applies the volume option `performance.write-behind`.
-    pub fn set_write_behind(&self, option: WriteBehind) {
-        let (writes, is_on) = (&self.leases.writes, option == WriteBehind::On);
+    pub fn set_write_behind(self, option: WriteBehind) {
+        let (writes, is_on) = (self.state, option == WriteBehind::On);
         writes.was_enabled.fetch_or(is_on, Ordering::SeqCst);
         if writes.is_enabled.swap(is_on, Ordering::SeqCst) && !is_on {
-            self.revoke_leases();
+            self.replica.leases().revoke_all();
         }
     }
 
     /// Ends write-behind before a clean stop. No replica may be left to accept the buffers afterwards.
     ///
     /// This can take seconds. The replica must still get its partners' messages, or it loses its lease and evicts them.
-    pub fn drain_write_leases(&self) {
-        self.leases.writes.is_enabled.store(false, Ordering::SeqCst);
-        self.flush_write_leases();
+    pub fn drain(self) {
+        self.state.is_enabled.store(false, Ordering::SeqCst);
+        self.flush_all();
         // A successor still knows the delegations.
-        let _ = self.flush_change_logs();
-        self.linger_for_logs();
+        let _ = self.replica.delegations().flush_change_logs();
+        self.replica.delegations().linger_for_logs();
     }
 
     /// Waits until the clients have sent the writes that they buffer now.
-    pub fn flush_write_leases(&self) {
-        let files = self.lock_session_state().leases.buffered_files();
-        self.recall_writes(&files, None);
+    pub fn flush_all(self) {
+        let files = self.replica.lock_session_state().leases.buffered_files();
+        self.recall(&files, None);
     }
 
     /// Returns the file that `request` has changed, and whether its further changes can be buffered.
     pub(super) fn bufferable_file(
-        &self,
+        self,
         request: &Request,
         results: &[data::Result],
     ) -> Option<(Gfid, bool)> {
@@ -84,7 +123,7 @@ impl Replica {
             .get(at)?
             .objects
             .first()
-            .filter(|_| self.leases.writes.may_exist() && request.logged.is_empty())?;
+            .filter(|_| self.state.may_exist() && request.logged.is_empty())?;
         let is_plain_op = match request.ops[at].op.as_ref()? {
             OpKind::Write(write) => !write.append && !write.sync,
             OpKind::Open(open) if open.truncate => true,
@@ -107,24 +146,26 @@ impl Replica {
     }
 
     /// Returns whether a mount may acknowledge changes in `project` before it sends them, given the space.
-    pub(super) fn may_buffer_in(&self, project: ProjectId) -> bool {
+    pub(super) fn may_buffer_in(self, project: ProjectId) -> bool {
         // A merge would end the session of a standalone replica, and discard its buffers.
-        self.leases.writes.is_enabled()
-            && !self.expects_stop()
-            && !self.is_standalone()
-            && !self.is_quiesced()
-            && !self.has_job_fence(project.0)
+        self.state.is_enabled()
+            && !self.replica.delegations().expects_stop()
+            && !self.replica.is_standalone()
+            && !self.replica.snapshots().is_quiesced()
+            && !self.replica.snapshots().has_job_fence(project.0)
     }
 
     /// Returns whether the disk and the quota of `project` have space for buffered writes. When that
     /// ends, revokes the leases: each file that kept its own could add a buffer beyond the limit.
-    fn check_space_for_buffers(&self, project: ProjectId) -> bool {
-        let Some(tenure) = self.tenure() else {
+    fn check_space_for_buffers(self, project: ProjectId) -> bool {
+        let Some(tenure) = self.replica.tenure() else {
             return false;
         };
-        let bytes_left = self.space_left().bytes_left / self.write_amplification();
-        let has_space = bytes_left.min(self.quota_bytes_left(project)) >= FREE_BYTES_MIN;
-        let mut projects = tenure.buffered_projects.lock();
+        let bytes_left =
+            self.replica.space().left().bytes_left / self.replica.snapshots().write_amplification();
+        let has_space =
+            bytes_left.min(self.replica.quota_enforcer().bytes_left(project)) >= FREE_BYTES_MIN;
+        let mut projects = tenure.write_leases.buffered_projects.lock();
         let must_revoke =
             projects.len() > PROJECTS_MAX || !has_space && projects.contains(&project);
         if must_revoke {
@@ -135,26 +176,28 @@ impl Replica {
         }
         drop(projects);
         if must_revoke {
-            self.revoke_leases();
+            self.replica.leases().revoke_all();
         }
         has_space
     }
 
     /// Returns the lease table's time before a read, or `None` if there are no write leases.
-    pub(crate) fn write_lease_stamp(&self) -> Option<Stamp> {
-        self.leases
-            .writes
+    pub(in crate::primary) fn stamp(self) -> Option<Stamp> {
+        self.state
             .may_exist()
-            .then(|| self.lock_session_state().leases.stamp())
+            .then(|| self.replica.lock_session_state().leases.stamp())
     }
 
     /// Returns whether a session other than `session` may have buffered changes to one of `files`.
-    pub(crate) fn has_other_writer(&self, files: &[Gfid], session: Option<SessionId>) -> bool {
+    pub(in crate::primary) fn has_other_writer(
+        self,
+        files: &[Gfid],
+        session: Option<SessionId>,
+    ) -> bool {
         let state = self
-            .leases
-            .writes
+            .state
             .may_exist()
-            .then(|| self.lock_session_state());
+            .then(|| self.replica.lock_session_state());
         state.is_some_and(|state| {
             files
                 .iter()
@@ -164,15 +207,18 @@ impl Replica {
 
     /// Locks the session state, and records an outage if this primary is cut off or was stalled.
     /// `due_ms` is when the caller should have woken up. Also returns the time of the check.
-    pub(super) fn lock_leases_checked(
-        &self,
+    pub(super) fn lock_after_outage_check(
+        self,
         due_ms: Option<u64>,
-    ) -> (MutexGuard<'_, SessionTable>, u64) {
-        let is_cut_off = self.lock_core().may_be_cut_off(now_ms());
-        let tenure = self.tenure();
-        let (mut state, now_ms) = (self.lock_session_state(), now_ms());
-        let checked_ms =
-            tenure.map_or(0, |it| it.outage_checked_ms.swap(now_ms, Ordering::Relaxed));
+    ) -> (MutexGuard<'a, SessionTable>, u64) {
+        let is_cut_off = self.replica.lock_core().may_be_cut_off(now_ms());
+        let tenure = self.replica.tenure();
+        let (mut state, now_ms) = (self.replica.lock_session_state(), now_ms());
+        let checked_ms = tenure.map_or(0, |it| {
+            it.write_leases
+                .outage_checked_ms
+                .swap(now_ms, Ordering::Relaxed)
+        });
         let was_stalled = now_ms > checked_ms + CHECK_GAP_MAX_MS
             || due_ms.is_some_and(|it| now_ms > it + OVERSLEEP_MAX_MS);
         if is_cut_off || was_stalled {
@@ -183,31 +229,34 @@ impl Replica {
 
     /// Blocks until all sessions but `session` have flushed `files`, or are passed over.
     /// The caller must hold no conflict key.
-    pub(crate) fn recall_writes(&self, files: &[Gfid], session: Option<SessionId>) {
+    pub(in crate::primary) fn recall(self, files: &[Gfid], session: Option<SessionId>) {
         while self.await_flushes(files, session).is_some() {}
     }
 
-    /// Like [`Replica::recall_writes`], for the sender of `operation`.
+    /// Like [`Self::recall`], for the sender of `operation`.
     ///
     /// # Errors
     /// Fails if a writer is stalled. The sender then logs its name, and sends the request again.
-    pub(crate) fn recall_writes_for(
-        &self,
+    pub(in crate::primary) fn recall_for(
+        self,
         operation: &Operation<'_>,
         files: &[Gfid],
     ) -> Result<(), NotServed> {
         self.await_flushes(files, operation.requester())
             .map_or(Ok(()), |it| {
-                Err(self.held_up_by(it, Some(operation.request)))
+                Err(self
+                    .replica
+                    .leases()
+                    .held_up_by(it, Some(operation.request)))
             })
     }
 
     /// Waits for the writers of `files`. If one is stalled, returns it after a while.
-    fn await_flushes(&self, files: &[Gfid], session: Option<SessionId>) -> Option<SessionId> {
+    fn await_flushes(self, files: &[Gfid], session: Option<SessionId>) -> Option<SessionId> {
         assert_holds_no_keys();
         let (began_ms, mut due_ms, mut stalled) = (now_ms(), None, None);
-        while !self.is_stopped() {
-            let (mut state, now_ms) = self.lock_leases_checked(due_ms);
+        while !self.replica.is_stopped() {
+            let (mut state, now_ms) = self.lock_after_outage_check(due_ms);
             let Some(until_ms) = files
                 .iter()
                 .filter_map(|it| state.leases.recall_write(*it, session, now_ms))
@@ -220,8 +269,8 @@ impl Replica {
                 drop(state);
                 if let Some(writer) = overdue {
                     warn!(
-                        volume = self.setting.volume_name,
-                        mount = self.mount_name(writer),
+                        volume = self.replica.setting.volume_name,
+                        mount = self.replica.sessions().mount_name(writer),
                         "a request has waited {} s for the buffered writes of a mount, and now \
                          continues without them; see that client's log for lost writes",
                         FLUSH_WAIT_MAX_MS / 1_000
@@ -242,12 +291,15 @@ impl Replica {
             }
             if holders.is_empty() {
                 state = self
-                    .leases
-                    .acknowledged
+                    .replica
+                    .leases()
+                    .acknowledgements()
                     .wait_timeout(state, Duration::from_millis(wait_ms));
             }
             drop(state);
-            holders.into_iter().for_each(|it| self.callbacks.wake(it));
+            holders
+                .into_iter()
+                .for_each(|it| self.replica.callbacks.wake(it));
         }
         None
     }

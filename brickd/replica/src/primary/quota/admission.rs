@@ -17,7 +17,7 @@ use mortar_proto::quota::Resource;
 use mortar_proto::registry::Quota;
 use mortar_sys::now_ms;
 
-use super::{State, Transient, sum};
+use super::{QuotaEnforcer, State, Transient, sum};
 use crate::{NotServed, Replica};
 
 /// How often a change waits for frees before it is refused. The deferred unlinks of the first round
@@ -101,10 +101,10 @@ impl<'a> Admission<'a> {
         // This reads the disk. Without it the usage is too high, which only leads to an exchange.
         let transient = match self.exchanges {
             0 => Transient::default(),
-            _ => self.replica.transient_usage(self.others),
+            _ => self.replica.quota_enforcer().transient_usage(self.others),
         };
         let other_sets = self.others.other_set_count();
-        let mut state = self.replica.quota_enforcer.0.lock();
+        let mut state = self.replica.quota_state.0.lock();
         let fits = state
             .quotas
             .chain(project.0)
@@ -206,17 +206,19 @@ impl<'a> Admission<'a> {
             }
             Freshness::AfterFrees(quota) => {
                 self.free_rounds += 1;
-                self.replica.wait_for_frees(quota);
+                self.replica.quota_enforcer().wait_for_frees(quota);
             }
             Freshness::Current if self.exchanges > 1 => mortar_sys::sleep(POLL_INTERVAL),
             Freshness::Current => {}
         }
-        let enforcer = &self.replica.quota_enforcer;
+        let enforcer = self.replica.quota_enforcer();
         let version = enforcer.version();
-        enforcer.0.lock().unannounced = UsageTable::default();
-        self.others
-            .exchange(self.replica.usage_report(self.others), freshness);
-        enforcer.0.lock().exchanged_version = version;
+        enforcer.state.0.lock().unannounced = UsageTable::default();
+        self.others.exchange(
+            self.replica.quota_enforcer().usage_report(self.others),
+            freshness,
+        );
+        enforcer.state.0.lock().exchanged_version = version;
         Ok(())
     }
 
@@ -237,37 +239,41 @@ impl<'a> Admission<'a> {
 impl Drop for Admission<'_> {
     fn drop(&mut self) {
         if self.hold != Hold::Nothing {
-            self.replace_hold(&mut self.replica.quota_enforcer.0.lock(), Hold::Nothing);
+            self.replace_hold(&mut self.replica.quota_state.0.lock(), Hold::Nothing);
         }
     }
 }
 
-impl Replica {
+impl QuotaEnforcer<'_> {
     /// Waits briefly until the files that are now removed and closed have been freed.
     /// Silent sessions give up those that count towards `full`.
-    pub fn wait_for_frees(&self, full: ProjectId) {
-        self.quota_enforcer
-            .quotas()
-            .inspect(|it| self.end_holders_in_quota(it, full.0));
+    pub fn wait_for_frees(self, full: ProjectId) {
+        self.quotas().inspect(|it| {
+            self.replica
+                .silent_sessions()
+                .end_holders_in_quota(it, full.0)
+        });
         let began = mortar_sys::now();
         let wait_while = |timeout, is_pending: &dyn Fn() -> bool| {
-            while is_pending() && began.elapsed() < timeout && !self.is_stopped() {
+            while is_pending() && began.elapsed() < timeout && !self.replica.is_stopped() {
                 mortar_sys::sleep(POLL_INTERVAL);
             }
         };
-        let open = BTreeSet::from_iter(self.lock_session_state().open_orphans());
-        let (waited_ms, stayed) = self.quota_enforcer.0.lock().still_open.clone();
+        let open = BTreeSet::from_iter(self.replica.lock_session_state().open_orphans());
+        let (waited_ms, stayed) = self.state.0.lock().still_open.clone();
         if !open.is_subset(&stayed) || now_ms() >= waited_ms + RELEASE_WAIT_INTERVAL_MS {
             wait_while(RELEASE_TIMEOUT, &|| {
-                self.lock_session_state()
+                self.replica
+                    .lock_session_state()
                     .open_orphans()
                     .any(|it| open.contains(&it))
             });
-            self.quota_enforcer.0.lock().still_open = (now_ms(), open);
+            self.state.0.lock().still_open = (now_ms(), open);
         }
-        let closed = BTreeSet::from_iter(self.lock_session_state().pending_frees());
+        let closed = BTreeSet::from_iter(self.replica.lock_session_state().pending_frees());
         wait_while(FREES_TIMEOUT, &|| {
-            self.lock_session_state()
+            self.replica
+                .lock_session_state()
                 .pending_frees()
                 .any(|it| closed.contains(&it))
         });

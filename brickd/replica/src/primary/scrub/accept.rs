@@ -12,23 +12,22 @@ use mortar_common::{FsError, Gfid};
 use tracing::warn;
 
 use super::bad_blocks::Search;
-use super::{FINE_SUM_BYTES, SUM_BYTES, ScrubError, Scrubber, pieces};
-use crate::Replica;
+use super::{FINE_SUM_BYTES, SUM_BYTES, ScrubError, Scrubber, Scrubs, pieces};
 
-impl Replica {
+impl Scrubs<'_> {
     /// Repairs what an in-sync replica verifies of `gfid`, and accepts the primary's bytes or names for the
     /// rest. Blocks that the disk cannot read become zeros.
     ///
     /// # Errors
     /// Fails if the replica set changes meanwhile, and for a file while a replica is out of sync.
-    pub fn accept(&self, gfid: Gfid) -> Result<(), ScrubError> {
-        let digests = self.store.digests().ok_or(FsError::NotSupported)?;
-        let (epoch, others) = self.others_in_sync();
-        let scrubber = Scrubber::new(self, Arc::default(), epoch, others);
+    pub fn accept(self, gfid: Gfid) -> Result<(), ScrubError> {
+        let digests = self.replica.store.digests().ok_or(FsError::NotSupported)?;
+        let (epoch, others) = self.replica.others_in_sync();
+        let scrubber = Scrubber::new(self.replica, Arc::default(), epoch, others);
         scrubber.check_running()?;
-        let object = self.store.object(gfid)?;
+        let object = self.replica.store.object(gfid)?;
         // The heal of a damaged directory waits for this command.
-        if !object.is_dir() && !self.is_fully_replicated() {
+        if !object.is_dir() && !self.replica.is_fully_replicated() {
             return Err(ScrubError::Degraded);
         }
         Site::DifferingRange.record(gfid);
@@ -37,7 +36,7 @@ impl Replica {
             false => scrubber.accept_file(digests, gfid, object.size)?,
         }
         warn!(%gfid, "the administrator has accepted a damaged file or directory as it is");
-        self.forget_damage(gfid);
+        self.replica.damaged_files().forget(gfid);
         Ok(())
     }
 }

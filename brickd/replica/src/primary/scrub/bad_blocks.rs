@@ -9,15 +9,14 @@ use brickd_repair::heal::scrub::{Scrub, ScrubScope};
 use brickd_store::brick::BrickError;
 use brickd_store::steps::BLOCK_BYTES;
 use bytes::Bytes;
+use mortar_common::Gfid;
 use mortar_common::destruction::Site;
-use mortar_common::{BrickId, Gfid};
 use mortar_proto::wire::LEVEL_INTEGRITY;
 use mortar_sys::Mutex;
 use tracing::warn;
 
 use super::damaged::Damage;
-use super::{Mismatch, ScrubError, Scrubber, pieces};
-use crate::Replica;
+use super::{Mismatch, ScrubError, Scrubber, Scrubs, pieces};
 use crate::integrity::{REPAIRED_FILES_MAX, too_many_repairs};
 
 /// Which replicas to check for bad blocks.
@@ -30,11 +29,11 @@ pub(super) enum Search {
 
 /// The files of which this brick has fetched unreadable blocks from another replica since it started.
 #[derive(Default)]
-pub struct BadBlocks {
+pub(super) struct BadBlocks {
     fetched: Mutex<HashSet<Gfid>>,
 }
 
-impl Replica {
+impl Scrubs<'_> {
     /// Recovers a file range after a local read returned EIO. Fetches the bad blocks from other
     /// in-sync replicas, rewrites them, and returns the data. Returns `None` if some block is
     /// unreadable on all replicas. Locks the file, so the caller must hold no lock (conflict key).
@@ -42,27 +41,19 @@ impl Replica {
     /// # Errors
     /// Fails if the epoch changes or a replica does not reply. A local disk failure also takes the
     /// brick offline.
-    pub(crate) fn read_and_repair(
-        &self,
+    pub(in crate::primary) fn read_and_repair(
+        self,
         gfid: Gfid,
         range: Range<u64>,
     ) -> Result<Option<Bytes>, ScrubError> {
-        let (epoch, others) = self.others_in_sync();
+        let (epoch, others) = self.replica.others_in_sync();
         let scrub = Arc::new(Scrub::new(others.clone(), ScrubScope::All));
-        let scrubber = Scrubber::new(self, scrub, epoch, others);
+        let scrubber = Scrubber::new(self.replica, scrub, epoch, others);
         let read = scrubber.repair_blocks(gfid, range, Search::Primary);
         if let Err(ScrubError::Brick(failure @ BrickError::Disk { .. })) = &read {
-            self.disk_failed(failure);
+            self.replica.disk_failed(failure);
         }
         read
-    }
-
-    /// Returns the ID of the current epoch and the other bricks that are in sync in it.
-    pub(crate) fn others_in_sync(&self) -> (u64, Vec<BrickId>) {
-        let (_, epoch) = self.role();
-        let mut others = self.partner_bricks();
-        others.retain(|brick| epoch.lists(brick.0));
-        (epoch.id, others)
     }
 }
 
@@ -110,7 +101,9 @@ impl Scrubber<'_> {
             self.verify_rewritten(gfid, &rewritten)?;
         }
         if !is_repaired {
-            self.replica.record_damage(gfid, Damage::Unreadable)?;
+            self.replica
+                .damaged_files()
+                .record(gfid, Damage::Unreadable)?;
         }
         let wanted = (range.start - start) as usize..(range.end - start) as usize;
         Ok(is_whole.then(|| Bytes::from(bytes).slice(wanted)))
@@ -154,7 +147,7 @@ impl Scrubber<'_> {
     }
 
     fn count_fetched(&self, gfid: Gfid) -> Result<(), ScrubError> {
-        let mut fetched = self.replica.bad_blocks.fetched.lock();
+        let mut fetched = self.replica.scrub_state.bad_blocks.fetched.lock();
         fetched.insert(gfid);
         match fetched.len() as u64 <= REPAIRED_FILES_MAX {
             true => Ok(()),

@@ -179,9 +179,11 @@ impl Scrubber<'_> {
             && findings.stored.are_valid_for(version)
             && findings.sums.iter().any(mismatches)
         {
-            self.replica.record_damage(gfid, Damage::Mismatch)?;
+            self.replica
+                .damaged_files()
+                .record(gfid, Damage::Mismatch)?;
         }
-        Ok(if self.replica.is_damaged(gfid) {
+        Ok(if self.replica.damaged_files().contains(gfid) {
             Compared::Faulty(findings.stored)
         } else if findings.was_suspect || !is_unchanged {
             Compared::Sound(Checksums::default())

@@ -71,7 +71,7 @@ impl Damage {
 
 /// A primary's in-memory list of damaged files.
 #[derive(Default)]
-pub struct DamagedFiles {
+pub(in crate::primary) struct DamageList {
     /// The state of each file when its damage was found. `None` until it is loaded.
     files: Mutex<Option<BTreeMap<Gfid, FileSums>>>,
     /// The list as last stored on the replicas, with the ID of the epoch in which it was stored.
@@ -95,18 +95,35 @@ fn record_of(object: &Object, damage: Damage) -> FileSums {
     }
 }
 
+/// The part of a replica that lists the files and directories that could not be repaired.
+#[derive(Clone, Copy)]
+pub struct DamagedFiles<'a> {
+    replica: &'a Replica,
+}
+
 impl Replica {
+    /// Returns the part of this replica that lists the files and directories that could not be
+    /// repaired.
+    pub fn damaged_files(&self) -> DamagedFiles<'_> {
+        DamagedFiles { replica: self }
+    }
+}
+
+impl DamagedFiles<'_> {
     /// Returns an entry for `volume heal V info` for each file that could not be repaired, with its
     /// path and the remedy.
-    pub(crate) fn damaged_files(&self) -> Vec<HealEntry> {
+    pub(in crate::primary) fn heal_entries(self) -> Vec<HealEntry> {
         let damaged = self.still_damaged();
-        let directories = self.damaged_directories();
+        let directories = self.directories();
         if damaged.is_empty() && directories.is_empty() {
             return Vec::new();
         }
         let files: Vec<Gfid> = damaged.iter().filter_map(|record| record.gfid).collect();
-        let for_volume = |text: &str| text.replace("VOLUME", &self.setting().volume_name);
-        let mut paths = self.store.paths_of(&[&files[..], &directories].concat());
+        let for_volume = |text: &str| text.replace("VOLUME", &self.replica.setting().volume_name);
+        let mut paths = self
+            .replica
+            .store
+            .paths_of(&[&files[..], &directories].concat());
         let directories = Vec::from_iter(directories.into_iter().map(|gfid| HealEntry {
             path: paths.remove(&gfid).unwrap_or_default(),
             gfid: gfid.to_string(),
@@ -136,12 +153,16 @@ impl Replica {
     }
 
     /// Returns whether a replica is out of sync while this primary has a damaged directory.
-    pub fn may_block_heal(&self) -> bool {
-        !self.damaged_directories().is_empty() && !self.is_fully_replicated()
+    pub fn may_block_heal(self) -> bool {
+        !self.directories().is_empty() && !self.replica.is_fully_replicated()
     }
 
-    fn damaged_directories(&self) -> Vec<Gfid> {
-        let digests = self.store.digests().filter(|_| self.tenure().is_some());
+    fn directories(self) -> Vec<Gfid> {
+        let digests = self
+            .replica
+            .store
+            .digests()
+            .filter(|_| self.replica.tenure().is_some());
         let all = digests
             .map(|it| it.damaged_directories())
             .unwrap_or_default();
@@ -153,43 +174,42 @@ impl Replica {
     }
 
     /// Returns the number of files and directories that could not be repaired.
-    pub(crate) fn damaged_count(&self) -> u64 {
-        (self.still_damaged().len() + self.damaged_directories().len()) as u64
+    pub(crate) fn count(self) -> u64 {
+        (self.still_damaged().len() + self.directories().len()) as u64
     }
 
-    pub(super) fn forget_damage(&self, gfid: Gfid) {
-        self.with_damaged(|files| files.remove(&gfid));
+    pub(super) fn forget(self, gfid: Gfid) {
+        self.with_list(|files| files.remove(&gfid));
     }
 
     /// Returns whether the file `gfid` is recorded as damaged and still is. A recorded file is
     /// still damaged if it has a range marked as lost (reads return EIO), or if it had none and its
     /// data is unchanged. Otherwise its record is removed.
-    pub fn is_damaged(&self, gfid: Gfid) -> bool {
-        let Some(record) = self.with_damaged(|files| files.get(&gfid).cloned()) else {
+    pub fn contains(self, gfid: Gfid) -> bool {
+        let Some(record) = self.with_list(|files| files.get(&gfid).cloned()) else {
             return false;
         };
         let is_unchanged =
             |it: Object| record.mtime.is_some() && it.data_counter == record.data_counter;
-        let is_damaged = self.store.object(gfid).is_ok_and(is_unchanged)
-            || self.store.has_lost_range(gfid, 0..u64::MAX);
+        let is_damaged = self.replica.store.object(gfid).is_ok_and(is_unchanged)
+            || self.replica.store.has_lost_range(gfid, 0..u64::MAX);
         if !is_damaged {
-            self.with_damaged(|files| files.remove(&gfid));
+            self.with_list(|files| files.remove(&gfid));
         }
         is_damaged
     }
 
-    pub(super) fn record_damage(&self, gfid: Gfid, damage: Damage) -> Result<(), BrickError> {
-        let Some(object) = if_exists(self.store.object(gfid))? else {
+    pub(super) fn record(self, gfid: Gfid, damage: Damage) -> Result<(), BrickError> {
+        let Some(object) = if_exists(self.replica.store.object(gfid))? else {
             return Ok(());
         };
         let mut record = record_of(&object, damage);
         // The brick may regain a lost range without a change of the file.
         record
             .mtime
-            .take_if(|_| self.store.has_lost_range(gfid, 0..u64::MAX));
-        let is_new = self.with_damaged(|files| {
-            files.len() >= LISTED_MAX || files.insert(gfid, record).is_none()
-        });
+            .take_if(|_| self.replica.store.has_lost_range(gfid, 0..u64::MAX));
+        let is_new = self
+            .with_list(|files| files.len() >= LISTED_MAX || files.insert(gfid, record).is_none());
         match damage {
             _ if !is_new => {}
             Damage::Unreadable => {
@@ -207,11 +227,11 @@ impl Replica {
     /// or the epoch has changed. Called every second, but acts only on the primary and only when
     /// the previous write has finished. Writes only to the local brick if a peer runs a release
     /// that does not support the list.
-    pub(crate) fn store_damaged_files(&self) {
-        let Some(damaged) = self.tenure().map(|it| Arc::clone(&it.damaged)) else {
+    pub(crate) fn persist(self) {
+        let Some(damaged) = self.replica.tenure().map(|it| Arc::clone(&it.damaged)) else {
             return;
         };
-        let list = (self.role().1.id, self.still_damaged());
+        let list = (self.replica.role().1.id, self.still_damaged());
         let is_stored = {
             let stored = damaged.stored.lock();
             *stored == list || stored.1.is_empty() && list.1.is_empty()
@@ -219,7 +239,7 @@ impl Replica {
         if is_stored || damaged.is_storing.swap(true, Ordering::AcqRel) {
             return;
         }
-        self.in_background(move |replica| {
+        self.replica.in_background(move |replica| {
             let sums = StoreSums {
                 bucket: DAMAGED_BUCKET,
                 files: list.1.clone(),
@@ -241,31 +261,31 @@ impl Replica {
     }
 
     /// Returns the files outside the history that could not be repaired.
-    pub fn damaged_live_files(&self) -> Vec<Gfid> {
+    pub fn live_files(self) -> Vec<Gfid> {
         let all = self.still_damaged().into_iter().filter_map(|it| it.gfid);
         all.filter(|it| !is_history(*it)).collect()
     }
 
     /// Returns the records of the files that could not be repaired and are still damaged. Only
     /// the primary reports them.
-    fn still_damaged(&self) -> Vec<FileSums> {
-        if self.tenure().is_none() {
+    fn still_damaged(self) -> Vec<FileSums> {
+        if self.replica.tenure().is_none() {
             return Vec::new();
         }
-        let mut records: Vec<FileSums> =
-            self.with_damaged(|files| files.values().cloned().collect());
-        records.retain(|record| record.gfid.is_some_and(|gfid| self.is_damaged(gfid)));
+        let mut records: Vec<FileSums> = self.with_list(|files| files.values().cloned().collect());
+        records.retain(|record| record.gfid.is_some_and(|gfid| self.contains(gfid)));
         records
     }
 
-    fn with_damaged<T>(&self, edit: impl FnOnce(&mut BTreeMap<Gfid, FileSums>) -> T) -> T {
+    fn with_list<T>(self, edit: impl FnOnce(&mut BTreeMap<Gfid, FileSums>) -> T) -> T {
         // A request that has outlived its tenure gets the stored list.
         let damaged = self
+            .replica
             .tenure()
             .map(|it| Arc::clone(&it.damaged))
             .unwrap_or_default();
         let is_loaded = damaged.files.lock().is_some();
-        let loaded = (!is_loaded).then(|| self.load_damaged(&damaged));
+        let loaded = (!is_loaded).then(|| self.load(&damaged));
         let mut files = damaged.files.lock();
         edit(files.get_or_insert_with(|| loaded.unwrap_or_default()))
     }
@@ -276,12 +296,12 @@ impl Replica {
     /// If a file's size and mtime are unchanged, updates its record to the file's current data
     /// version. Otherwise a crash, which raises that version, would make the file look rewritten
     /// and no longer damaged.
-    fn load_damaged(&self, damaged: &DamagedFiles) -> BTreeMap<Gfid, FileSums> {
-        let records = self.store.load_checksums(DAMAGED_BUCKET);
+    fn load(self, damaged: &DamageList) -> BTreeMap<Gfid, FileSums> {
+        let records = self.replica.store.load_checksums(DAMAGED_BUCKET);
         // Epoch 0 makes the next round store the list again, or remove it.
         *damaged.stored.lock() = (0, records.clone());
         let load = |mut record: FileSums| {
-            let object = self.store.object(record.gfid?).ok()?;
+            let object = self.replica.store.object(record.gfid?).ok()?;
             if (object.size, object.mtime) == (record.size, record.mtime) {
                 record.data_counter = object.data_counter;
             }

@@ -84,7 +84,7 @@ impl Scrubber<'_> {
     pub fn check_free_space(&self, replica_index: usize, gfid: Gfid) -> Result<(), ScrubError> {
         let (answer, _) = self.query_replica(replica_index - 1, scrub_stat_query(gfid))?;
         let object = answer.objects.first().ok_or(ScrubError::Changed)?;
-        let space = self.replica.space_left();
+        let space = self.replica.space().left();
         if object.blocks * BLOCK_BYTES > space.bytes_left || space.objects_left == 0 {
             return Err(FsError::NoSpace.into());
         }
@@ -230,7 +230,10 @@ impl Scrubber<'_> {
         guard: Option<KeyGuard<'_>>,
     ) -> Result<(), ScrubError> {
         let everyone = WaitFor::Everyone;
-        let _recalled = self.replica.recall(broken_by([&step]), Author::Server);
+        let _recalled = self
+            .replica
+            .leases()
+            .recall(broken_by([&step]), Author::Server);
         let (numbered, waiter) = self.replica.order(
             &mut |_| Some(step.clone()),
             payload,

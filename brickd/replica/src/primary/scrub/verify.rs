@@ -48,7 +48,7 @@ impl Verifier {
     /// Verifies the primary's data in `range` of a file, and repairs it if needed. Compares the
     /// data with the other in-sync replicas or, if there are none, with the stored checksums. A
     /// repair may also take data from the out-of-sync replica `donor`. A file that cannot be
-    /// repaired is listed as damaged, see [`Replica::is_damaged`].
+    /// repaired is listed as damaged, see [`DamagedFiles::contains`].
     ///
     /// A repair locks the file, so the caller must not hold any conflict key (request lock).
     ///
@@ -64,7 +64,7 @@ impl Verifier {
         let Some(object) = if_exists(replica.store().object(gfid))? else {
             return Ok(());
         };
-        if replica.covers(gfid, &range) {
+        if replica.integrity().covers(gfid, &range) {
             return Ok(());
         }
         let scrubber = self.scrubber(replica);
@@ -103,7 +103,7 @@ impl Verifier {
     /// # Errors
     /// Fails if the replica set has changed or this brick has failed.
     pub fn has_one_size(&mut self, replica: &Replica, gfid: Gfid) -> Result<bool, ScrubError> {
-        if replica.covers(gfid, &(0..u64::MAX)) {
+        if replica.integrity().covers(gfid, &(0..u64::MAX)) {
             return Ok(true);
         }
         let scrubber = self.scrubber(replica);
@@ -167,7 +167,7 @@ impl Verifier {
         gfid: Gfid,
         mut range: Range<u64>,
     ) -> Result<(), ScrubError> {
-        while !replica.covers(gfid, &range)
+        while !replica.integrity().covers(gfid, &range)
             && let Some(start) = self.next_data(replica, gfid, range.clone())?
             && let Some(Some((_, len, is_hole))) =
                 if_exists(replica.store().next_extent(gfid, start))?
@@ -237,14 +237,14 @@ impl Verifier {
         let suspected = scrubber.repair_piece(gfid, piece, &mut findings, donor)?;
         let is_corrupt = scrubber.clients.is_empty()
             && !suspected.is_empty()
-            && !replica.is_damaged(gfid)
+            && !replica.damaged_files().contains(gfid)
             && scrubber.checksums_are_current(gfid, &findings.stored)?;
         if is_corrupt {
-            replica.record_damage(gfid, Damage::Mismatch)?;
+            replica.damaged_files().record(gfid, Damage::Mismatch)?;
         }
         scrubber.recheck(gfid, suspected, &mut findings, &NoVersions)?;
         scrubber.finish_object(gfid, &findings)?;
-        if findings.repaired || replica.is_damaged(gfid) {
+        if findings.repaired || replica.damaged_files().contains(gfid) {
             scrubber.store_as_due(gfid, &mut findings.stored);
             self.bucket = None;
         }

@@ -42,6 +42,7 @@ pub fn save_backup_version(
         let part = brickd_snapshots::Part::Suspect(range.clone());
         scrubber
             .replica()
+            .snapshots()
             .run_rounds(None, |it, cursor| {
                 it.save(gfid, &part, part.reserve(), cursor)
             })

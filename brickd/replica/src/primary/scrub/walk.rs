@@ -114,7 +114,8 @@ impl Scrubber<'_> {
             Compared::Sound(sums) => (sums, self.scrub.finding_count() == findings),
             Compared::Faulty(sums) => (sums, false),
         };
-        let may_cover = self.scrub.finding_count() == findings && !self.replica.is_damaged(gfid);
+        let may_cover =
+            self.scrub.finding_count() == findings && !self.replica.damaged_files().contains(gfid);
         if !(is_covered || may_cover && self.cover(gfid)?) {
             *coverage = Coverage::Incomplete;
         }

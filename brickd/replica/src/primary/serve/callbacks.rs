@@ -287,7 +287,9 @@ impl Replica {
     pub(super) fn serve_keepalive(&self, session: SessionId, alive: &KeepAlive) -> data::Result {
         if alive.resume {
             return data::Result {
-                ok: Some(data::result::Ok::Count(self.outage_ms(session))),
+                ok: Some(data::result::Ok::Count(
+                    self.silent_sessions().outage_ms(session),
+                )),
                 ..Default::default()
             };
         }

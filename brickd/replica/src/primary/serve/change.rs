@@ -121,7 +121,7 @@ impl Replica {
         }
         let is_cancelled = outcome.is_err() && self.cached_outcome(operation.origin).is_err();
         if is_cancelled || matches!(outcome, Ok(Attempt::Refused(_))) {
-            self.take_back(saves, others);
+            self.snapshots().undo_saves(saves, others);
         }
         outcome
     }
@@ -146,9 +146,10 @@ impl Replica {
             if let Some(recorded) = self.cached_outcome(operation.origin)? {
                 return Ok(Attempt::Cached(recorded));
             }
-            if let delegated @ [_, ..] = &self.delegated_to_others(operation, &keys)[..] {
+            if let delegated @ [_, ..] = &self.delegations().held_by_others(operation, &keys)[..] {
                 drop(guard);
-                self.recall_delegations_for(operation, delegated)
+                self.delegations()
+                    .recall_for(operation, delegated)
                     .map_err(unexecuted)?;
                 continue;
             }
@@ -165,7 +166,8 @@ impl Replica {
             {
                 // The writer needs the conflict keys to flush.
                 drop((recalled, guard));
-                self.recall_writes_for(operation, &planned.touched)
+                self.write_leases()
+                    .recall_for(operation, &planned.touched)
                     .map_err(unexecuted)?;
                 continue;
             }
@@ -182,7 +184,7 @@ impl Replica {
                 Ok(pass) => pass,
                 Err(delay) => {
                     drop((recalled, guard));
-                    match self.resolve_delay(delay, others, saves) {
+                    match self.snapshots().resolve_delay(delay, others, saves) {
                         Ok(more) => keys = keys.union(&more),
                         Err(HistoryFailure::Refused(error)) => return Ok(Attempt::Refused(error)),
                         Err(HistoryFailure::NotServed(status)) => return Err(unexecuted(status)),
@@ -264,7 +266,10 @@ impl Replica {
                 .try_acquire(keys.clone())?
                 .in_tenure(self.lock_core().succession());
             if self.cached_outcome(operation.origin).ok()?.is_some()
-                || !self.delegated_to_others(operation, &keys).is_empty()
+                || !self
+                    .delegations()
+                    .held_by_others(operation, &keys)
+                    .is_empty()
             {
                 return None;
             }
@@ -313,20 +318,29 @@ impl Replica {
         // An internal fsync repeats that of a retransmitted request, which may be the writer's own flush.
         let is_internal_sync =
             operation.requester().is_none() && matches!(operation.op.op, Some(OpKind::Fsync(_)));
-        !is_internal_sync && self.has_other_writer(&planned.touched, operation.requester())
+        !is_internal_sync
+            && self
+                .write_leases()
+                .has_other_writer(&planned.touched, operation.requester())
     }
 
     /// Amends the steps of `next` for the snapshots. The result must live until they are applied.
     fn admit_next(&self, next: &mut Next, context: &Context<'_>) -> Result<Option<Pass>, Delay> {
         let ((keeps, pass), steps) = match next {
             Next::Order(planned) => (
-                self.admit_steps(planned.steps_mut(), context)?,
+                self.snapshots().admit_steps(planned.steps_mut(), context)?,
                 &mut planned.next_steps,
             ),
-            Next::Prepare(steps) => (self.admit_steps(steps.iter_mut(), context)?, steps),
+            Next::Prepare(steps) => (
+                self.snapshots().admit_steps(steps.iter_mut(), context)?,
+                steps,
+            ),
             // It unlinks nothing, so no step must follow it.
             Next::Piece(step) => {
-                return Ok(self.admit_steps([&mut **step].into_iter(), context)?.1);
+                return Ok(self
+                    .snapshots()
+                    .admit_steps([&mut **step].into_iter(), context)?
+                    .1);
             }
             Next::Return(_) | Next::Acquire(_) | Next::Remove(_) => return Ok(None),
         };
@@ -359,9 +373,10 @@ impl Replica {
         };
         match plan::plan(operation.op, &context) {
             Ok(Plan::MoreKeys(keys)) => Err(Delay::Keys(keys)),
-            Ok(Plan::Ready(mut planned)) => {
-                self.admit_steps(planned.steps_mut(), &context).map(drop)
-            }
+            Ok(Plan::Ready(mut planned)) => self
+                .snapshots()
+                .admit_steps(planned.steps_mut(), &context)
+                .map(drop),
             Ok(Plan::Prerequisite(_)) | Err(_) => Ok(()),
         }
     }
@@ -400,10 +415,12 @@ impl Replica {
         // No reply describes the steps that precede the operation's own.
         let without_reply = author.session().map_or(author, Author::Session);
         match next {
-            Next::Order(plan) => self.recall(broken_by(plan.steps()), author),
-            Next::Prepare(steps) => self.recall(broken_by(steps), without_reply),
-            Next::Piece(step) => self.recall(broken_by([&**step]), without_reply),
-            Next::Return(_) | Next::Acquire(_) | Next::Remove(_) => self.recall(Vec::new(), author),
+            Next::Order(plan) => self.leases().recall(broken_by(plan.steps()), author),
+            Next::Prepare(steps) => self.leases().recall(broken_by(steps), without_reply),
+            Next::Piece(step) => self.leases().recall(broken_by([&**step]), without_reply),
+            Next::Return(_) | Next::Acquire(_) | Next::Remove(_) => {
+                self.leases().recall(Vec::new(), author)
+            }
         }
     }
 
@@ -423,7 +440,8 @@ impl Replica {
         let refuse = |error| Next::Return(Attempt::Refused(error));
         let plan = match (
             operation.logged(),
-            self.delegation_refusal(operation.op, operation.requester()),
+            self.delegations()
+                .refusal(operation.op, operation.requester()),
         ) {
             (Some(logged), _) => plan::plan_logged(operation.op, logged, context),
             // A confined client must not learn whether a directory is in use.
@@ -454,7 +472,7 @@ impl Replica {
                 Next::Return(Attempt::NeedsReply(request))
             }
             Ok(Plan::Ready(planned)) => {
-                let refused = self.split_brain_refusal(context.split, &planned);
+                let refused = self.split_brain().refusal(context.split, &planned);
                 if let Some(error) = refused.map_err(|failure| brick_failed(&failure))? {
                     return Ok(refuse(error));
                 }
@@ -479,7 +497,11 @@ impl Replica {
                 {
                     Next::Remove(Obstacle::FullDisk)
                 }
-                FsError::NoSpace if self.would_fit_without_orphans(operation, context) => {
+                FsError::NoSpace
+                    if self
+                        .silent_sessions()
+                        .would_fit_without_orphans(operation, context) =>
+                {
                     Next::Remove(Obstacle::SilentOrphans)
                 }
                 // The session ended while the request waited. That is not an errno of the file.
@@ -504,17 +526,19 @@ impl Replica {
             Obstacle::PossiblyClosedLock => return Ok(Err(FsError::Again)),
             Obstacle::SilentOrphans => {
                 // Another request may have ended the holder. The next plan shows the outcome.
-                let _ = self.end_holder_of_orphans(|it| it.blocks > 0)
-                    || self.end_holder_of_orphans(|_| true);
-                self.wait_for_fresh_space_reports();
+                let _ = self
+                    .silent_sessions()
+                    .end_holder_of_orphans(|it| it.blocks > 0)
+                    || self.silent_sessions().end_holder_of_orphans(|_| true);
+                self.space().wait_for_fresh_reports();
                 self.lock_core().may_read(now_ms())?;
             }
             Obstacle::FullDisk => {
-                self.wait_for_fresh_space_reports();
+                self.space().wait_for_fresh_reports();
                 self.lock_core().may_read(now_ms())?;
             }
             Obstacle::BadBlocks(gfid, range) => {
-                let repaired = self.read_and_repair(gfid, range);
+                let repaired = self.scrubs().read_and_repair(gfid, range);
                 let repaired = repaired.map_err(|error| NotServed::not_ready(error.to_string()))?;
                 return Ok(repaired.map(drop).ok_or(FsError::Io));
             }
@@ -579,7 +603,7 @@ impl Replica {
         };
         // A merge would take the reservation for a conflicting change.
         if request.split_brain_work() == SplitBrainWork::None {
-            match self.reserve_space(&planned) {
+            match self.space().reserve(&planned) {
                 // The replicas' figures already include it.
                 Ok(true) => planned.space_bytes = 0,
                 Ok(false) => {}
@@ -602,7 +626,7 @@ impl Replica {
             Ok(ordered) => ordered,
             Err(error) => return failed(error),
         };
-        let _charge = self.charge_space(&planned);
+        let _charge = self.space().charge_plan(&planned);
         let (mut guard, last) = (Some(guard), planned.next_steps.len());
         if let Err(error) = self.complete_change(&numbered, &waiter, guard.take_if(|_| last == 0)) {
             return failed(error);
@@ -632,7 +656,7 @@ impl Replica {
         origin: Origin,
         guard: Option<KeyGuard<'_>>,
     ) -> Result<(), NotServed> {
-        let _recalled = self.recall(broken_by([&step]), Author::Server);
+        let _recalled = self.leases().recall(broken_by([&step]), Author::Server);
         Ok(self.order_recalled(step, origin, guard)?)
     }
 

@@ -91,7 +91,7 @@ impl<'a> Pipeline<'a> {
         guards: Guards<'a>,
     ) -> Result<(), ChangeError> {
         let (replica, mut input) = (self.replica, operation.payload.clone());
-        let charge = replica.charge_space(planned);
+        let charge = replica.space().charge_plan(planned);
         for (at, step) in planned.steps().enumerate() {
             let payload = input.split_to(if let Step::Write(write) = step {
                 write.len as usize
@@ -144,7 +144,7 @@ impl<'a> Pipeline<'a> {
                 // A later change would record a success in the reply cache.
                 changes[done..]
                     .iter()
-                    .try_for_each(|it| replica.discard_when_possible(&it.0))?;
+                    .try_for_each(|it| replica.space().discard_when_possible(&it.0))?;
                 if change.change.logged.is_some() {
                     return Err(self.fail_at(*fails, FsError::NoSpace));
                 }
@@ -152,13 +152,13 @@ impl<'a> Pipeline<'a> {
             applied?;
         }
         let numbers = changes.iter().map(|it| (it.0.change.number, it.2));
-        let is_declined = |(number, _): (u64, Origin)| replica.own_refusal(number).is_some();
+        let is_declined = |(number, _): (u64, Origin)| replica.refusals().own(number).is_some();
         let _guards = Some(guards).filter(|_| numbers.clone().any(is_declined));
         changes
             .iter()
             .rev()
             .try_for_each(|it| replica.wait_for_backups(&it.1))?;
-        match replica.decide_refusals(numbers) {
+        match replica.refusals().decide(numbers) {
             Err(ChangeError::Declined(_)) => Err(RETRANSMIT),
             decided => decided,
         }

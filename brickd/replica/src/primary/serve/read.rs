@@ -67,18 +67,20 @@ impl Replica {
         }
         // Monitoring must not cost a silent mount its log. A change that follows from such a read does evict it.
         if request.for_set && request.split_brain_work() == SplitBrainWork::None {
-            self.recall_from_responsive(&used)
+            self.delegations()
+                .recall_from_responsive(&used)
                 .map_err(NotServed::without_effect)?;
             return self.read_once(operation, others, output);
         }
         if matches!(op, Some(OpKind::Getattr(it)) if it.is_optional)
-            && self.is_delegated_to_other(operation, &used)
+            && self.delegations().is_held_by_other(operation, &used)
         {
             return Ok(plan::error_reply(FsError::Again));
         }
         for _ in 0..READ_ATTEMPTS_MAX {
             let ended = self
-                .recall_delegations_for(operation, &used)
+                .delegations()
+                .recall_for(operation, &used)
                 .map_err(NotServed::without_effect)?;
             let mut result = self.read_flushed(operation, others, output)?;
             let state = self.lock_session_state();
@@ -124,7 +126,7 @@ impl Replica {
         others: Option<OtherSets<'_>>,
         output: &mut Vec<u8>,
     ) -> Result<data::Result, NotServed> {
-        let (began, before) = (self.write_lease_stamp(), output.len());
+        let (began, before) = (self.write_leases().stamp(), output.len());
         let mut result = self.read_once(operation, others, output)?;
         let Some(began) = began.filter(|_| !operation.request.for_set) else {
             return Ok(result);
@@ -149,7 +151,8 @@ impl Replica {
             let bare = page.entries.iter().filter(|it| it.object.is_none());
             files.extend(bare.filter_map(|it| it.gfid));
         }
-        self.recall_writes_for(operation, &files)
+        self.write_leases()
+            .recall_for(operation, &files)
             .map_err(NotServed::without_effect)?;
         output.truncate(before);
         self.read_once(operation, others, output)
@@ -164,7 +167,9 @@ impl Replica {
     ) -> Result<data::Result, NotServed> {
         let (op, before) = (operation.op, output.len());
         let split = operation.request.split_brain_work();
-        let conflict = self.reads_conflicted_file(op, operation.previous, split);
+        let conflict = self
+            .split_brain()
+            .reads_conflicted_file(op, operation.previous, split);
         if conflict.map_err(|failure| brick_failed(&failure))? {
             return Ok(plan::error_reply(FsError::Io));
         }
@@ -195,7 +200,7 @@ impl Replica {
                 ok: found
                     .objects
                     .first()
-                    .and_then(|it| self.quota_space(ProjectId(it.project)))
+                    .and_then(|it| self.quota_enforcer().space(ProjectId(it.project)))
                     .map(result::Ok::Quota),
                 ..found
             },
@@ -223,7 +228,7 @@ impl Replica {
         let end = read
             .offset
             .saturating_add(read.len.min(READ_BYTES_MAX).into());
-        let bytes = self.read_and_repair(gfid, read.offset..end);
+        let bytes = self.scrubs().read_and_repair(gfid, read.offset..end);
         let Some(bytes) = bytes.map_err(|error| not_ready(error.to_string()))? else {
             return Ok(plan::error_reply(FsError::Io));
         };

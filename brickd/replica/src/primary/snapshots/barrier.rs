@@ -19,8 +19,8 @@ use mortar_proto::data::FolderState::{FolderCut, FolderPending, FolderReady};
 use mortar_proto::registry::Snapshot;
 use mortar_sys::{Mutex, MutexGuard, Signal, now_ms};
 
-use super::{Outcome, catalog_key};
-use crate::{Replica, Tenure};
+use super::{Outcome, Snapshots, catalog_key};
+use crate::Tenure;
 
 const QUIESCE_MS_MAX: u64 = 2_000;
 /// Of more files that wait to be freed, a snapshot keeps the rest needlessly.
@@ -57,7 +57,7 @@ pub struct Pass(Arc<Tenure>, Phase);
 
 impl Drop for Pass {
     fn drop(&mut self) {
-        let barrier = &self.0.history.barrier;
+        let barrier = &self.0.snapshots.barrier;
         barrier.state.lock().running[self.1 as usize] -= 1;
         barrier.changed.notify_all();
     }
@@ -66,7 +66,7 @@ impl Drop for Pass {
 impl Pass {
     /// Admits a change that was planned with `catalog`, unless that is outdated or changes are held.
     pub(super) fn for_change(tenure: Arc<Tenure>, catalog: &Arc<Catalog>) -> Option<Pass> {
-        let mut state = tenure.history.barrier.state.lock();
+        let mut state = tenure.snapshots.barrier.state.lock();
         state
             .catalog
             .as_ref()
@@ -120,94 +120,98 @@ impl Barrier {
     }
 }
 
-impl Replica {
+impl Snapshots<'_> {
     /// Admits an operation that changes two replica sets, one after the other.
-    pub fn begin_compound_change(&self) -> Option<impl Sized + use<>> {
+    pub fn begin_compound_change(self) -> Option<impl Sized + use<>> {
         self.pass_for_compound_change()
     }
 
-    pub(super) fn pass_for_compound_change(&self) -> Option<Pass> {
-        let tenure = self.tenure()?;
-        tenure.history.barrier.wait_while(|_| true).running[Phase::Quiesced as usize] += 1;
+    pub(super) fn pass_for_compound_change(self) -> Option<Pass> {
+        let tenure = self.replica.tenure()?;
+        tenure.snapshots.barrier.wait_while(|_| true).running[Phase::Quiesced as usize] += 1;
         Some(Pass(tenure, Phase::Quiesced))
     }
 
     /// Returns whether a snapshot is waiting for buffered writes.
-    pub(crate) fn is_quiesced(&self) -> bool {
-        self.tenure()
-            .is_some_and(|it| it.history.barrier.wait_while(|_| false).phase != Phase::Open)
+    pub(in crate::primary) fn is_quiesced(self) -> bool {
+        self.replica
+            .tenure()
+            .is_some_and(|it| it.snapshots.barrier.wait_while(|_| false).phase != Phase::Open)
     }
 
     /// Notes the files that have no name, so that they are neither saved nor kept for the snapshot `number`.
-    pub fn note_unnamed_files(&self, number: u32) {
+    pub fn note_unnamed_files(self, number: u32) {
         let mut files = {
-            let state = self.lock_session_state();
+            let state = self.replica.lock_session_state();
             // A demotion evicts the mounts just before its snapshot, which closes their files.
             let closed = state.closed_orphans().take(CLOSED_ORPHANS_MAX);
             let closed = closed.filter(|_| !mortar_sys::is_planted("keep-closed-orphans"));
             Vec::from_iter(state.open_orphans().chain(closed))
         };
-        files.retain(|it| self.store.object(*it).is_ok_and(|it| it.nlink == 0));
+        files.retain(|it| self.replica.store.object(*it).is_ok_and(|it| it.nlink == 0));
         // A delayed request must not note a file that has lost its name after the cut.
-        let _guard = self.lock_keys(catalog_key());
+        let _guard = self.replica.lock_keys(catalog_key());
         if let Some((tenure, catalog)) = self.loaded_catalog()
             && catalog.awaits_cut(number)
         {
-            tenure.history.cache.notes.set_unnamed(number, files);
+            tenure.snapshots.cache.notes.set_unnamed(number, files);
         }
     }
 
     /// Returns the files with links whose entries another replica set has removed, and the number of those links.
-    fn removed_links(&self) -> Vec<(Gfid, u32)> {
-        let (state, now) = (self.lock_session_state(), now_ms());
+    fn removed_links(self) -> Vec<(Gfid, u32)> {
+        let (state, now) = (self.replica.lock_session_state(), now_ms());
         let files = state.removed_objects(now);
         let counts = files.map(|it| (it, state.pending_unlink_count(it, now)));
         counts.filter(|it| it.1 > 0).collect()
     }
 
     /// Begins the attempt to take the snapshot `number`.
-    pub fn quiesce(&self, number: u32) -> Result<(), FsError> {
-        let tenure = self.tenure().ok_or(FsError::Busy)?;
-        let mut state = tenure.history.barrier.wait_while(|_| false);
+    pub fn quiesce(self, number: u32) -> Result<(), FsError> {
+        let tenure = self.replica.tenure().ok_or(FsError::Busy)?;
+        let mut state = tenure.snapshots.barrier.wait_while(|_| false);
         if state.phase == Phase::Open && state.number < number {
             (state.number, state.phase, state.until_ms) =
                 (number, Phase::Quiesced, now_ms() + QUIESCE_MS_MAX);
         }
         drop(state);
-        self.flush_write_leases();
-        self.flush_change_logs().map_err(|_| FsError::Busy)?;
+        self.replica.write_leases().flush_all();
+        self.replica
+            .delegations()
+            .flush_change_logs()
+            .map_err(|_| FsError::Busy)?;
         tenure
-            .history
+            .snapshots
             .barrier
             .drain(number, Phase::Quiesced)
             .map(drop)
     }
 
     /// Stops new changes, and waits for those in flight.
-    pub fn hold(&self, number: u32) -> Result<(), FsError> {
-        let tenure = self.tenure().ok_or(FsError::Busy)?;
-        if let Ok(mut state) = tenure.history.barrier.drain(number, Phase::Quiesced) {
+    pub fn hold(self, number: u32) -> Result<(), FsError> {
+        let tenure = self.replica.tenure().ok_or(FsError::Busy)?;
+        if let Ok(mut state) = tenure.snapshots.barrier.drain(number, Phase::Quiesced) {
             (state.phase, state.until_ms) = (Phase::Held, now_ms() + HOLD_MS_MAX);
-            tenure.history.barrier.changed.notify_all();
+            tenure.snapshots.barrier.changed.notify_all();
         }
-        drop(tenure.history.barrier.drain(number, Phase::Held)?);
+        drop(tenure.snapshots.barrier.drain(number, Phase::Held)?);
         let removed_links = self.removed_links();
         // They count only if no change has passed meanwhile.
-        let _held = tenure.history.barrier.drain(number, Phase::Held)?;
-        let notes = &tenure.history.cache.notes;
+        let _held = tenure.snapshots.barrier.drain(number, Phase::Held)?;
+        let notes = &tenure.snapshots.cache.notes;
         notes.set_removed_links(number, removed_links);
         Ok(())
     }
 
     /// Makes this moment the content of `snapshot`, and lets changes continue.
-    pub fn cut(&self, snapshot: &Snapshot) -> Result<(), FsError> {
-        let _guard = self.lock_keys(catalog_key());
+    pub fn cut(self, snapshot: &Snapshot) -> Result<(), FsError> {
+        let _guard = self.replica.lock_keys(catalog_key());
         let (tenure, catalog) = self.loaded_catalog().ok_or(FsError::Busy)?;
         let mut next = Catalog::clone(&catalog);
         next.advance(snapshot, [FolderPending, FolderCut])?;
         if next != *catalog {
             tenure
-                .history
+                .snapshots
                 .barrier
                 .drain(snapshot.number, Phase::Held)?
                 .catalog = Some(Arc::new(next));
@@ -217,18 +221,20 @@ impl Replica {
     }
 
     /// Lets the changes continue that the attempt `number` has stopped.
-    pub fn end_barrier(&self, number: u32) {
-        let Some(tenure) = self.tenure() else { return };
-        let mut state = tenure.history.barrier.state.lock();
+    pub fn end_barrier(self, number: u32) {
+        let Some(tenure) = self.replica.tenure() else {
+            return;
+        };
+        let mut state = tenure.snapshots.barrier.state.lock();
         if state.number == number {
             state.phase = Phase::Open;
         }
-        tenure.history.barrier.changed.notify_all();
+        tenure.snapshots.barrier.changed.notify_all();
     }
 
     /// Makes the content of `snapshot` durable, and marks it ready.
-    pub fn seal(&self, snapshot: &Snapshot) -> Outcome<()> {
-        self.sync_for_history()?;
+    pub fn seal(self, snapshot: &Snapshot) -> Outcome<()> {
+        self.sync_bricks()?;
         self.edit_catalog(None, |it| it.advance(snapshot, [FolderCut, FolderReady]))
     }
 }

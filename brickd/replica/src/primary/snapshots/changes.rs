@@ -13,8 +13,7 @@ use mortar_proto::data::FreeStep;
 use mortar_proto::data::change::Step;
 
 use super::barrier::Pass;
-use super::{HistoryFailure, Outcome, Saves};
-use crate::Replica;
+use super::{HistoryFailure, Outcome, Saves, Snapshots};
 
 /// Why a change must release its keys, and be planned again.
 pub enum Delay {
@@ -40,11 +39,11 @@ impl From<HistoryError> for Delay {
     }
 }
 
-impl Replica {
+impl Snapshots<'_> {
     /// Amends the `steps` of a change for the snapshots. Returns the steps that must follow them, and a
     /// pass that must live until all are applied.
     pub(in crate::primary) fn admit_steps<'a>(
-        &self,
+        self,
         steps: impl Iterator<Item = &'a mut Step>,
         context: &Context<'_>,
     ) -> Result<(Vec<Step>, Option<Pass>), Delay> {
@@ -60,12 +59,12 @@ impl Replica {
             catalog
                 .newest(..)
                 .unwrap_or(0)
-                .max(self.preceding_snapshot.load(Ordering::Relaxed)),
+                .max(self.state.preceding.load(Ordering::Relaxed)),
             Vec::new(),
         );
         if born != 0 {
             let (history, mut steps) = (
-                History::new(context, &catalog, &tenure.history.cache, &[]),
+                History::new(context, &catalog, &tenure.snapshots.cache, &[]),
                 Vec::from_iter(steps),
             );
             for step in &mut steps {
@@ -88,7 +87,7 @@ impl Replica {
 
     /// Removes the cause of `delay`, and returns the further keys that the change needs.
     pub(in crate::primary) fn resolve_delay(
-        &self,
+        self,
         delay: Delay,
         others: Option<OtherSets<'_>>,
         saves: &mut Saves,
@@ -99,9 +98,10 @@ impl Replica {
             Delay::FolderFull(number) => return Err(self.refuse_for_full_folder(number)),
             Delay::Load => drop(self.catalog()?),
             Delay::Barrier => self
+                .replica
                 .tenure()
                 .iter()
-                .for_each(|it| it.history.barrier.wait_while_held()),
+                .for_each(|it| it.snapshots.barrier.wait_while_held()),
             Delay::Need(Need::Join(projects)) => self.edit_catalog(others, |it| {
                 it.join(projects);
                 Ok(())
@@ -119,7 +119,7 @@ impl Replica {
 
     /// Frees the orphan `file` if it `may_free` it, or keeps it for a snapshot.
     pub(in crate::primary) fn free_orphan(
-        &self,
+        self,
         file: Gfid,
         may_free: fn(&SessionTable, Gfid) -> bool,
     ) -> Outcome<()> {
@@ -129,26 +129,26 @@ impl Replica {
             // The marker of a file that has a name again is only removed.
             let mut steps = history.keep(file)?;
             Ok(match steps.pop() {
-                Some(keep) if self.store.object(file)?.nlink == 0 => (steps, keep),
+                Some(keep) if self.replica.store.object(file)?.nlink == 0 => (steps, keep),
                 Some(_) | None => (Vec::new(), free.clone()),
             })
         };
         self.with_history((None, ProjectId::NONE), plan, |_, (preparations, step)| {
-            if !may_free(&self.lock_session_state(), file) {
+            if !may_free(&self.replica.lock_session_state(), file) {
                 return Ok(());
             }
             for preparation in preparations {
-                self.order_internal(preparation)?;
+                self.replica.order_internal(preparation)?;
             }
             // Under the order lock, this does not depend on the conflict keys.
             let mut step_at = |_| {
-                let is_closed = self.lock_session_state().openers(file).is_empty();
+                let is_closed = self.replica.lock_session_state().openers(file).is_empty();
                 Site::UnlinkedFile
                     .confirm(is_closed, file)
                     .ok()
                     .map(|()| step.clone())
             };
-            Ok(self.order_maintenance(&mut step_at, None)?)
+            Ok(self.replica.order_maintenance(&mut step_at, None)?)
         })
     }
 }

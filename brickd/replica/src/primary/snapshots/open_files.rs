@@ -11,24 +11,24 @@ use mortar_proto::data::change::Step;
 use mortar_proto::data::{FolderList, JobFence, ReleaseStep};
 
 use super::Outcome;
-use crate::Replica;
+use super::Snapshots;
 
 /// More would not fit into a reply.
 const OPEN_FILES_MAX: usize = 40_000;
 /// Maximum number of mounts that are named.
 const HOLDERS_MAX: usize = 20;
 
-impl Replica {
+impl Snapshots<'_> {
     /// Returns whether a restore keeps mounts from the objects with the quota tag `project`.
-    pub(crate) fn has_job_fence(&self, project: u32) -> bool {
+    pub(in crate::primary) fn has_job_fence(self, project: u32) -> bool {
         self.loaded_catalog()
             .is_some_and(|it| it.1.fences.raised.iter().any(|it| it.excludes(project)))
     }
 
     /// Lists the files behind `fence` that are open. Fails with EAGAIN while
     /// mounts reclaim their opens.
-    pub fn open_files(&self, fence: &JobFence) -> Outcome<FolderList> {
-        let state = self.lock_session_state();
+    pub fn open_files(self, fence: &JobFence) -> Outcome<FolderList> {
+        let state = self.replica.lock_session_state();
         if state.reclaim() == Reclaim::Running {
             return Err(FsError::Again.into());
         }
@@ -40,9 +40,9 @@ impl Replica {
         );
         let mut files = BTreeSet::from_iter(sessions.iter().flat_map(|it| it.opens.clone()));
         drop(state);
-        let is_inside = |gfid: &Gfid| match self.store.object(*gfid) {
+        let is_inside = |gfid: &Gfid| match self.replica.store.object(*gfid) {
             Ok(object) => object.is_file() && fence.excludes(object.project),
-            Err(_) => self.object_exists(*gfid),
+            Err(_) => self.replica.object_exists(*gfid),
         };
         files.retain(is_inside);
         if files.len() > OPEN_FILES_MAX {
@@ -62,11 +62,11 @@ impl Replica {
     }
 
     /// Ends the sessions of all mounts, with their opens and locks, unless `fence` has been superseded.
-    pub fn evict_mounts(&self, fence: &JobFence) -> Outcome<()> {
+    pub fn evict_mounts(self, fence: &JobFence) -> Outcome<()> {
         if !self.catalog()?.fences.raised.contains(fence) {
             return Err(FsError::Busy.into());
         }
-        let state = self.lock_session_state();
+        let state = self.replica.lock_session_state();
         let mounts = Vec::from_iter(
             state
                 .sessions()
@@ -74,26 +74,29 @@ impl Replica {
                 .filter(|it| !state.is_inter_set_session(*it)),
         );
         drop(state);
-        self.suspend_sessions(&mounts);
-        self.evict_sessions(&mounts)
+        self.replica.sessions().suspend(&mounts);
+        self.replica
+            .sessions()
+            .evict(&mounts)
             .then_some(())
             .ok_or(FsError::Again.into())
     }
 
     /// Ends the opens and locks of the files behind `fence` that have no name, and frees them.
-    pub fn revoke_opens(&self, fence: &JobFence) -> Outcome<()> {
+    pub fn revoke_opens(self, fence: &JobFence) -> Outcome<()> {
         if !self.catalog()?.fences.raised.contains(fence) {
             return Err(FsError::Busy.into());
         }
 
         for file in self.open_files(fence)?.open_files {
-            let sessions = self.lock_session_state().openers(file);
+            let sessions = self.replica.lock_session_state().openers(file);
             for session in sessions {
                 let release = Step::Release(ReleaseStep {
                     session: session.0,
                     gfid: Some(file),
                 });
-                self.run_internal_step(&release, |it| it.is_orphan(file))?;
+                self.replica
+                    .run_internal_step(&release, |it| it.is_orphan(file))?;
             }
             // The opens that mounts have made under a lease end too.
             self.free_orphan(file, |it, file| {

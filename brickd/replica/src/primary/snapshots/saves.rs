@@ -14,8 +14,7 @@ use mortar_proto::data::change::Step;
 use mortar_proto::data::{FallocateStep, SetAttrStep};
 use tracing::debug;
 
-use super::{HistoryFailure, Outcome, Pass};
-use crate::Replica;
+use super::{HistoryFailure, Outcome, Pass, Snapshots};
 
 /// What one attempt of a change has saved.
 #[derive(Default)]
@@ -69,10 +68,10 @@ impl Saves {
     }
 }
 
-impl Replica {
+impl Snapshots<'_> {
     /// Saves `part` of the object `gfid`, or its next piece.
     pub(super) fn save_for_change(
-        &self,
+        self,
         others: Option<OtherSets<'_>>,
         (gfid, part): (Gfid, &Part),
         saves: &mut Saves,
@@ -110,10 +109,10 @@ impl Replica {
     }
 
     /// Runs `work`, and once more with up-to-date figures if it finds no space.
-    fn with_fresh_space(&self, work: impl Fn() -> Outcome<()>) -> Outcome<()> {
+    fn with_fresh_space(self, work: impl Fn() -> Outcome<()>) -> Outcome<()> {
         match work() {
             Err(HistoryFailure::Refused(FsError::NoSpace)) => {
-                self.wait_for_fresh_space_reports();
+                self.replica.space().wait_for_fresh_reports();
                 work()
             }
             other => other,
@@ -122,7 +121,7 @@ impl Replica {
 
     /// A new snapshot makes a long save start over. It then holds off further snapshots, or it might never end.
     fn save(
-        &self,
+        self,
         others: Option<OtherSets<'_>>,
         gfid: Gfid,
         part: &Part,
@@ -145,7 +144,7 @@ impl Replica {
     }
 
     /// Frees the copies in `saves`, whose change has been refused. The caller must hold no conflict key.
-    pub(in crate::primary) fn take_back(&self, saves: Saves, others: Option<OtherSets<'_>>) {
+    pub(in crate::primary) fn undo_saves(self, saves: Saves, others: Option<OtherSets<'_>>) {
         if mortar_sys::is_planted("keep-refused-copies") {
             return;
         }

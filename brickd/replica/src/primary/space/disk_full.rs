@@ -14,11 +14,11 @@ use mortar_proto::data::change::Step;
 use mortar_sys::now_ms;
 use tracing::info;
 
-use crate::Replica;
+use super::SpaceManager;
 use crate::core::Role;
 use crate::primary::order::ChangeError;
 use crate::primary::refusals::Applied;
-use crate::primary::space::SelfStopReason;
+
 use crate::primary::streams::OrderedChange;
 
 /// A primary that is out of space steps down after this long, if another replica has applied the
@@ -42,7 +42,7 @@ fn adds_file_data(step: &Step) -> bool {
         || matches!(step, Step::Fallocate(it) if !it.lose)
 }
 
-impl Replica {
+impl SpaceManager<'_> {
     /// Applies a replicated change on the primary, retrying while the disk is full. The retries
     /// delay only the changes that conflict with this one. Gives up if this replica stops or is no
     /// longer primary.
@@ -50,20 +50,20 @@ impl Replica {
     /// Takes the brick offline if the error is not a lack of resources, or if the disk stays full
     /// for `STEP_DOWN_AFTER` and another replica has applied the change. Returns
     /// [`ChangeError::NoSpace`] if it has discarded the change, which is then complete.
-    pub(crate) fn apply_as_primary(
-        &self,
+    pub(in crate::primary) fn apply_or_wait(
+        self,
         numbered: &OrderedChange,
     ) -> Result<Applied, ChangeError> {
         let (number, began) = (numbered.change.number, mortar_sys::now());
         let mut wait_guard = None;
         loop {
-            let failure = match self.apply_locally(numbered) {
+            let failure = match self.replica.apply_locally(numbered) {
                 Ok(applied) => return Ok(applied),
                 Err(failure) => failure,
             };
-            let elsewhere = || self.lock_core().is_applied_elsewhere(number);
+            let elsewhere = || self.replica.lock_core().is_applied_elsewhere(number);
             if !failure.is_out_of_resources() || began.elapsed() > STEP_DOWN_AFTER && elsewhere() {
-                self.disk_failed(&failure);
+                self.replica.disk_failed(&failure);
                 return Err(ChangeError::Failed);
             }
             let adds_data = numbered.change.step.as_ref().is_some_and(adds_file_data);
@@ -71,42 +71,46 @@ impl Replica {
                 info!(number, %failure, "the only in-sync replica is full: a change fails with ENOSPC");
                 return Err(ChangeError::NoSpace);
             }
-            wait_guard.get_or_insert_with(|| self.space.register_waiter(number, &failure));
-            if self.stop.sleep(RETRY_DELAY) || self.role().0 != Role::Primary {
+            wait_guard.get_or_insert_with(|| self.tracker.register_waiter(number, &failure));
+            if self.replica.stop.sleep(RETRY_DELAY) || self.replica.role().0 != Role::Primary {
                 return Err(ChangeError::Abandoned);
             }
-            self.lock_core().note_waiting_for_space(number, now_ms());
+            self.replica
+                .lock_core()
+                .note_waiting_for_space(number, now_ms());
         }
     }
 
     /// Completes an ordered change without applying it, if this is the only in-sync replica. Returns
     /// whether it has. Heals and migrations copy whatever a failed attempt has left in the file.
-    fn discard(&self, numbered: &OrderedChange) -> bool {
+    fn discard(self, numbered: &OrderedChange) -> bool {
         let change = &numbered.change;
-        if !self.lock_core().may_discard(change.epoch) {
+        if !self.replica.lock_core().may_discard(change.epoch) {
             return false;
         }
-        let partners = self.partner_bricks().into_iter();
-        let mut logs = partners.filter_map(|brick| self.heal_tracker.heal_log(brick));
+        let partners = self.replica.partner_bricks().into_iter();
+        let mut logs = partners.filter_map(|brick| self.replica.heal_tracker.heal_log(brick));
         if !logs.all(|log| log.mark(change).is_ok()) {
             return false;
         }
-        self.write_tracker.record_change(change);
-        self.event(|core, now| core.on_discarded(change.number, now));
+        self.replica.write_tracker.record_change(change);
+        self.replica
+            .event(|core, now| core.on_discarded(change.number, now));
         true
     }
 
     /// Discards a change that follows a discarded one of the same operation. Retries while a heal log
     /// cannot be written, unless this replica stops or is no longer primary.
-    pub(crate) fn discard_when_possible(
-        &self,
+    pub(in crate::primary) fn discard_when_possible(
+        self,
         numbered: &OrderedChange,
     ) -> Result<(), ChangeError> {
         while !self.discard(numbered) {
-            if self.stop.sleep(RETRY_DELAY) || self.role().0 != Role::Primary {
+            if self.replica.stop.sleep(RETRY_DELAY) || self.replica.role().0 != Role::Primary {
                 return Err(ChangeError::Abandoned);
             }
-            self.lock_core()
+            self.replica
+                .lock_core()
                 .note_waiting_for_space(numbered.change.number, now_ms());
         }
         Ok(())
@@ -115,12 +119,13 @@ impl Replica {
     /// Runs `write`, a metadata write that this replica cannot continue without, retrying while the
     /// disk is full and the replica is not stopped.
     pub(crate) fn retry_while_disk_full<T>(
-        &self,
+        self,
         mut write: impl FnMut() -> Result<T, BrickError>,
     ) -> Result<T, BrickError> {
         loop {
             match write() {
-                Err(failure) if failure.is_out_of_resources() && !self.stop.sleep(RETRY_DELAY) => {}
+                Err(failure)
+                    if failure.is_out_of_resources() && !self.replica.stop.sleep(RETRY_DELAY) => {}
                 done => return done,
             }
         }
@@ -128,38 +133,22 @@ impl Replica {
 
     /// Returns the error message of the oldest change that is waiting for free space on the local
     /// disk, or `None` if no change is waiting.
-    pub fn blocked_change_error(&self) -> Option<String> {
-        self.space.lock().waiting.values().next().cloned()
+    pub fn blocked_change_error(self) -> Option<String> {
+        self.tracker.lock().waiting.values().next().cloned()
     }
 
     /// Returns the error with which this non-primary replica recently rejected a change for lack of
     /// space, or because its disk refused it.
-    pub fn recent_refusal(&self) -> Option<String> {
-        let inner = self.space.lock();
+    pub fn recent_refusal(self) -> Option<String> {
+        let inner = self.tracker.lock();
         let (at, why) = inner.refused.as_ref()?;
         (at.elapsed() < REPORT_TTL).then(|| why.clone())
     }
 
-    /// Returns why this replica took itself offline, if that cause leads to an automatic restart.
-    pub fn self_stop_reason(&self) -> Option<SelfStopReason> {
-        *self.space.self_stop_reason.lock()
-    }
-
-    /// Returns whether this replica, having taken itself offline, is ready to restart
-    /// automatically. If the cause was a full disk, it is ready once space is free again. If the
-    /// cause was a refusal or missing files, it is ready immediately. Returns `false` for any
-    /// other cause, or if the replica has been shut down.
-    pub fn can_restart(&self) -> bool {
-        let has_space = || {
-            let free = self.store.free_space(SpaceClass::Users);
-            free.is_ok_and(|free| free.bytes >= START_BYTES_MIN && free.objects > 0)
-        };
-        !self.is_stopped()
-            && match self.self_stop_reason() {
-                None => false,
-                Some(SelfStopReason::DiskFull) => has_space(),
-                Some(SelfStopReason::MissingFiles | SelfStopReason::Refusal) => true,
-            }
+    /// Returns whether a replica that has fenced itself on a full disk has enough space again.
+    pub(crate) fn suffices_for_restart(self) -> bool {
+        let free = self.replica.store.free_space(SpaceClass::Users);
+        free.is_ok_and(|free| free.bytes >= START_BYTES_MIN && free.objects > 0)
     }
 }
 
@@ -200,23 +189,5 @@ impl super::SpaceTracker {
     /// space.
     pub(crate) fn refused(&self, failure: &BrickError) {
         self.lock().refused = Some((mortar_sys::now(), failure.to_string()));
-    }
-
-    /// Records why this replica is taking itself offline, if it will restart automatically.
-    pub(crate) fn record_self_stop_reason(&self, reason: Option<SelfStopReason>) {
-        *self.self_stop_reason.lock() = reason;
-    }
-}
-
-impl SelfStopReason {
-    /// A replica restarts automatically if `failure` is a lack of resources (such as a full disk) or
-    /// files missing from the brick, but not after any other failure.
-    pub(crate) fn of(failure: &BrickError) -> Option<Self> {
-        match failure {
-            BrickError::Emptied(_) => Some(SelfStopReason::MissingFiles),
-            failure => failure
-                .is_out_of_resources()
-                .then_some(SelfStopReason::DiskFull),
-        }
     }
 }

@@ -7,8 +7,7 @@ use mortar_proto::data::change::Step;
 use mortar_proto::data::{Change, DiskSpace};
 use mortar_sys::now_ms;
 
-use super::{SpaceTracker, subtract};
-use crate::Replica;
+use super::{SpaceManager, SpaceTracker, subtract};
 use crate::core::Role;
 
 /// Interval between free space queries to a heal target while data is sent to it.
@@ -53,31 +52,39 @@ impl SpaceTracker {
     }
 }
 
-impl Replica {
+impl SpaceManager<'_> {
     /// Reserves `bytes` bytes and `objects` inodes for healing brick `target`. Returns `false` if
     /// the brick's last reported free space is too small. Without a recent report, reserves nothing
     /// and returns `true`. Also asks the brick for a new report when one is due.
-    pub(crate) fn reserve_heal_space(&self, target: BrickId, bytes: u64, objects: u64) -> bool {
+    pub(in crate::primary) fn reserve_for_heal(
+        self,
+        target: BrickId,
+        bytes: u64,
+        objects: u64,
+    ) -> bool {
         let now_ms = now_ms();
-        let (fits, should_query) = self.space.reserve_for_heal(target, bytes, objects, now_ms);
+        let (fits, should_query) = self
+            .tracker
+            .reserve_for_heal(target, bytes, objects, now_ms);
         if should_query {
             // The heartbeat reply carries the free space.
-            self.ports
-                .send(target, self.build_heartbeat(target, now_ms));
+            self.replica
+                .ports
+                .send(target, self.replica.build_heartbeat(target, now_ms));
         }
         fits
     }
 
     /// Returns the local free space that a heal may use, or `None` if it cannot be measured.
-    pub(crate) fn free_space_for_heal(&self) -> Option<DiskSpace> {
-        self.store.free_space(SpaceClass::Heal).ok()
+    pub(crate) fn free_for_heal(self) -> Option<DiskSpace> {
+        self.replica.store.free_space(SpaceClass::Heal).ok()
     }
 
     /// Returns `"free space"` or `"inodes"` if the local disk has too little of it for a heal to
     /// continue. Returns `None` if both suffice or the disk cannot be measured. Used in status
     /// messages.
-    pub fn missing_heal_resource(&self) -> Option<&'static str> {
-        let free = self.free_space_for_heal()?;
+    pub fn missing_heal_resource(self) -> Option<&'static str> {
+        let free = self.free_for_heal()?;
         if free.bytes < HEAL_BYTES_MIN {
             Some("free space")
         } else if free.objects < HEAL_OBJECTS_MIN {
@@ -90,16 +97,16 @@ impl Replica {
     /// Rejects `change` with ENOSPC if this replica is being healed and the change does not fit on
     /// its disk. The primary then keeps the affected objects in the heal log and heals them once
     /// there is space.
-    pub(crate) fn check_space_while_syncing(&self, change: &Change) -> Result<(), BrickError> {
+    pub(crate) fn check_while_syncing(self, change: &Change) -> Result<(), BrickError> {
         let needs = change
             .step
             .as_ref()
             .map(|step| step_info(step).space_needed);
         let needs = needs.unwrap_or_default();
-        if needs == DiskSpace::default() || *self.lock_core().role() != Role::Syncing {
+        if needs == DiskSpace::default() || *self.replica.lock_core().role() != Role::Syncing {
             return Ok(());
         }
-        let free = self.store.free_space(SpaceClass::OutOfSync)?;
+        let free = self.replica.store.free_space(SpaceClass::OutOfSync)?;
         let has_inodes = needs.objects <= free.objects || self.heals_existing_object(change);
         if needs.bytes <= free.bytes && has_inodes {
             return Ok(());
@@ -117,11 +124,11 @@ impl Replica {
     /// Returns whether `change` is a heal of an object that already exists on this brick, and so
     /// needs no new inode. A full brick must accept such changes, or the heal would never reach the
     /// deletions that free space.
-    fn heals_existing_object(&self, change: &Change) -> bool {
+    fn heals_existing_object(self, change: &Change) -> bool {
         let Some(Step::HealObject(step)) = &change.step else {
             return false;
         };
         let gfid = step.object.as_ref().and_then(|object| object.gfid);
-        gfid.is_some_and(|gfid| self.store.object(gfid).is_ok())
+        gfid.is_some_and(|gfid| self.replica.store.object(gfid).is_ok())
     }
 }

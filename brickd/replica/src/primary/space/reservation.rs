@@ -20,8 +20,7 @@ use mortar_proto::data::{Change, Extent, FallocateStep, SetAttrStep};
 use mortar_sys::now_ms;
 
 use super::disk_full::is_disk_full;
-use super::{REFRESH_POLL, REFRESH_TIMEOUT, SpaceTracker};
-use crate::Replica;
+use super::{REFRESH_POLL, REFRESH_TIMEOUT, SpaceManager, SpaceTracker};
 use crate::core::{NotServing, Role};
 use crate::primary::order::ChangeError;
 
@@ -147,20 +146,21 @@ impl SpaceTracker {
     }
 }
 
-impl Replica {
+impl SpaceManager<'_> {
     /// Allocates the blocks of `planned` on all in-sync replicas, if it is a large change. Returns
     /// whether it has. The caller holds the change's conflict keys, and has recalled its leases.
     ///
     /// # Errors
     /// [`ChangeError::NoSpace`] if a replica lacks the space. The file's size, content and mtime are
     /// then unchanged.
-    pub(crate) fn reserve_space(&self, planned: &Planned) -> Result<bool, ChangeError> {
-        let Some(reservation) = Reservation::of(planned, || self.space_left().bytes_left) else {
+    pub(in crate::primary) fn reserve(self, planned: &Planned) -> Result<bool, ChangeError> {
+        let Some(reservation) = Reservation::of(planned, || self.left().bytes_left) else {
             return Ok(false);
         };
         let file = reservation.file;
         let size = || {
-            self.store
+            self.replica
+                .store
                 .object(file)
                 .map(|it| it.size)
                 .map_err(|_| ChangeError::Failed)
@@ -170,65 +170,65 @@ impl Replica {
             .undo_steps(&reservation)
             .map_err(|_| ChangeError::Failed)?;
         let steps = reservation.steps.into_iter().map(Step::Fallocate);
-        let numbers = steps.map(|step| self.order_internal(step));
+        let numbers = steps.map(|step| self.replica.order_internal(step));
         if self.wait_until_reported(&numbers.collect::<Result<Vec<_>, _>>()?)? {
             return Ok(true);
         }
         // The steps truncate the file to its former size. A successor of this primary may have extended it.
         let is_unchanged = size()? == size_before;
-        if !is_unchanged && self.role().0 != Role::Primary {
+        if !is_unchanged && self.replica.role().0 != Role::Primary {
             return Err(ChangeError::NotNow(NotServing::Wait));
         }
         if Site::FailedReservation.confirm(is_unchanged, file).is_ok() {
             for step in undo {
-                self.order_internal(step)?;
+                self.replica.order_internal(step)?;
             }
         }
         // Otherwise other changes would be refused until the next heartbeat.
         self.refresh_local_disk();
-        self.request_space_reports();
+        self.request_reports();
         Err(ChangeError::NoSpace)
     }
 
     /// Returns whether the applied reservations `numbers` fit on all in-sync replicas. Fails
     /// if a replica neither reports nor is evicted in time, or if this one is no longer the primary.
     /// The client then retries.
-    fn wait_until_reported(&self, numbers: &[u64]) -> Result<bool, ChangeError> {
+    fn wait_until_reported(self, numbers: &[u64]) -> Result<bool, ChangeError> {
         let (begin, applied_ms) = (mortar_sys::now(), now_ms());
         self.refresh_local_disk();
         let mut pause = Duration::from_millis(1);
         let mut is_requested = false;
         while begin.elapsed() < REFRESH_TIMEOUT
-            && !self.is_stopped()
-            && self.role().0 == Role::Primary
+            && !self.replica.is_stopped()
+            && self.replica.role().0 == Role::Primary
         {
             let mut others = self.in_sync_bricks();
-            others.retain(|it| *it != self.setting.me);
-            if let Some(fits) = self.space.did_fit(numbers, &others, applied_ms) {
+            others.retain(|it| *it != self.replica.setting.me);
+            if let Some(fits) = self.tracker.did_fit(numbers, &others, applied_ms) {
                 return Ok(fits);
             }
             // Only a request from a later millisecond is known to follow the reservation.
             if !is_requested && now_ms() > applied_ms {
-                self.request_space_reports();
+                self.request_reports();
                 is_requested = true;
             }
-            self.wait_for_core_change(pause);
+            self.replica.wait_for_core_change(pause);
             pause = (pause + pause / 4).min(REFRESH_POLL);
         }
         Err(ChangeError::NotNow(NotServing::Wait))
     }
 
     /// Returns the steps that will free the blocks of `reservation`, but none that the file has now.
-    fn undo_steps(&self, reservation: &Reservation) -> Result<Vec<Step>, BrickError> {
+    fn undo_steps(self, reservation: &Reservation) -> Result<Vec<Step>, BrickError> {
         let file = reservation.file;
-        let object = self.store.object(file)?;
-        let kept = self.store.preallocated_ranges(file)?;
+        let object = self.replica.store.object(file)?;
+        let kept = self.replica.store.preallocated_ranges(file)?;
         let (mut steps, mut extents) = (Vec::new(), 0..UNDO_EXTENTS_MAX);
         for step in &reservation.steps {
             let (mut at, end) = (step.offset, step.offset + step.len);
             while at < end
                 && extents.next().is_some()
-                && let Some((start, len, is_hole)) = self.store.next_extent(file, at)?
+                && let Some((start, len, is_hole)) = self.replica.store.next_extent(file, at)?
             {
                 at = start.saturating_add(len);
                 let holes = is_hole.then(|| without(start..at.min(end), &kept));
@@ -277,9 +277,12 @@ mod tests {
     #[test]
     fn a_missing_report_is_not_a_full_disk() {
         let node = TestReplica::with_others(&[]);
-        assert!(matches!(node.replica.wait_until_reported(&[1]), Ok(true)));
+        assert!(matches!(
+            node.replica.space().wait_until_reported(&[1]),
+            Ok(true)
+        ));
         node.replica.halt();
-        let outcome = node.replica.wait_until_reported(&[1]);
+        let outcome = node.replica.space().wait_until_reported(&[1]);
         assert!(
             matches!(outcome, Err(ChangeError::NotNow(_))),
             "{outcome:?}"

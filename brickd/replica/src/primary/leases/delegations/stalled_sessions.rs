@@ -7,11 +7,12 @@ use std::time::Duration;
 use brickd_namespace::lease_table::{FLUSH_WAIT_MAX_MS, LEASE_WAIT_MS, STALLED_AFTER_MS};
 use brickd_namespace::session_state::SessionTable;
 use mortar_common::SessionId;
-use mortar_proto::data::Request;
+
 use mortar_sys::now_ms;
 use tracing::warn;
 
-use crate::{NotServed, Replica};
+use super::Delegations;
+use crate::NotServed;
 
 /// Maximum number of evicted mounts that are remembered. The oldest is forgotten first.
 const EVICTED_MAX: usize = 64;
@@ -20,7 +21,7 @@ const EVICTED_REPORT_MS: u64 = 600_000;
 
 /// The mounts that were evicted for a stalled log. One whose network is still faulty cannot learn of its loss.
 #[derive(Default)]
-pub(in crate::primary::leases) struct EvictedMounts(VecDeque<EvictedMount>);
+pub(super) struct EvictedMounts(VecDeque<EvictedMount>);
 
 struct EvictedMount {
     mount: u64,
@@ -54,37 +55,12 @@ pub(super) fn is_unresponsive(state: &SessionTable, session: SessionId) -> bool 
     state.is_silent(session) || is_stalled && !mortar_sys::is_planted("wait-for-stalled-logs")
 }
 
-impl Replica {
-    /// Returns `HOST:MOUNTPOINT` of `session`.
-    pub(in crate::primary) fn mount_name(&self, session: SessionId) -> String {
-        let state = self.lock_session_state().session_state(session);
-        state.map_or_else(
-            || "an unknown host".to_owned(),
-            |it| format!("{}:{}", it.host, it.mount_point),
-        )
-    }
-
-    /// Returns the status of a `request` that has waited in vain for the changes of `holder`.
-    pub(in crate::primary::leases) fn held_up_by(
-        &self,
-        holder: SessionId,
-        request: Option<&Request>,
-    ) -> NotServed {
-        let mount = match request.is_some_and(|it| it.confined_to != 0) {
-            // A confined client must learn nothing about other hosts.
-            true => "another mount".to_owned(),
-            false => format!("the mount on {}", self.mount_name(holder)),
-        };
-        NotServed::not_ready(format!(
-            "{mount} has not sent the changes that it has buffered"
-        ))
-    }
-
+impl Delegations<'_> {
     /// Returns for how long `mount`, whose session is `session`, has been stalled, if it is.
-    pub(crate) fn stalled_secs(&self, session: SessionId, mount: u64) -> Option<u64> {
+    pub(crate) fn stalled_secs(self, session: SessionId, mount: u64) -> Option<u64> {
         let now_ms = now_ms();
         let evicted_ms = self.with_recalls(|it| it.evicted.stall_ms(mount, now_ms))?;
-        let state = self.lock_session_state();
+        let state = self.replica.lock_session_state();
         let stall_ms = evicted_ms
             .max(state.log_stall_ms(session, now_ms))
             .max(state.leases.flush_stall_ms(session, now_ms));
@@ -93,10 +69,10 @@ impl Replica {
 
     /// Ends `session`, whose log is stalled. Unlike a silent one, it may still answer from its cache, so its
     /// lease must run out first.
-    pub(super) fn evict_stalled(&self, session: SessionId) -> Result<(), NotServed> {
+    pub(super) fn evict_stalled(self, session: SessionId) -> Result<(), NotServed> {
         let (name, mut state, now_ms) = (
-            self.mount_name(session),
-            self.lock_session_state(),
+            self.replica.sessions().mount_name(session),
+            self.replica.lock_session_state(),
             now_ms(),
         );
         let Some(mount) = state.session_state(session).map(|it| it.mount) else {
@@ -111,14 +87,18 @@ impl Replica {
         mortar_sys::sleep(Duration::from_millis(
             LEASE_WAIT_MS.saturating_sub(suspended_ms),
         ));
-        if self.end_session_if(session, |it| it.delegations.count(session) > 0)? {
+        if self
+            .replica
+            .sessions()
+            .end_if(session, |it| it.delegations.count(session) > 0)?
+        {
             warn!(
-                volume = self.setting.volume_name, %session, mount = name,
+                volume = self.replica.setting.volume_name, %session, mount = name,
                 "evicting a client session: it responds, but has not sent its logged changes for {} s, \
                  and others need its directory; check that host's network, especially its MTU",
                 stall_ms / 1_000
             );
-            self.callbacks.remove(session);
+            self.replica.callbacks.remove(session);
             let evicted = EvictedMount {
                 mount,
                 session,
@@ -127,5 +107,10 @@ impl Replica {
             self.with_recalls(|it| it.evicted.add(evicted));
         }
         Ok(())
+    }
+
+    /// Stops reporting the mount of the evicted `session` as stalled, because its log has arrived.
+    pub(in crate::primary::leases) fn forget_evicted(self, session: SessionId) {
+        self.with_recalls(|it| it.evicted.forget(session));
     }
 }

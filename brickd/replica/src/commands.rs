@@ -110,7 +110,8 @@ impl Replica {
             self.follower_state.end_join();
         }
         let epoch = self.lock_core().epoch().clone();
-        let (volume, number) = (&self.setting.volume_name, epoch.number);
+        let volume = &self.setting.volume_name;
+        let number = epoch.number;
         let brick = self.ports.name_of(self.setting.me);
         let in_sync: Vec<String> = epoch
             .in_sync
@@ -139,7 +140,8 @@ impl Replica {
         }
         self.integrity().adapt_verification(role);
         let last = self.newest_change_number();
-        let (heal_tracker, incarnation) = (&self.heal_tracker, self.setting.incarnation);
+        let heal_tracker = &self.heal_tracker;
+        let incarnation = self.setting.incarnation;
         if let Err(failure) =
             heal_tracker.on_role_change(role, &epoch, incarnation, last, &self.ports.bricks())
         {

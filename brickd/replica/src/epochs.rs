@@ -74,10 +74,8 @@ impl Replica {
             return;
         }
         let record = |kind, brick, what| {
-            let (volume, brick) = (
-                &self.setting.volume_name,
-                self.ports.name_of(BrickId(brick)),
-            );
+            let volume = &self.setting.volume_name;
+            let brick = self.ports.name_of(BrickId(brick));
             events::record(kind, &format!("{volume}: {brick} {what}"));
         };
         for left in old.in_sync.iter().filter(|it| !new.lists(it.brick)) {
@@ -94,7 +92,8 @@ impl Replica {
     /// Saves the orphans from being freed if `next` makes this replica primary although it is out of
     /// sync. They may be files and directories that an interrupted heal was renaming.
     fn keep_orphans_if_forced(&self, next: &Epoch) -> Result<(), brickd_store::brick::BrickError> {
-        let (me, stored) = (self.setting().me, self.store.stored_state().epoch);
+        let me = self.setting().me;
+        let stored = self.store.stored_state().epoch;
         let is_left_out =
             |it: &Epoch| next.primary == me.0 && it.number < next.number && !it.lists(me.0);
         let Some(stored) = stored.filter(is_left_out) else {

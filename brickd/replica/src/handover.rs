@@ -25,7 +25,8 @@ impl Replica {
             // A linearizable read shows that the registry has a quorum.
             if let Some(view) = replica.ports.read_registry() {
                 replica.on_registry_view(view);
-                let (volume, brick) = (&replica.setting.volume_name, replica.ports.name_of(to));
+                let volume = &replica.setting.volume_name;
+                let brick = replica.ports.name_of(to);
                 info!(
                     volume,
                     brick, "handing the primary role to the preferred brick"

@@ -22,10 +22,8 @@ impl Replica {
     pub fn handle_link_message(&self, message: link_message::What) {
         match message {
             link_message::What::Beacon(heartbeat) => {
-                let (from, epoch) = (
-                    BrickId(heartbeat.from_brick),
-                    heartbeat.epoch.unwrap_or_default(),
-                );
+                let from = BrickId(heartbeat.from_brick);
+                let epoch = heartbeat.epoch.unwrap_or_default();
                 self.record_heartbeat_syncs(from, epoch, &heartbeat.synced);
                 self.event(|core, now| {
                     core.note_primary_lease(heartbeat.lease_ms.into());
@@ -33,7 +31,8 @@ impl Replica {
                 });
             }
             link_message::What::BeaconAnswer(reply) => {
-                let (from, epoch) = (BrickId(reply.from_brick), reply.epoch.unwrap_or_default());
+                let from = BrickId(reply.from_brick);
+                let epoch = reply.epoch.unwrap_or_default();
                 self.space_tracker.record_report(&reply);
                 self.event(|core, now| core.on_heartbeat_reply(from, epoch, reply.sent, now));
             }

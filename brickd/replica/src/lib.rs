@@ -271,7 +271,8 @@ impl Replica {
         let known = |brick: &BrickId| self.ports.bricks().contains(brick);
         match awaited.brick() {
             Some(brick) if !known(&brick) => {
-                let (volume, me) = (&self.setting.volume_name, name_of(self.setting.me));
+                let volume = &self.setting.volume_name;
+                let me = name_of(self.setting.me);
                 let unknown =
                     format!("a brick that the registry does not know (any more), {brick}");
                 let waits = awaited.describe(&unknown);

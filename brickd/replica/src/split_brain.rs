@@ -74,10 +74,8 @@ impl SplitBrain<'_> {
             return false;
         };
         let core = self.replica.lock_core();
-        let (served_by_fenced, epoch) = (
-            core.is_primary_without_epoch(served),
-            core.epoch_ref().number,
-        );
+        let served_by_fenced = core.is_primary_without_epoch(served);
+        let epoch = core.epoch_ref().number;
         drop(core);
         served_by_fenced
             && self.replica.ports.auto_merges_split_brain()
@@ -167,7 +165,8 @@ impl SplitBrain<'_> {
     /// since the merge began and may have lost merged changes.
     fn end_merge(self, end: &MergeEnd) -> Result<data::Result, BrickError> {
         self.replica.store.sync_all()?;
-        let (brick, epoch) = (BrickId(end.brick), end.epoch.unwrap_or_default());
+        let brick = BrickId(end.brick);
+        let epoch = end.epoch.unwrap_or_default();
         let same_incarnation = [0, self.replica.setting().incarnation.0].contains(&end.incarnation);
         if !same_incarnation || !self.replica.lock_core().on_merged(brick, epoch) {
             return Ok(brickd_namespace::plan::error_reply(FsError::Again));

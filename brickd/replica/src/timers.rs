@@ -33,7 +33,8 @@ pub(super) fn start(replica: &Arc<Replica>) {
         replica.streams.flush();
     });
     replica.every(CLOCK_CHECK_EVERY, |it| it.follow_corrected_clock());
-    let (mut due, mut seen) = (SyncSchedule::new(), (Role::Starting, 0));
+    let mut due = SyncSchedule::new();
+    let mut seen = (Role::Starting, 0);
     replica.every(Duration::from_secs(1), move |replica| {
         replica.check_brick_health();
         let number = replica.newest_change_number();

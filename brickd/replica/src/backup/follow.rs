@@ -404,7 +404,8 @@ impl Follower<'_> {
         numbered: Arc<OrderedChange>,
         unread_bytes: usize,
     ) -> Option<Arc<OrderedChange>> {
-        let (number, is_logged) = (numbered.change.number, numbered.change.logged.is_some());
+        let number = numbered.change.number;
+        let is_logged = numbered.change.logged.is_some();
         // The next frame belongs to another request.
         let has_rival =
             unread_bytes > 0 && numbered.change.session != 0 && needs_early_ack(&numbered);

@@ -173,7 +173,8 @@ impl Integrity<'_> {
         is_in_sync: bool,
         (gfid, bytes): (Gfid, &Range<u64>),
     ) -> Option<RawBlocks> {
-        let (began, mut donors) = (mortar_sys::now(), self.state.donors.lock());
+        let began = mortar_sys::now();
+        let mut donors = self.state.donors.lock();
         let donor = donors.entry(brick).or_insert_with(|| Donor {
             client: Arc::new(ReplicaClient::new(self.replica, brick)),
             used_ms: 0,

@@ -184,7 +184,8 @@ impl HealDriver<'_> {
             // The differences that a scrub has found are gone, or the next one finds them again.
             self.replica.scrubs().forget_ended();
         }
-        let (bytes, count) = (run.progress.bytes_healed(), run.progress.records_healed());
+        let bytes = run.progress.bytes_healed();
+        let count = run.progress.records_healed();
         match ended {
             HealError::Stopped | HealError::TargetLost(_)
                 if run.stopped.load(Ordering::Relaxed) =>

@@ -169,10 +169,8 @@ impl<'a> Leases<'a> {
 
     /// Records the acknowledgements in `request`, which is about to be executed.
     pub(super) fn receive(self, request: &Request) -> Arrival<'a> {
-        let (session, mut state) = (
-            SessionId(request.session),
-            self.replica.lock_session_state(),
-        );
+        let session = SessionId(request.session);
+        let mut state = self.replica.lock_session_state();
         state.leases.record_contact(session, now_ms());
         let began = state.leases.receive(session, request.lease.as_ref());
         cached_names::record(&mut state, request);
@@ -231,12 +229,11 @@ impl<'a> Leases<'a> {
             true => LeaseStatus::LeaseUnchanged,
             false => LeaseStatus::LeaseUnsupported,
         };
-        let (author, changed) = (
-            author_of(request),
-            self.replica
-                .write_leases()
-                .bufferable_file(request, results),
-        );
+        let author = author_of(request);
+        let changed = self
+            .replica
+            .write_leases()
+            .bufferable_file(request, results);
         let mut state = self.replica.lock_session_state();
         let session = author.session();
         let writable = changed.and_then(|(file, is_bufferable)| {
@@ -283,7 +280,8 @@ impl<'a> Leases<'a> {
             had_holders: false,
         };
         if !recalled.keys.is_empty() {
-            let (mut state, now_ms) = (self.replica.lock_session_state(), now_ms());
+            let mut state = self.replica.lock_session_state();
+            let now_ms = now_ms();
             state.leases.begin_change(&recalled.keys, author, now_ms);
             let awaited = state.leases.wait_until(
                 &recalled.keys,

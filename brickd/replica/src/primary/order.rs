@@ -129,7 +129,8 @@ impl Replica {
             epoch: ordered.epoch.number,
             number: ordered.number,
         });
-        let (step, origin) = (step_at(time), provenance.origin);
+        let step = step_at(time);
+        let origin = provenance.origin;
         let numbered = Arc::new(OrderedChange {
             change: Change {
                 number: ordered.number,

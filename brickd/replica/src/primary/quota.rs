@@ -76,7 +76,8 @@ impl State {
 
     /// Returns what all sets store under `quota`. A silent set may have used its reservations.
     fn stored(&self, quota: &Quota, store: &dyn Store) -> Usage {
-        let (tags, sets) = (self.tags_of(quota), self.other_sets.values());
+        let tags = self.tags_of(quota);
+        let sets = self.other_sets.values();
         let doubtful = sets
             .clone()
             .filter(|it| it.is_silent)
@@ -183,10 +184,8 @@ impl QuotaEnforcer<'_> {
         if *quotas.unwrap_or(&Quotas::default()) == *old {
             return;
         }
-        let (quotas, mut tags) = (
-            quotas.cloned().unwrap_or_default(),
-            BTreeMap::<_, Vec<_>>::new(),
-        );
+        let quotas = quotas.cloned().unwrap_or_default();
+        let mut tags = BTreeMap::<_, Vec<_>>::new();
         let deleted = Vec::from_iter(
             old.projects
                 .values()
@@ -211,7 +210,8 @@ impl QuotaEnforcer<'_> {
             .projects
             .retain(|tag, _| quotas.of_tag(*tag).is_some());
         state.removed = Arc::default();
-        (state.quotas, state.tags) = (Arc::new(quotas), tags);
+        state.quotas = Arc::new(quotas);
+        state.tags = tags;
     }
 
     /// Returns what this replica set stores and has reserved.

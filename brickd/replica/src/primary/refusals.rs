@@ -196,7 +196,8 @@ impl Refusals<'_> {
         if self.undecided.is_empty() || change.revocation.is_some() {
             return None;
         }
-        let (me, keys) = (self.replica.setting.me, keys_of_step(change));
+        let me = self.replica.setting.me;
+        let keys = keys_of_step(change);
         let blocks = |earlier: &Refusal| {
             earlier.error_of(me).is_some()
                 && keys_of_step(&earlier.change).iter().any(|(held, mode)| {
@@ -267,7 +268,8 @@ impl Refusals<'_> {
 
     /// Handles the answer of the in-sync replica `from`, which may be this primary, that it has declined `numbered`.
     pub(super) fn on_declined(self, from: BrickId, numbered: &OrderedChange, error: FsError) {
-        let (change, split) = (&numbered.change, self.partial_refusal(numbered, error));
+        let change = &numbered.change;
+        let split = self.partial_refusal(numbered, error);
         if from == self.replica.setting.me {
             // A heal target may have applied it.
             for brick in self.replica.partner_bricks() {
@@ -347,10 +349,8 @@ impl Refusals<'_> {
     }
 
     fn undo(self, revocation: Revocation, refusal: &Refusal) -> Result<(), ChangeError> {
-        let (change, step) = (
-            &refusal.change,
-            refusal.undo.clone().ok_or(ChangeError::Failed)?,
-        );
+        let change = &refusal.change;
+        let step = refusal.undo.clone().ok_or(ChangeError::Failed)?;
         if let Some(Step::Create(create)) = &change.step {
             let gfid = create.gfid.unwrap_or_default();
             let openers = self.replica.lock_session_state().openers(gfid);

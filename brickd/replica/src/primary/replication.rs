@@ -49,7 +49,8 @@ impl Replica {
     /// Runs the thread of the replication stream to brick `to`: connects, reads acks, and
     /// reconnects until the stream is closed or replaced.
     fn maintain_stream(&self, to: BrickId, incarnation: Incarnation, serial: StreamSerial) {
-        let (mut logged, mut delay) = (false, RECONNECT_DELAY_MIN);
+        let mut logged = false;
+        let mut delay = RECONNECT_DELAY_MIN;
         while !self.is_stopped() && self.streams.is_current(to, serial) {
             match self.run_stream(to, incarnation, serial) {
                 Ok(()) | Err(FrameError::Closed) => logged = false,
@@ -251,7 +252,8 @@ impl Replica {
     /// records how far the sender has applied and synced changes. An ack that only confirms a disk
     /// sync does not reach the state machine.
     fn process_ack(&self, acks: &AckReader, reader: &mut AckSocket) -> Result<(), FrameError> {
-        let (from, unacked) = (acks.from, &acks.unacked);
+        let from = acks.from;
+        let unacked = &acks.unacked;
         let ack: Ack = frame::receive(reader)?.decode()?;
         if ack.synced > 0 {
             self.heal_tracker.confirm_sync(from, ack.synced);

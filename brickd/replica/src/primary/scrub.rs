@@ -374,7 +374,8 @@ impl<'a> Scrubber<'a> {
         findings: &mut ObjectFindings,
         versions: &dyn KeepVersions,
     ) -> Result<(), ScrubError> {
-        let (gfid, ranges) = (mismatch.gfid, &mismatch.ranges);
+        let gfid = mismatch.gfid;
+        let ranges = &mismatch.ranges;
         if findings.differing_bytes == 0 {
             warn!(
                 path = self.replica.store().path_of(gfid).unwrap_or_default(),
@@ -497,7 +498,8 @@ impl<'a> Scrubber<'a> {
     }
 
     fn data_sums(&self, gfid: Gfid, range: &Range<u64>) -> Result<Vec<Option<u64>>, ScrubError> {
-        let (store, len) = (self.replica.store(), range.end - range.start);
+        let store = self.replica.store();
+        let len = range.end - range.start;
         store.drop_page_cache(gfid, range.start, len);
         let local = if_exists(store.checksum(gfid, range.start, len))?;
         self.collect_from_replicas(local, disk_sum_query(gfid, range.start, len), sum_of)

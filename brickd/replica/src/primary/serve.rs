@@ -244,7 +244,8 @@ impl Replica {
 
     /// Adds to the `reply` that refuses `request` what its client needs to resume the session.
     fn describe_silence(&self, request: &Request, reply: &mut Reply) {
-        let (session, state) = (SessionId(request.session), self.lock_session_state());
+        let session = SessionId(request.session);
+        let state = self.lock_session_state();
         reply.silences = state.silences(session);
         if keep_alive_of(request).is_some_and(|it| it.resume) {
             reply.broken_locks = state.broken_locks(session).to_vec();
@@ -547,7 +548,8 @@ impl Replica {
         others: Option<OtherSets<'_>>,
         plan: impl FnOnce(&Context<'_>) -> T,
     ) -> T {
-        let (op, request) = (Op::default(), Request::default());
+        let op = Op::default();
+        let request = Request::default();
         plan(&self.plan_context(&Operation::internal(&op, &request), held, others))
     }
 

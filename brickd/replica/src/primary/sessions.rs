@@ -213,7 +213,8 @@ impl Sessions<'_> {
         };
         let has_ended = self.replica.run_internal_step(&step, is_due)?;
         if has_ended && let Some(it) = state.filter(|it| it.mount_point != INTER_SET_MOUNT_POINT) {
-            let (volume, set) = (&self.replica.setting.volume_name, self.replica.setting.set);
+            let volume = &self.replica.setting.volume_name;
+            let set = self.replica.setting.set;
             events::record(
                 Kind::Eviction,
                 &format!(

@@ -93,7 +93,8 @@ impl SilentSessions<'_> {
     /// Revives the session of `request`, whose operation is `alive`. It stays silent if it has gone silent
     /// again since the request was sent, or if its client does not know of all its broken locks.
     pub(super) fn resume(self, request: &Request, alive: &KeepAlive) -> Result<(), NotServed> {
-        let (session, silences) = (SessionId(request.session), request.silences);
+        let session = SessionId(request.session);
+        let silences = request.silences;
         self.replica
             .sessions()
             .check_lock_origin(session, request.epoch)?;
@@ -236,10 +237,8 @@ impl SilentSessions<'_> {
         operation: &Operation<'_>,
         context: &Context<'_>,
     ) -> bool {
-        let (orphans, mut context) = (
-            self.replica.lock_session_state().silent_orphans(),
-            context.clone(),
-        );
+        let orphans = self.replica.lock_session_state().silent_orphans();
+        let mut context = context.clone();
         for file in orphans
             .iter()
             .flat_map(|it| self.replica.store.object(it.1))

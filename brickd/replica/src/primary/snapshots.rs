@@ -298,7 +298,8 @@ impl Snapshots<'_> {
         others: Option<OtherSets<'_>>,
         plan: impl Fn(&History<'_>, u64) -> brickd_snapshots::Result<Round>,
     ) -> Outcome<()> {
-        let (mut cursor, mut verifier) = (Some(0), Verifier::default());
+        let mut cursor = Some(0);
+        let mut verifier = Verifier::default();
         while let Some(at) = cursor {
             let plan = |history: &History<'_>| {
                 // The heal would then overwrite or free what an offline replica may have intact.
@@ -366,8 +367,9 @@ impl Snapshots<'_> {
         mut plan: impl FnMut(&History<'_>) -> brickd_snapshots::Result<P>,
         execute: impl FnOnce(&Tenure, P) -> Outcome<T>,
     ) -> Outcome<T> {
-        let (mut keys, mut repaired, mut lost) =
-            (Keys::none(), Vec::<(Gfid, Range<u64>)>::new(), Vec::new());
+        let mut keys = Keys::none();
+        let mut repaired = Vec::<(Gfid, Range<u64>)>::new();
+        let mut lost = Vec::new();
         loop {
             let guard = self.replica.lock_keys(keys.clone());
             let Some((tenure, catalog)) = self.loaded_catalog() else {

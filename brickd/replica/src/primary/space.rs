@@ -448,7 +448,8 @@ mod tests {
     fn bricks_on_one_disk_do_not_each_spend_its_free_space() {
         const WRITE: u64 = 1 << 20;
         const FREE: u64 = 1000 * WRITE;
-        let (bricks, mut used) = ([(); 4].map(|()| SpaceTracker::default()), 0);
+        let bricks = [(); 4].map(|()| SpaceTracker::default());
+        let mut used = 0;
         let measure = |brick, used| learned(brick, OTHER, 1, disk(FREE.saturating_sub(used), 9));
         bricks.iter().for_each(|brick| measure(brick, 0));
         for brick in bricks.iter().cycle().take(4000) {

@@ -117,7 +117,8 @@ impl Replica {
     /// Takes over the clients' sessions and leases, and starts the grace period in which they reclaim
     /// their opens.
     fn begin_tenure(&self, succession: Succession) -> Tenure {
-        let (mut sessions, now_ms) = (self.lock_session_state(), now_ms());
+        let mut sessions = self.lock_session_state();
+        let now_ms = now_ms();
         sessions.start_expiry_timers(now_ms);
         sessions.set_reclaim(Reclaim::Running);
         self.leases()

@@ -418,7 +418,8 @@ impl Delegations<'_> {
         on_poll: impl Fn(),
     ) -> Result<u64, NotServed> {
         assert_holds_no_keys();
-        let (mut began_ms, mut asked) = (None, BTreeSet::new());
+        let mut began_ms = None;
+        let mut asked = BTreeSet::new();
         loop {
             on_poll();
             let state = self.replica.lock_session_state();
@@ -426,12 +427,11 @@ impl Delegations<'_> {
             if left.is_empty() {
                 return Ok(state.delegations.ended());
             }
-            let (mute, now_ms) = (
-                left.iter()
-                    .map(|it| it.1)
-                    .find(|it| is_unresponsive(&state, *it)),
-                now_ms(),
-            );
+            let mute = left
+                .iter()
+                .map(|it| it.1)
+                .find(|it| is_unresponsive(&state, *it));
+            let now_ms = now_ms();
             let is_silent = mute.is_some_and(|it| state.is_silent(it));
             drop(state);
             let waited_ms = now_ms - *began_ms.get_or_insert(now_ms);

@@ -85,7 +85,8 @@ impl Replica {
 impl<'a> WriteLeases<'a> {
     /// Applies the volume option `performance.write-behind`.
     pub fn set_write_behind(self, option: WriteBehind) {
-        let (writes, is_on) = (self.state, option == WriteBehind::On);
+        let writes = self.state;
+        let is_on = option == WriteBehind::On;
         writes.was_enabled.fetch_or(is_on, Ordering::SeqCst);
         if writes.is_enabled.swap(is_on, Ordering::SeqCst) && !is_on {
             self.replica.leases().revoke_all();
@@ -213,7 +214,8 @@ impl<'a> WriteLeases<'a> {
     ) -> (MutexGuard<'a, SessionTable>, u64) {
         let is_cut_off = self.replica.lock_core().may_be_cut_off(now_ms());
         let tenure = self.replica.tenure();
-        let (mut state, now_ms) = (self.replica.lock_session_state(), now_ms());
+        let mut state = self.replica.lock_session_state();
+        let now_ms = now_ms();
         let checked_ms = tenure.map_or(0, |it| {
             it.write_leases
                 .outage_checked_ms
@@ -254,7 +256,9 @@ impl<'a> WriteLeases<'a> {
     /// Waits for the writers of `files`. If one is stalled, returns it after a while.
     fn await_flushes(self, files: &[Gfid], session: Option<SessionId>) -> Option<SessionId> {
         assert_holds_no_keys();
-        let (began_ms, mut due_ms, mut stalled) = (now_ms(), None, None);
+        let began_ms = now_ms();
+        let mut due_ms = None;
+        let mut stalled = None;
         while !self.replica.is_stopped() {
             let (mut state, now_ms) = self.lock_after_outage_check(due_ms);
             let Some(until_ms) = files

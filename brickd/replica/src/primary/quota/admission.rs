@@ -121,7 +121,8 @@ impl<'a> Admission<'a> {
         let is_needed =
             self.free_rounds + 1 == FREE_ROUNDS && state.quotas.chain(project.0).all(can_fit);
         let quota = if is_needed { quota } else { 0 };
-        let (bid, in_flight) = (Hold::Bid(project, growth), Hold::InFlight(project, growth));
+        let bid = Hold::Bid(project, growth);
+        let in_flight = Hold::InFlight(project, growth);
         let (hold, verdict) = match fit {
             Fit::WithinShare | Fit::AboveShare if self.hold == bid => {
                 (in_flight, Verdict::Admitted)

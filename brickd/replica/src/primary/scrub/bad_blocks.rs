@@ -74,8 +74,10 @@ impl Scrubber<'_> {
         let size = if_exists(self.replica.store().object(gfid))?.map_or(0, |object| object.size);
         let range = range.start.min(size)..range.end.min(size);
         let start = range.start / BLOCK_BYTES * BLOCK_BYTES;
-        let (mut bytes, mut rewritten) = (Vec::new(), Vec::new());
-        let (mut is_whole, mut is_repaired) = (true, true);
+        let mut bytes = Vec::new();
+        let mut rewritten = Vec::new();
+        let mut is_whole = true;
+        let mut is_repaired = true;
         // A partial block write reads the block first, and an older brick treats that EIO as fatal.
         let takes_partial = self.replica.ports.min_peer_level() >= LEVEL_INTEGRITY;
         for block in pieces(
@@ -120,7 +122,8 @@ impl Scrubber<'_> {
         block: &Range<u64>,
         search: Search,
     ) -> Result<(Option<Bytes>, bool), ScrubError> {
-        let (mut good, mut has_bad_replica) = (None, false);
+        let mut good = None;
+        let mut has_bad_replica = false;
         for replica_index in 0..=self.clients.len() {
             let read = match replica_index {
                 0 => (self.replica.store().read_block(gfid, block.start))

@@ -54,10 +54,8 @@ pub fn save_backup_version(
         brick,
         other: gfid,
     };
-    let (dentry, temp_dentry) = (
-        Dentry::in_versions_dir(version.name()),
-        Dentry::in_versions_dir(version.temp_name()),
-    );
+    let dentry = Dentry::in_versions_dir(version.name());
+    let temp_dentry = Dentry::in_versions_dir(version.temp_name());
     if ops.lookup(&dentry)?.is_some() {
         return Ok(()); // Already saved by an interrupted scrub.
     }

@@ -104,7 +104,8 @@ impl CallbackChannels {
         // A previous primary may have used higher numbers.
         channel.issued = channel.issued.max(acked);
         channel.acked = acked;
-        (channel.polled_at, channel.is_polling) = (began, true);
+        channel.polled_at = began;
+        channel.is_polling = true;
         let wakeup = channel.wakeup.clone();
         if let Some(migration) = &mut channel.migration
             && migration.callback <= acked

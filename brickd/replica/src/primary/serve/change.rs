@@ -554,7 +554,8 @@ impl Replica {
         operation: &Operation<'_>,
         guard: KeyGuard<'_>,
     ) -> Result<Attempt, NotServed> {
-        let (request, origin) = (operation.request, operation.origin);
+        let request = operation.request;
+        let origin = operation.origin;
         let (wait, lease) = match &planned.work {
             Work::Nothing => {
                 drop(guard);
@@ -572,14 +573,12 @@ impl Replica {
             Work::MemoryOnly(_) | Work::Disk(_) => (WaitFor::Everyone, PrimaryProof::Confirmed),
         };
         if matches!(operation.op.op, Some(OpKind::Update(_))) || operation.logged().is_some() {
-            let (mut pipeline, guards) = (
-                Pipeline::new(self),
-                Guards {
-                    _keys: guard,
-                    _recalled: None,
-                    _pass: None,
-                },
-            );
+            let mut pipeline = Pipeline::new(self);
+            let guards = Guards {
+                _keys: guard,
+                _recalled: None,
+                _pass: None,
+            };
             return match pipeline
                 .order(&planned, operation, guards)
                 .and_then(|()| pipeline.drain())
@@ -627,7 +626,8 @@ impl Replica {
             Err(error) => return failed(error),
         };
         let _charge = self.space().charge_plan(&planned);
-        let (mut guard, last) = (Some(guard), planned.next_steps.len());
+        let mut guard = Some(guard);
+        let last = planned.next_steps.len();
         if let Err(error) = self.complete_change(&numbered, &waiter, guard.take_if(|_| last == 0)) {
             return failed(error);
         }
@@ -672,7 +672,8 @@ impl Replica {
         step: Step,
         payload: Bytes,
     ) -> Result<u64, ChangeError> {
-        let (origin, wait) = (Origin::default(), WaitFor::Everyone);
+        let origin = Origin::default();
+        let wait = WaitFor::Everyone;
         let mut step_at = |_| Some(step.clone());
         let (numbered, waiter) = self.order(&mut step_at, payload, origin, wait, READY_TIMEOUT)?;
         self.complete_change(&numbered, &waiter, None)?;

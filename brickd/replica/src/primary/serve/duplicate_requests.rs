@@ -41,7 +41,8 @@ impl Replica {
     /// Call this under the operation's conflict keys: another thread may complete a rename between
     /// replica sets, which caches its reply and removes the old name atomically.
     pub(super) fn cached_outcome(&self, origin: Origin) -> Result<Option<Recorded>, NotServed> {
-        let (session, table) = (SessionId(origin.session), self.lock_session_state());
+        let session = SessionId(origin.session);
+        let table = self.lock_session_state();
         match table.cached_result(session, origin.slot, origin.seq, origin.index) {
             CacheLookup::New => Ok(None),
             CacheLookup::Done(recorded) => {

@@ -90,7 +90,8 @@ impl<'a> Pipeline<'a> {
         operation: &Operation<'_>,
         guards: Guards<'a>,
     ) -> Result<(), ChangeError> {
-        let (replica, mut input) = (self.replica, operation.payload.clone());
+        let replica = self.replica;
+        let mut input = operation.payload.clone();
         let charge = replica.space().charge_plan(planned);
         for (at, step) in planned.steps().enumerate() {
             let payload = input.split_to(if let Step::Write(write) = step {
@@ -135,7 +136,8 @@ impl<'a> Pipeline<'a> {
     }
 
     pub(super) fn drain(&mut self) -> Result<(), ChangeError> {
-        let (replica, changes) = (self.replica, std::mem::take(&mut self.in_flight));
+        let replica = self.replica;
+        let changes = std::mem::take(&mut self.in_flight);
         let (guards, _charges): (Vec<_>, Vec<_>) = self.held.drain(..).unzip();
         replica.streams.flush();
         for (done, (change, waiter, fails)) in (1..).zip(&changes) {

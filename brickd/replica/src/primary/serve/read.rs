@@ -48,7 +48,9 @@ impl Replica {
         others: Option<OtherSets<'_>>,
         output: &mut Vec<u8>,
     ) -> Result<data::Result, NotServed> {
-        let (request, op, before) = (operation.request, operation.op.op.as_ref(), output.len());
+        let request = operation.request;
+        let op = operation.op.op.as_ref();
+        let before = output.len();
         // A server does not need the times or the link count of a directory.
         if request.for_set
             && matches!(
@@ -126,7 +128,8 @@ impl Replica {
         others: Option<OtherSets<'_>>,
         output: &mut Vec<u8>,
     ) -> Result<data::Result, NotServed> {
-        let (began, before) = (self.write_leases().stamp(), output.len());
+        let began = self.write_leases().stamp();
+        let before = output.len();
         let mut result = self.read_once(operation, others, output)?;
         let Some(began) = began.filter(|_| !operation.request.for_set) else {
             return Ok(result);
@@ -165,7 +168,8 @@ impl Replica {
         others: Option<OtherSets<'_>>,
         output: &mut Vec<u8>,
     ) -> Result<data::Result, NotServed> {
-        let (op, before) = (operation.op, output.len());
+        let op = operation.op;
+        let before = output.len();
         let split = operation.request.split_brain_work();
         let conflict = self
             .split_brain()

@@ -160,7 +160,8 @@ impl Snapshots<'_> {
 
     /// Returns the files with links whose entries another replica set has removed, and the number of those links.
     fn removed_links(self) -> Vec<(Gfid, u32)> {
-        let (state, now) = (self.replica.lock_session_state(), now_ms());
+        let state = self.replica.lock_session_state();
+        let now = now_ms();
         let files = state.removed_objects(now);
         let counts = files.map(|it| (it, state.pending_unlink_count(it, now)));
         counts.filter(|it| it.1 > 0).collect()
@@ -171,8 +172,9 @@ impl Snapshots<'_> {
         let tenure = self.replica.tenure().ok_or(FsError::Busy)?;
         let mut state = tenure.snapshots.barrier.wait_while(|_| false);
         if state.phase == Phase::Open && state.number < number {
-            (state.number, state.phase, state.until_ms) =
-                (number, Phase::Quiesced, now_ms() + QUIESCE_MS_MAX);
+            state.number = number;
+            state.phase = Phase::Quiesced;
+            state.until_ms = now_ms() + QUIESCE_MS_MAX;
         }
         drop(state);
         self.replica.write_leases().flush_all();
@@ -191,7 +193,8 @@ impl Snapshots<'_> {
     pub fn hold(self, number: u32) -> Result<(), FsError> {
         let tenure = self.replica.tenure().ok_or(FsError::Busy)?;
         if let Ok(mut state) = tenure.snapshots.barrier.drain(number, Phase::Quiesced) {
-            (state.phase, state.until_ms) = (Phase::Held, now_ms() + HOLD_MS_MAX);
+            state.phase = Phase::Held;
+            state.until_ms = now_ms() + HOLD_MS_MAX;
             tenure.snapshots.barrier.changed.notify_all();
         }
         drop(tenure.snapshots.barrier.drain(number, Phase::Held)?);

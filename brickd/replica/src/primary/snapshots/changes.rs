@@ -55,18 +55,14 @@ impl Snapshots<'_> {
             return Ok((Vec::new(), None));
         }
         let (tenure, catalog) = self.loaded_catalog().ok_or(Delay::Load)?;
-        let (born, mut keeps) = (
-            catalog
-                .newest(..)
-                .unwrap_or(0)
-                .max(self.state.preceding.load(Ordering::Relaxed)),
-            Vec::new(),
-        );
+        let born = catalog
+            .newest(..)
+            .unwrap_or(0)
+            .max(self.state.preceding.load(Ordering::Relaxed));
+        let mut keeps = Vec::new();
         if born != 0 {
-            let (history, mut steps) = (
-                History::new(context, &catalog, &tenure.snapshots.cache, &[]),
-                Vec::from_iter(steps),
-            );
+            let history = History::new(context, &catalog, &tenure.snapshots.cache, &[]);
+            let mut steps = Vec::from_iter(steps);
             for step in &mut steps {
                 history
                     .need_of(step)?

@@ -38,7 +38,8 @@ impl Saves {
     /// Returns the step that must be ordered instead of `planned` to free the piece that has just been saved.
     pub fn take_piece(&mut self, planned: &Planned, context: &Context<'_>) -> Option<Step> {
         let pieces = self.pieces.as_mut()?;
-        let (gfid, start) = (Some(pieces.file), pieces.saved_from.take()?);
+        let gfid = Some(pieces.file);
+        let start = pieces.saved_from.take()?;
         // Another change may have shortened the file. A piece must not extend it again.
         let size = context.store.object(pieces.file).ok()?.size;
         let step = planned.step().filter(|_| start < size)?;
@@ -127,7 +128,8 @@ impl Snapshots<'_> {
         part: &Part,
         reserve: Option<ReserveUse>,
     ) -> Outcome<()> {
-        let (newest, was_overtaken) = (self.catalog()?.newest(..), Cell::new(false));
+        let newest = self.catalog()?.newest(..);
+        let was_overtaken = Cell::new(false);
         self.run_rounds(others, |it, cursor| {
             was_overtaken.set(cursor > 0 && it.catalog.newest(..) > newest);
             if was_overtaken.get() {

@@ -54,7 +54,8 @@ impl SpaceManager<'_> {
         self,
         numbered: &OrderedChange,
     ) -> Result<Applied, ChangeError> {
-        let (number, began) = (numbered.change.number, mortar_sys::now());
+        let number = numbered.change.number;
+        let began = mortar_sys::now();
         let mut wait_guard = None;
         loop {
             let failure = match self.replica.apply_locally(numbered) {

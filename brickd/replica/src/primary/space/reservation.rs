@@ -89,7 +89,8 @@ fn reserve_step(file: Gfid, range: Range<u64>) -> FallocateStep {
 
 /// Returns the parts of `range` outside of the sorted ranges `kept`.
 fn without(range: Range<u64>, kept: &[Extent]) -> Vec<Range<u64>> {
-    let (mut parts, mut at) = (Vec::new(), range.start);
+    let mut parts = Vec::new();
+    let mut at = range.start;
     for kept in kept.iter().map(range_of) {
         parts.push(at..kept.start.min(range.end));
         at = at.max(kept.end);
@@ -194,7 +195,8 @@ impl SpaceManager<'_> {
     /// if a replica neither reports nor is evicted in time, or if this one is no longer the primary.
     /// The client then retries.
     fn wait_until_reported(self, numbers: &[u64]) -> Result<bool, ChangeError> {
-        let (begin, applied_ms) = (mortar_sys::now(), now_ms());
+        let begin = mortar_sys::now();
+        let applied_ms = now_ms();
         self.refresh_local_disk();
         let mut pause = Duration::from_millis(1);
         let mut is_requested = false;
@@ -223,9 +225,11 @@ impl SpaceManager<'_> {
         let file = reservation.file;
         let object = self.replica.store.object(file)?;
         let kept = self.replica.store.preallocated_ranges(file)?;
-        let (mut steps, mut extents) = (Vec::new(), 0..UNDO_EXTENTS_MAX);
+        let mut steps = Vec::new();
+        let mut extents = 0..UNDO_EXTENTS_MAX;
         for step in &reservation.steps {
-            let (mut at, end) = (step.offset, step.offset + step.len);
+            let mut at = step.offset;
+            let end = step.offset + step.len;
             while at < end
                 && extents.next().is_some()
                 && let Some((start, len, is_hole)) = self.replica.store.next_extent(file, at)?

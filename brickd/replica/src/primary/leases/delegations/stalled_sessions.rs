@@ -70,11 +70,9 @@ impl Delegations<'_> {
     /// Ends `session`, whose log is stalled. Unlike a silent one, it may still answer from its cache, so its
     /// lease must run out first.
     pub(super) fn evict_stalled(self, session: SessionId) -> Result<(), NotServed> {
-        let (name, mut state, now_ms) = (
-            self.replica.sessions().mount_name(session),
-            self.replica.lock_session_state(),
-            now_ms(),
-        );
+        let name = self.replica.sessions().mount_name(session);
+        let mut state = self.replica.lock_session_state();
+        let now_ms = now_ms();
         let Some(mount) = state.session_state(session).map(|it| it.mount) else {
             return Ok(());
         };

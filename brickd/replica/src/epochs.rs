@@ -89,8 +89,8 @@ impl Replica {
         }
     }
 
-    /// Saves the orphans from being freed if `next` makes this replica primary although it is out of
-    /// sync. They may be files and directories that an interrupted heal was renaming.
+    /// Saves the orphans from being freed if `next` makes this replica primary although it is out
+    /// of sync. They may be files and directories that an interrupted heal was renaming.
     fn keep_orphans_if_forced(&self, next: &Epoch) -> Result<(), brickd_store::brick::BrickError> {
         let me = self.setting().me;
         let stored = self.store.stored_state().epoch;
@@ -142,8 +142,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Returns the record of a stop at this moment, if this replica is in sync and has no change outstanding. A
-    /// change that is applied later makes it invalid.
+    /// Returns the record of a stop at this moment, if this replica is in sync and has no change
+    /// outstanding. A change that is applied later makes it invalid.
     pub(super) fn stop_record(&self) -> Option<CleanStop> {
         let applied = self.store.stored_state().applied;
         let has_applied_all = self.follower_state.wait_until_applied(Duration::ZERO)

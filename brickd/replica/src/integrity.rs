@@ -1,5 +1,5 @@
-//! A replica's part in the verification of its brick: it turns the checksums on, ends the doubt after an
-//! unclean stop, and finds the replicas that can make up for damage.
+//! A replica's part in the verification of its brick: it turns the checksums on, ends the doubt
+//! after an unclean stop, and finds the replicas that can make up for damage.
 
 mod directories;
 mod donors;
@@ -22,10 +22,11 @@ use mortar_sys::{Mutex, is_planted};
 use crate::Replica;
 use crate::core::Role;
 
-/// A replica that is in doubt waits this long for the others to be in sync. Until then it would adopt damage
-/// that they could repair.
+/// A replica that is in doubt waits this long for the others to be in sync. Until then it would
+/// adopt damage that they could repair.
 const DONOR_WAIT: Duration = Duration::from_secs(600);
-/// A disk on which more files, or more unreadable blocks, have needed a repair since the brick started counts as failed.
+/// A disk on which more files, or more unreadable blocks, have needed a repair since the brick
+/// started counts as failed.
 pub(crate) const REPAIRED_FILES_MAX: u64 = 512;
 
 /// How an incarnation first came in sync.
@@ -39,6 +40,7 @@ enum Arrival {
     Unhealed,
 }
 
+/// A replica's state for the verification and repair of its brick.
 #[derive(Default)]
 pub(crate) struct IntegrityState {
     arrival: Mutex<Arrival>,
@@ -69,7 +71,8 @@ impl Replica {
 }
 
 impl Integrity<'_> {
-    /// Sets whether changes keep checksums (`features.bitrot`). They begin to once all peers can read them.
+    /// Sets whether changes keep checksums (`features.bitrot`). They begin to once all peers can
+    /// read them.
     pub fn set_bitrot(self, wanted: Bitrot) {
         let Some(digests) = self.replica.store.digests() else {
             return;
@@ -129,6 +132,8 @@ impl Integrity<'_> {
         Some(served.unwrap_or_else(brickd_namespace::plan::error_reply))
     }
 
+    /// Follows a change of the replica's role to `role`: notes whether it came in sync through a
+    /// heal, and has the brick verify directories only while it is in sync.
     pub(crate) fn adapt_verification(self, role: &Role) {
         let mut arrival = self.state.arrival.lock();
         *arrival = match (*arrival, role) {
@@ -161,7 +166,8 @@ impl Integrity<'_> {
         }
     }
 
-    /// Runs every second.
+    /// Starts the checks and repairs that are due, and takes the brick offline if it has needed too
+    /// many. Runs every second.
     pub(crate) fn maintain(self) {
         self.forget_idle_donors();
         self.report_redundancy(&self.replica.role().1);

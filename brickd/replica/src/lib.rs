@@ -5,6 +5,11 @@
 //! events and execute its commands. [`plan`] turns a client operation into an ordered change.
 //! [`session_state`] holds the sessions, opens, locks and reply cache that every replica keeps.
 //!
+//! [`Replica`] itself holds the roles, the replication streams and the path of a request. Every
+//! other feature keeps its state in a type with private fields, and has its methods on a small
+//! handle that borrows the replica: for example [`Replica::snapshots`], [`Replica::leases`] or
+//! [`Replica::space`].
+//!
 //! Lock order: order lock ([`streams`]), core, session state, heal tracker. The conflict
 //! scheduler's lock is never held together with another lock.
 
@@ -331,8 +336,8 @@ impl Replica {
         self.ports.min_peer_level()
     }
 
-    /// Returns whether every brick of the set is in sync in this replica's epoch, which may be newer
-    /// than the registry's.
+    /// Returns whether every brick of the set is in sync in this replica's epoch, which may be
+    /// newer than the registry's.
     pub fn is_fully_replicated(&self) -> bool {
         self.role().1.in_sync.len() >= self.ports.bricks().len()
     }
@@ -438,8 +443,9 @@ impl Replica {
         self.callbacks.remove_all();
     }
 
-    /// Completes a clean shutdown after [`Replica::halt`]: syncs the brick. If the sync succeeds, also stores the change number up to which each other
-    /// replica has synced its disk. Failures are only logged.
+    /// Completes a clean shutdown after [`Replica::halt`]: syncs the brick. If the sync succeeds,
+    /// also stores the change number up to which each other replica has synced its disk. Failures
+    /// are only logged.
     pub fn finish_stop(&self) {
         if let Err(error) = self.store.sync_all() {
             warn!(%error, "shutdown: cannot flush the brick's file system to disk");

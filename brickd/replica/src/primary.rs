@@ -16,9 +16,13 @@
 //! 6. Once all in-sync replicas have applied the change, the reply is sent with the current
 //!    attributes of the objects. An open does not wait for other replicas.
 //!
-//! [`refusals`] settles a change that a disk cannot store.
-//! [`replication`] opens the replication streams, [`heal_driver`] and [`scrub`] repair replicas, and
-//! [`recover`] promotes a replica to primary. [`tenure`] holds the state that ends with that role.
+//! Before step 4, [`leases`] recalls what other mounts cache, [`snapshots`] saves what the change
+//! would destroy, and [`quota`] checks its growth. [`refusals`] settles a change that a disk cannot
+//! store. [`sessions`] and [`silent_sessions`] end the sessions of clients.
+//!
+//! [`replication`] opens the replication streams, [`heal_driver`] and [`scrub`] repair replicas,
+//! and [`recover`] promotes a replica to primary. [`tenure`] holds the state that ends with that
+//! role.
 
 pub(crate) mod ack_reader;
 pub mod conflict_scheduler;

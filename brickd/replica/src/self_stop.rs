@@ -17,8 +17,8 @@ pub enum SelfStopReason {
 }
 
 impl SelfStopReason {
-    /// A replica restarts automatically if `failure` is a lack of resources (such as a full disk) or
-    /// files missing from the brick, but not after any other failure.
+    /// A replica restarts automatically if `failure` is a lack of resources (such as a full disk)
+    /// or files missing from the brick, but not after any other failure.
     pub(super) fn of(failure: &BrickError) -> Option<Self> {
         match failure {
             BrickError::Emptied(_) => Some(SelfStopReason::MissingFiles),

@@ -1,8 +1,8 @@
 //! The receiving end of the replication stream: a backup or heal target reads the primary's ordered
 //! changes, applies them and acknowledges them.
 //!
-//! The stream's reader applies a small change inline if nothing else waits, which saves a thread switch.
-//! All other changes are acknowledged as held and passed to the apply pool.
+//! The stream's reader applies a small change inline if nothing else waits, which saves a thread
+//! switch. All other changes are acknowledged as held and passed to the apply pool.
 //!
 //! Most disk changes that are applied inline are first acknowledged as held, so that the disks
 //! of the primary and the backup work in parallel.
@@ -115,7 +115,8 @@ impl FollowerState {
         self.lock().is_joining = false;
     }
 
-    /// Returns the number of the first change that this replica has failed to apply since it came in sync.
+    /// Returns the number of the first change that this replica has failed to apply since it came
+    /// in sync.
     pub(crate) fn first_failed(&self) -> Option<u64> {
         self.lock().failed.as_ref().map(|it| it.number)
     }
@@ -164,7 +165,8 @@ impl FollowerState {
     }
 }
 
-/// Returns whether `failure` stems from a limit or an attribute of the disk, which no heal can cure.
+/// Returns whether `failure` stems from a limit or an attribute of the disk, which no heal can
+/// cure.
 fn is_refused_by_disk(failure: &BrickError) -> bool {
     use mortar_common::FsError;
     let errors = [
@@ -271,7 +273,8 @@ impl Follower<'_> {
         ended
     }
 
-    /// Returns whether this replica has failed a change of an earlier primary. The current one would never hear of it.
+    /// Returns whether this replica has failed a change of an earlier primary. The current one
+    /// would never hear of it.
     fn has_failed_inherited_change(self) -> bool {
         let failed = self.state.first_failed();
         failed.is_some_and(|it| self.replica.undecided_refusals.is_inherited(it))
@@ -397,8 +400,8 @@ impl Follower<'_> {
         Ok(self.dispatch_received(numbered, connection.buffer().len()))
     }
 
-    /// Queues a change behind which `unread_bytes` of the stream wait. Returns it if it is best applied inline.
-    /// A duplicate is only acknowledged again.
+    /// Queues a change behind which `unread_bytes` of the stream wait. Returns it if it is best
+    /// applied inline. A duplicate is only acknowledged again.
     fn dispatch_received(
         self,
         numbered: Arc<OrderedChange>,
@@ -544,7 +547,8 @@ impl Follower<'_> {
         next
     }
 
-    /// Keeps this replica from staying in sync if its primary never gets `ack`, the answer to a failed change.
+    /// Keeps this replica from staying in sync if its primary never gets `ack`, the answer to a
+    /// failed change.
     fn record_failure(self, ack: &Ack) {
         // The join ends after the role has changed.
         let is_joining = self.state.lock().is_joining;
@@ -614,7 +618,8 @@ impl State {
     }
 }
 
-/// Returns the answer that declines the change `number`. A primary of an older release evicts its sender.
+/// Returns the answer that declines the change `number`. A primary of an older release evicts its
+/// sender.
 fn declining(number: u64, error: FsError) -> Ack {
     Ack {
         number,

@@ -122,7 +122,8 @@ impl Usage {
         client.bytes_written.fetch_add(written, Ordering::Relaxed);
     }
 
-    /// Stores what the client of `session` reports about itself. It sends its latencies only when they change.
+    /// Stores what the client of `session` reports about itself. It sends its latencies only when
+    /// they change.
     pub fn store_report(&self, session: SessionId, alive: &KeepAlive) {
         if alive.times.is_empty()
             && alive.restarts.is_none()

@@ -1,5 +1,5 @@
-//! A replica with a damaged directory leaves its set if another one verifies that directory, and is healed.
-//! Taking single names from the other replica could apply half of a rename.
+//! A replica with a damaged directory leaves its set if another one verifies that directory, and is
+//! healed. Taking single names from the other replica could apply half of a rename.
 
 use std::sync::atomic::Ordering;
 
@@ -12,7 +12,8 @@ use super::Integrity;
 use crate::core::Role;
 use crate::primary::replica_client::ReplicaClient;
 
-/// Each attempt is made in one of this many rounds, so that two replicas do not keep refusing each other.
+/// Each attempt is made in one of this many rounds, so that two replicas do not keep refusing each
+/// other.
 const ROUNDS_PER_ATTEMPT: u64 = 2;
 
 /// What another replica says about a directory.
@@ -24,6 +25,8 @@ enum Opinion {
 }
 
 impl Integrity<'_> {
+    /// Takes the brick offline for a full heal if another in-sync replica verifies a directory that
+    /// is damaged here. Gives up the directories that none verifies.
     pub(super) fn yield_to_intact_directory(self, digests: BrickDigests<'_>) {
         let clients = ReplicaClient::in_sync(self.replica, &self.replica.others_in_sync().1);
         for gfid in digests.damaged_directories().into_keys() {
@@ -57,7 +60,8 @@ impl Integrity<'_> {
             )
     }
 
-    /// Answers `COVER_VERIFY`. The last replica in sync must not leave, so one that may leave refuses.
+    /// Answers `COVER_VERIFY`. The last replica in sync must not leave, so one that may leave
+    /// refuses.
     pub(super) fn vouch_for_directory(self, gfid: Gfid) -> Result<data::Result, FsError> {
         let digests = self.replica.store.digests().ok_or(FsError::NotSupported)?;
         let is_verified = digests.check_directory(gfid).map_err(|it| it.fs_error())?;

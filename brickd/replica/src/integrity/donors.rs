@@ -22,7 +22,8 @@ use crate::primary::replica_client::ReplicaClient;
 
 /// A connection is closed after it has been unused for this long.
 const IDLE_MS: u64 = 2_000;
-/// A replica that is out of sync and has not replied is spared for this multiple of the time that was wasted.
+/// A replica that is out of sync and has not replied is spared for this multiple of the time that
+/// was wasted.
 const BACKOFF_FACTOR: u64 = 8;
 /// A quicker failure costs too little for that.
 const SLOW_FAILURE: Duration = Duration::from_millis(200);
@@ -49,12 +50,14 @@ impl Donors for Partners {
 }
 
 impl Integrity<'_> {
+    /// Lets the brick fetch blocks from the other replicas.
     pub(crate) fn connect_donors(self) {
         if let Some(digests) = self.replica.store.digests() {
             digests.set_donors(Arc::new(Partners(self.replica.this.clone())));
         }
     }
 
+    /// Closes the connections to donors that have not been used recently.
     pub(super) fn forget_idle_donors(self) {
         let is_needed = |it: &Donor| now_ms() < it.spared_until_ms.max(it.used_ms + IDLE_MS);
         let mut donors = self.state.donors.lock();
@@ -84,7 +87,8 @@ impl Integrity<'_> {
         })
     }
 
-    /// Returns whether all other replicas are in sync, and reply that they cannot verify the block at `offset`.
+    /// Returns whether all other replicas are in sync, and reply that they cannot verify the block
+    /// at `offset`.
     pub fn is_lost_everywhere(self, gfid: Gfid, offset: u64) -> bool {
         let is_verified = |it: &RawBlock| it.state() == BlockState::BlockVerified;
         self.replica.partner_bricks().into_iter().all(|brick| {
@@ -126,7 +130,8 @@ impl Integrity<'_> {
         (standing >= least).then_some(Donation { standing, blocks })
     }
 
-    /// Returns the incarnation of `brick`, if that is known to have every change that this replica has.
+    /// Returns the incarnation of `brick`, if that is known to have every change that this replica
+    /// has.
     fn in_sync_incarnation(self, brick: BrickId) -> Option<u64> {
         let (role, epoch) = self.replica.role();
         let is_known = match role {
@@ -140,7 +145,8 @@ impl Integrity<'_> {
         member.filter(|_| is_known).map(|it| it.incarnation)
     }
 
-    /// Returns whether the `blocks` of a replica that is out of sync have every acknowledged change.
+    /// Returns whether the `blocks` of a replica that is out of sync have every acknowledged
+    /// change.
     fn proves_current(self, omission: Omission, blocks: &RawBlocks) -> bool {
         let has_lost_power = self
             .replica
@@ -155,7 +161,8 @@ impl Integrity<'_> {
             && (omission.is_log_complete || has_lost_no_more)
     }
 
-    /// Returns whether a change of the data of `gfid` is in flight. A heal target may apply it first.
+    /// Returns whether a change of the data of `gfid` is in flight. A heal target may apply it
+    /// first.
     fn is_being_written(self, gfid: Gfid) -> bool {
         let complete = self.replica.lock_core().complete();
         let changes = self.replica.tail.above(complete);

@@ -125,6 +125,7 @@ impl HealDriver<'_> {
         *self.state.brick_move.lock() = brick_move;
     }
 
+    /// Starts to heal the brick `target` in the background, unless its heal is running.
     pub(crate) fn start(self, target: BrickId) {
         if self.state.runs().contains_key(&target) {
             return; // The running heal picks up new dirty records by itself.

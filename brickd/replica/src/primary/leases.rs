@@ -2,6 +2,9 @@
 //! replies, and makes changes wait for their recalls.
 //!
 //! A change waits under its conflict keys, so a recalled name is really about to change.
+//!
+//! These leases cover what a mount reads. [`writes`] lets it buffer the writes to a file, and
+//! [`delegations`] lets it log the changes of a directory.
 
 mod cached_names;
 mod delegations;
@@ -148,6 +151,7 @@ impl<'a> Leases<'a> {
         });
     }
 
+    /// Unlocks `state`, and wakes the long polls of the sessions that have new recalls.
     fn notify_holders(self, mut state: MutexGuard<'_, SessionTable>) {
         let sessions = state.leases.take_notifications();
         drop(state);
@@ -156,7 +160,8 @@ impl<'a> Leases<'a> {
             .for_each(|it| self.replica.callbacks.wake(it));
     }
 
-    /// Does the periodic work of a primary.
+    /// Does a primary's periodic work for leases: checks the pool level, looks for an outage, and
+    /// forgets old changes.
     pub(crate) fn maintain(self) {
         let is_supported = self.replica.min_peer_level() >= LEVEL_LEASES;
         self.state
@@ -307,14 +312,16 @@ impl<'a> Leases<'a> {
         recalled
     }
 
-    /// Recalls every key without waiting, because replies would now differ although nothing changed.
+    /// Recalls every key without waiting, because replies would now differ although nothing
+    /// changed.
     pub fn revoke_all(self) {
         let mut state = self.replica.lock_session_state();
         state.leases.revoke_all();
         self.notify_holders(state);
     }
 
-    /// Blocks until the holders have reached `stage`, or both their leases and `deadline_ms` are over.
+    /// Blocks until the holders have reached `stage`, or both their leases and `deadline_ms` are
+    /// over.
     fn wait_for_holders(self, recalled: &Recalled<'_>, stage: RecallStage, deadline_ms: u64) {
         if !recalled.had_holders {
             return;

@@ -39,7 +39,8 @@ pub enum ChangeError {
     Failed,
     /// A disk lacks the space for the change. It is not in the reply cache.
     NoSpace,
-    /// A disk cannot store the change, for this reason. No replica has it, and it is not in the reply cache.
+    /// A disk cannot store the change, for this reason. No replica has it, and it is not in the
+    /// reply cache.
     Declined(FsError),
 }
 
@@ -380,7 +381,8 @@ impl Replica {
     }
 
     /// Replicates `step`, an internal change that no client requested, and waits until all in-sync
-    /// replicas have applied it. Returns `false` and does nothing unless `is_due` holds under its conflict keys.
+    /// replicas have applied it. Returns `false` and does nothing unless `is_due` holds under its
+    /// conflict keys.
     pub(super) fn run_internal_step(
         &self,
         step: &Step,

@@ -1,5 +1,5 @@
-//! The usage of quotas, as one replica knows it: this brick's count, the changes in flight, and what the
-//! other replica sets have last reported. [`admission`] compares it with the limits.
+//! The usage of quotas, as one replica knows it: this brick's count, the changes in flight, and
+//! what the other replica sets have last reported. [`admission`] compares it with the limits.
 
 mod admission;
 
@@ -25,7 +25,7 @@ const REPEATED_LOOKUPS_MAX: usize = 1_000;
 /// The tag and the usage of each object.
 type Charges = BTreeMap<Gfid, (ProjectId, Usage)>;
 
-/// The quotas of the volume, as one replica knows them.
+/// A replica's state for quotas: their settings, and the usage that the brick does not count.
 #[derive(Default)]
 pub(crate) struct QuotaState(Mutex<State>);
 
@@ -60,9 +60,9 @@ struct OtherSet {
     is_silent: bool,
 }
 
-/// The part of the brick's count that is about to change. A removed file is reserved until it is freed. A migrating
-/// object counts in the source set until the commit, and in the target set from its activation. Around both,
-/// each set reserves it.
+/// The part of the brick's count that is about to change. A removed file is reserved until it is
+/// freed. A migrating object counts in the source set until the commit, and in the target set from
+/// its activation. Around both, each set reserves it.
 #[derive(Default)]
 struct Transient {
     excluded: UsageTable,
@@ -94,7 +94,8 @@ fn sum<'a>(tables: impl IntoIterator<Item = &'a UsageTable>, tags: &[ProjectId])
         .fold(Usage::default(), |sum, it| sum.plus(it.sum(tags)))
 }
 
-/// Returns the charges of the `removed` files. An outdated one admits nothing, because it stays reserved.
+/// Returns the charges of the `removed` files. An outdated one admits nothing, because it stays
+/// reserved.
 fn charges_of(
     removed: &[Gfid],
     known: &Charges,
@@ -125,7 +126,7 @@ impl Replica {
 }
 
 impl QuotaEnforcer<'_> {
-    /// Returns the quotas, if there are any.
+    /// Returns the settings of the volume's quotas, if there are any.
     pub fn quotas(self) -> Option<Arc<Quotas>> {
         let quotas = &self.state.0.lock().quotas;
         (!quotas.projects.is_empty()).then(|| Arc::clone(quotas))
@@ -282,8 +283,8 @@ impl QuotaEnforcer<'_> {
         found
     }
 
-    /// Returns the usage of `project` in all replica sets, and the limits that leave it the least room of
-    /// all quotas above it.
+    /// Returns the usage of `project` in all replica sets, and the limits that leave it the least
+    /// room of all quotas above it.
     pub(super) fn space(self, project: ProjectId) -> Option<QuotaSpace> {
         let state = self.state.0.lock();
         let usage = |it| {

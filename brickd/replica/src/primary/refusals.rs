@@ -1,7 +1,9 @@
-//! Settles a change that a healthy disk cannot store, such as a name for which a directory has no room.
+//! Settles a change that a healthy disk cannot store, such as a name for which a directory has no
+//! room.
 //!
-//! A replica *declines* such a change: it applies nothing, reports the errno, and stays in sync. It also
-//! declines the changes that depend on that one. Once every in-sync replica has answered, the primary decides:
+//! A replica *declines* such a change: it applies nothing, reports the errno, and stays in sync. It
+//! also declines the changes that depend on that one. Once every in-sync replica has answered, the
+//! primary decides:
 //!
 //! | declined by | outcome |
 //! |---|---|
@@ -9,15 +11,15 @@
 //! | some, and one step can undo it ([`undo`]) | The same. The revocation is that step. |
 //! | some, otherwise | The change stands. Those replicas leave the epoch, and are healed. |
 //!
-//! Two ext4 disks hash names differently, so they rarely fill a directory at the same name. Without the second row,
-//! a full directory would always cost a replica.
+//! Two ext4 disks hash names differently, so they rarely fill a directory at the same name. Without
+//! the second row, a full directory would always cost a replica.
 //!
 //! Until the decision is applied, the replicas may differ, and the refusal is *undecided*:
-//! - The primary holds the change's conflict keys and grants no lease on what it changes, so no other change builds
-//!   on it, and no cache keeps it.
+//! - The primary holds the change's conflict keys and grants no lease on what it changes, so no
+//!   other change builds on it, and no cache keeps it.
 //! - A replica confirms no sync that includes the change, so its partners keep the dirty records.
-//! - If the primary changes, nobody knows the other answers. A replica with an undecided refusal then
-//!   leaves the epoch, unless it is the only one.
+//! - If the primary changes, nobody knows the other answers. A replica with an undecided refusal
+//!   then leaves the epoch, unless it is the only one.
 
 mod undo;
 
@@ -61,8 +63,8 @@ pub(crate) enum Applied {
     Declined(FsError),
 }
 
-/// The undecided refusals that a replica knows of: its own and, on the primary, those of the backups.
-/// Each is a change in flight, which bounds their number.
+/// The undecided refusals that a replica knows of: its own and, on the primary, those of the
+/// backups. Each is a change in flight, which bounds their number.
 #[derive(Default)]
 pub(crate) struct UndecidedRefusals {
     /// Spares all other changes the lock.
@@ -96,6 +98,7 @@ impl Refusal {
 }
 
 impl UndecidedRefusals {
+    /// Returns whether no refusal is undecided. Takes no lock.
     pub(crate) fn is_empty(&self) -> bool {
         !self.has_undecided.load(Ordering::Acquire)
     }
@@ -140,8 +143,8 @@ impl UndecidedRefusals {
         first.map_or(number, |first| number.min(first.saturating_sub(1)))
     }
 
-    /// Records that this replica follows `primary`, and has received the changes up to `received_max`.
-    /// Returns `false` if an earlier primary has left a refusal undecided.
+    /// Records that this replica follows `primary`, and has received the changes up to
+    /// `received_max`. Returns `false` if an earlier primary has left a refusal undecided.
     pub(crate) fn follow(&self, primary: BrickId, received_max: u64) -> bool {
         let mut state = self.state.lock();
         if state.primary.replace(primary) != Some(primary) {
@@ -183,7 +186,8 @@ impl Replica {
 }
 
 impl Refusals<'_> {
-    /// Returns the error with which this replica has declined the change `number`, while that is undecided.
+    /// Returns the error with which this replica has declined the change `number`, while that
+    /// refusal is undecided.
     pub(crate) fn own(self, number: u64) -> Option<FsError> {
         self.undecided
             .get(number)?
@@ -246,9 +250,11 @@ impl Refusals<'_> {
         Applied::Declined(error)
     }
 
-    /// Returns what becomes of `numbered` if some replicas decline it with `error`, and others apply it.
+    /// Returns what becomes of `numbered` if some replicas decline it with `error`, and others
+    /// apply it.
     fn partial_refusal(self, numbered: &OrderedChange, error: FsError) -> PartialRefusal {
-        // Other errors, such as EPERM, mean that one brick was tampered with. It must not stop the others.
+        // Other errors, such as EPERM, mean that one brick was tampered with. It must not stop the
+        // others.
         let is_limit = matches!(
             error,
             FsError::NoSpace
@@ -266,7 +272,8 @@ impl Refusals<'_> {
         }
     }
 
-    /// Handles the answer of the in-sync replica `from`, which may be this primary, that it has declined `numbered`.
+    /// Handles the answer of the in-sync replica `from`, which may be this primary, that it has
+    /// declined `numbered`.
     pub(super) fn on_declined(self, from: BrickId, numbered: &OrderedChange, error: FsError) {
         let change = &numbered.change;
         let split = self.partial_refusal(numbered, error);
@@ -285,8 +292,9 @@ impl Refusals<'_> {
         });
     }
 
-    /// Decides the refusals among `changes`, which all in-sync replicas have answered. Each comes with the
-    /// operation, if any, whose retransmission must fail if that change is the first that is void.
+    /// Decides the refusals among `changes`, which all in-sync replicas have answered. Each comes
+    /// with the operation, if any, whose retransmission must fail if that change is the first that
+    /// is void.
     ///
     /// # Errors
     /// [`ChangeError::Declined`] if some are void. The caller holds their conflict keys until then.
@@ -410,8 +418,8 @@ impl Refusals<'_> {
         Ok(())
     }
 
-    /// Leaves the epoch, because this replica may differ from the others in a change that a disk has refused.
-    /// The brick restarts at once, and is then healed.
+    /// Leaves the epoch, because this replica may differ from the others in a change that a disk
+    /// has refused. The brick restarts at once, and is then healed.
     pub(crate) fn leave_epoch(self) {
         let first = self
             .undecided
@@ -460,8 +468,8 @@ impl Refusals<'_> {
         )
     }
 
-    /// Deals with the refusals and failures that the previous primary has left undecided, before this replica
-    /// succeeds it. Returns `false` if it leaves the epoch instead.
+    /// Deals with the refusals and failures that the previous primary has left undecided, before
+    /// this replica succeeds it. Returns `false` if it leaves the epoch instead.
     ///
     /// # Errors
     /// If a heal log cannot be written.

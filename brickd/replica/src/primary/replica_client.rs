@@ -37,8 +37,9 @@ impl ReplicaClient {
         }
     }
 
-    /// Creates clients for the in-sync replicas `others`. Each accepts only the incarnation that the
-    /// epoch lists: a brick that has restarted may have lost changes, and is evicted only a moment later.
+    /// Creates clients for the in-sync replicas `others`. Each accepts only the incarnation that
+    /// the epoch lists: a brick that has restarted may have lost changes, and is evicted only a
+    /// moment later.
     pub fn in_sync(replica: &Replica, others: &[BrickId]) -> Arc<[Self]> {
         let members = replica.role().1.in_sync;
         let client = |brick: &BrickId| ReplicaClient {

@@ -144,7 +144,8 @@ pub struct Scrubber<'a> {
 /// A replica's state for scrubs and repairs. It outlives the tenure.
 #[derive(Default)]
 pub(crate) struct ScrubState {
-    /// The running or most recent scrub, with its findings. Never locked together with another lock.
+    /// The running or most recent scrub, with its findings. Never locked together with another
+    /// lock.
     latest: Mutex<Option<Arc<Scrub>>>,
     bad_blocks: BadBlocks,
 }
@@ -173,7 +174,8 @@ impl<'a> Scrubs<'a> {
     }
 
     /// Sets up a scrub (a comparison of the replicas) for the caller to run. Returns `None` unless
-    /// this replica is the primary of a set whose replicas are all in sync. A single replica needs checksums.
+    /// this replica is the primary of a set whose replicas are all in sync. A single replica needs
+    /// checksums.
     ///
     /// Only one scrub runs at a time. If a scrub is already running:
     /// - a new scheduled scrub (`ScrubScope::Due`) is skipped, and `None` is returned;

@@ -106,8 +106,8 @@ pub trait RequestHandler {
     /// Returns the version of the volume's layout, which every reply reports.
     fn layout_version(&self) -> u64;
 
-    /// Returns whether this replica set orders the changes of `object`, whose id is `gfid`. A reply may
-    /// also relay the attributes of other sets' objects.
+    /// Returns whether this replica set orders the changes of `object`, whose id is `gfid`. A reply
+    /// may also relay the attributes of other sets' objects.
     fn owns(&self, gfid: Gfid, object: &data::Object) -> bool;
     /// Executes a request. `input` holds the data of its writes, and the data of its reads is
     /// appended to `output`.
@@ -443,7 +443,8 @@ impl Replica {
             }
         }
         if has_unconfirmed_release {
-            // The client forgets a released file. A new primary that missed the release would keep it.
+            // The client forgets a released file. A new primary that missed the release would keep
+            // it.
             let barrier = Step::Settled(SettledStep::default());
             self.order_step(barrier, Origin::default(), None)
                 .map_err(|it| progress.ended_by(it.without_effect()))?;

@@ -1,4 +1,5 @@
-//! Session maintenance on the primary: expires idle sessions and frees orphans.
+//! Session maintenance on the primary: expires, revokes and evicts sessions, and frees the orphans
+//! that they have closed.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -103,8 +104,9 @@ impl Sessions<'_> {
         }
     }
 
-    /// Ends the sessions of the keys for which `is_revoked` holds. Their connections must be closed. The
-    /// sessions outlive their leases, so that a change still waits until their caches have expired.
+    /// Ends the sessions of the keys for which `is_revoked` holds. Their connections must be
+    /// closed. The sessions outlive their leases, so that a change still waits until their caches
+    /// have expired.
     pub fn revoke(self, is_revoked: impl Fn(Fingerprint) -> bool) {
         let mut revoked = self.replica.lock_session_state().owners();
         revoked.retain(|(_, key)| is_revoked(*key));
@@ -125,7 +127,8 @@ impl Sessions<'_> {
         });
     }
 
-    /// Ends `session` if it has changed its locks in `locked_in`, an epoch of the other side of a split-brain.
+    /// Ends `session` if it has changed its locks in `locked_in`, an epoch of the other side of a
+    /// split-brain.
     pub(super) fn check_lock_origin(
         self,
         session: SessionId,
@@ -143,7 +146,8 @@ impl Sessions<'_> {
         Err(NotServed::new(ReplyStatus::ReplySessionEnded, reason))
     }
 
-    /// The first step of an eviction: makes the requests of `sessions` wait until their leases have ended.
+    /// The first step of an eviction: makes the requests of `sessions` wait until their leases have
+    /// ended.
     pub fn suspend(self, sessions: &[SessionId]) {
         // A client that still responds keeps its logged changes and its buffered writes.
         let _ = self

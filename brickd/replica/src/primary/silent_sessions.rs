@@ -90,8 +90,9 @@ impl SilentSessions<'_> {
         }
     }
 
-    /// Revives the session of `request`, whose operation is `alive`. It stays silent if it has gone silent
-    /// again since the request was sent, or if its client does not know of all its broken locks.
+    /// Revives the session of `request`, whose operation is `alive`. It stays silent if it has gone
+    /// silent again since the request was sent, or if its client does not know of all its broken
+    /// locks.
     pub(super) fn resume(self, request: &Request, alive: &KeepAlive) -> Result<(), NotServed> {
         let session = SessionId(request.session);
         let silences = request.silences;
@@ -151,6 +152,8 @@ impl SilentSessions<'_> {
         Ok(())
     }
 
+    /// Ends the sessions that have been silent for longer than `client.silence-timeout`. On a full
+    /// disk, also ends one that keeps an unlinked file.
     pub(super) fn expire(self) {
         let expired = self
             .replica
@@ -174,8 +177,8 @@ impl SilentSessions<'_> {
         }
     }
 
-    /// Takes from the silent sessions what would make `operation` fail. A lock test counts, because some
-    /// programs take only shared locks, and find their rivals with F_OFD_GETLK.
+    /// Takes from the silent sessions what would make `operation` fail. A lock test counts, because
+    /// some programs take only shared locks, and find their rivals with F_OFD_GETLK.
     pub(super) fn end_rivals(self, operation: &Operation<'_>) -> Result<(), NotServed> {
         if let Some(
             Op::Setlock(SetLock {
@@ -205,8 +208,8 @@ impl SilentSessions<'_> {
         Ok(())
     }
 
-    /// Frees the locks on `file` of the owner of `held`, whose session is silent. The other programs on
-    /// that mount keep their locks and data.
+    /// Frees the locks on `file` of the owner of `held`, whose session is silent. The other
+    /// programs on that mount keep their locks and data.
     fn break_lock(self, file: Gfid, held: Lock) -> Result<(), NotServed> {
         let session = SessionId(held.session);
         if self.replica.min_peer_level() < LEVEL_SERVICE_LOCK_FENCES
@@ -231,7 +234,8 @@ impl SilentSessions<'_> {
         Ok(())
     }
 
-    /// Returns whether `operation`, which lacks space, would fit without the unlinked files of silent sessions.
+    /// Returns whether `operation`, which lacks space, would fit without the unlinked files of
+    /// silent sessions.
     pub(super) fn would_fit_without_orphans(
         self,
         operation: &Operation<'_>,

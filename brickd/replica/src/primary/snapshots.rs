@@ -1,4 +1,19 @@
-//! Drives [`brickd_snapshots`]: keeps the catalog of folders, and orders the steps that it plans.
+//! The primary's part in snapshots. [`brickd_snapshots`] decides what to save and returns it as
+//! steps. This module takes the conflict keys, repairs unreadable input, and replicates those
+//! steps.
+//!
+//! A replica set stores each snapshot in a *folder*. Before an object first changes after a
+//! snapshot, its old state is saved there as a *version*. All that is saved is the *history*. The
+//! *catalog* lists the folders with their states, and the fences of restore jobs. A primary loads
+//! it once per tenure.
+//!
+//! | module | job |
+//! |---|---|
+//! | this one | loads and edits the catalog; runs the plans that read or change the history |
+//! | [`barrier`] | pauses changes while a snapshot is taken, so that all sets show the same moment |
+//! | [`changes`] | delays a change until everything that it would destroy is saved |
+//! | [`saves`] | does that saving, also on a full disk, and undoes it if the change is refused |
+//! | [`open_files`] | ends the opens of the files that a restore replaces |
 
 mod barrier;
 mod changes;
@@ -30,13 +45,15 @@ pub(super) use barrier::Pass;
 pub(super) use changes::Delay;
 pub(super) use saves::Saves;
 
-/// A local record that says that this brick's folders must be marked as damaged before they are used.
+/// The name of the local record that [`Snapshots::distrust_history`] writes. While it is set, all
+/// folders must be marked as damaged before they are used.
 const DISTRUST_RECORD: &str = "snapshots-damaged";
 /// A range that is unreadable after this many repairs counts as lost.
 const REPAIRS_MAX: usize = 4;
-/// A write of one page saves a whole block.
+/// The number of 4 KiB pages in a block, the unit in which file data is saved.
 const PAGES_PER_BLOCK: u64 = 16;
-/// Minimum time between two warnings about versions that differ, which every retry finds again.
+/// Minimum time between two warnings that the replicas of a version differ. Every retry would warn
+/// again otherwise.
 const WARNING_INTERVAL_MS: u64 = 600_000;
 
 /// The state for snapshots that a replica keeps in every role.
@@ -50,14 +67,15 @@ pub(crate) struct SnapshotState {
 #[derive(Default)]
 pub(super) struct SnapshotTenure {
     barrier: barrier::Barrier,
+    /// What was read from the history, and the notes that are kept only in memory.
     cache: Arc<Cache>,
-    /// The last folder that was reported as full.
+    /// The number of the last folder that was logged as full.
     full_folder: AtomicU32,
     /// When a version that differs between the replicas may be reported again.
     next_warning_ms: AtomicU64,
 }
 
-/// Why work on the history has failed.
+/// Why reading or changing the history of a replica set has failed.
 #[derive(Debug)]
 pub enum HistoryFailure {
     /// The request fails with this error.
@@ -103,6 +121,7 @@ impl From<ChangeError> for HistoryFailure {
 
 type Outcome<T> = Result<T, HistoryFailure>;
 
+/// Returns the conflict key under which the catalog is loaded and changed.
 fn catalog_key() -> Keys {
     let mut keys = Keys::none();
     keys.add(Key::Object(Gfid::HISTORY), Mode::Change);
@@ -128,12 +147,15 @@ impl Replica {
 }
 
 impl Snapshots<'_> {
-    /// Sets the newest snapshot that was taken before this replica set was added.
+    /// Sets the number of the newest snapshot that was taken before this replica set was added. New
+    /// objects are stamped with at least that number, because that snapshot does not contain them.
     pub fn set_preceding(self, number: u32) {
         self.state.preceding.store(number, Ordering::Relaxed);
     }
 
-    /// Durably notes that this brick is about to serve although its files may be from different moments.
+    /// Durably records that this brick is about to serve although it was restored or out of sync.
+    /// Its files may be from different moments. So its checksums are put in doubt, and the next
+    /// load of the catalog marks all folders as damaged.
     pub(crate) fn distrust_history(self) -> Result<(), BrickError> {
         self.replica
             .store
@@ -148,7 +170,8 @@ impl Snapshots<'_> {
         }
     }
 
-    /// Returns how much more space a small write may need than its own.
+    /// Returns the factor by which a small write may need more space than its own size. With a
+    /// snapshot, a write of one page first saves a whole block.
     pub(super) fn write_amplification(self) -> u64 {
         if self
             .loaded_catalog()
@@ -160,18 +183,21 @@ impl Snapshots<'_> {
         }
     }
 
-    /// Returns what this primary remembers of the history, or `None` in another role.
+    /// Returns the primary's cache of the history, or `None` in another role.
     pub fn cache(self) -> Option<Arc<Cache>> {
         self.replica
             .tenure()
             .map(|it| Arc::clone(&it.snapshots.cache))
     }
 
-    /// Returns whether blocks of removed files are about to be freed. A standalone replica frees none.
+    /// Returns whether space is about to be freed by trimming, which drops the blocks of removed
+    /// files that no snapshot shows. A standalone replica does not trim.
     pub(super) fn is_trimming(self) -> bool {
         self.cache().is_some_and(|it| it.trims.is_busy()) && !self.replica.is_standalone()
     }
 
+    /// Returns ENOSPC for a change that needs a new version in the full folder `number`. Warns
+    /// unless the last warning was about the same folder.
     fn refuse_for_full_folder(self, number: u32) -> HistoryFailure {
         let is_new =
             |it: Arc<Tenure>| it.snapshots.full_folder.swap(number, Ordering::Relaxed) != number;
@@ -184,12 +210,15 @@ impl Snapshots<'_> {
         FsError::NoSpace.into()
     }
 
+    /// Returns the current tenure and its catalog, or `None` unless this replica is a primary that
+    /// has loaded it.
     fn loaded_catalog(self) -> Option<(Arc<Tenure>, Arc<Catalog>)> {
         let tenure = self.replica.tenure()?;
         tenure.snapshots.barrier.catalog().map(|it| (tenure, it))
     }
 
-    /// Returns the folders. The first call of a tenure loads them, so the caller must hold no conflict key.
+    /// Returns the catalog. The first call of a tenure loads it from the brick under its conflict
+    /// key, so the caller must hold no conflict key.
     pub fn catalog(self) -> Outcome<Arc<Catalog>> {
         if let Some((_, catalog)) = self.loaded_catalog() {
             return Ok(catalog);
@@ -227,6 +256,7 @@ impl Snapshots<'_> {
         Ok(tenure.snapshots.barrier.install(catalog))
     }
 
+    /// Flushes the whole brick of every in-sync replica to disk. Returns the number of that change.
     fn sync_bricks(self) -> Result<u64, ChangeError> {
         self.replica.order_internal(Step::Fsync(FsyncStep {
             gfid: Some(Gfid::HISTORY),
@@ -235,7 +265,9 @@ impl Snapshots<'_> {
         }))
     }
 
-    /// Changes the folders durably, and only then in memory. `edit` may run several times.
+    /// Changes the catalog with `edit`: first durably on all in-sync replicas, and only then in
+    /// memory. `edit` may run several times. `others` is the planner's input about the volume's
+    /// other sets.
     pub fn edit_catalog(
         self,
         others: Option<OtherSets<'_>>,
@@ -272,7 +304,9 @@ impl Snapshots<'_> {
         )
     }
 
-    /// Calls `read` under the keys that it asks for. It may see only the project `confined_to`.
+    /// Runs `read` on the history, and returns its result. `read` runs again whenever it has asked
+    /// for more conflict keys, or for the repair of a range. It sees only the project
+    /// `confined_to`, unless that is [`ProjectId::NONE`].
     pub fn read_history<T>(
         self,
         others: Option<OtherSets<'_>>,
@@ -292,7 +326,11 @@ impl Snapshots<'_> {
         self.with_history((others, confined_to), plan, |_, found| Ok(found))
     }
 
-    /// Orders the rounds that `plan` returns, each under its own keys, until none follows.
+    /// Changes the history in *rounds*, which are bounded lists of steps. Each round is planned and
+    /// replicated under its own conflict keys, so that clients can proceed in between.
+    ///
+    /// `plan` gets the position at which to continue: first 0, then [`Round::next`] of the previous
+    /// round. The work ends with the round that has no such position.
     pub fn run_rounds(
         self,
         others: Option<OtherSets<'_>>,
@@ -332,8 +370,10 @@ impl Snapshots<'_> {
         Ok(())
     }
 
-    /// Fails with EAGAIN unless the other replicas have the same table entries. The only brick of a replica set
-    /// is trusted, because nothing could correct it.
+    /// Checks that all in-sync replicas agree on `entries`, the parts of block tables on which a
+    /// round relies although they have no checksum. Fails with EAGAIN if they differ, or if a
+    /// required comparison is not possible now. The only brick of a replica set is trusted, because
+    /// nothing could correct it.
     fn confirm_entries(
         self,
         entries: &Unchecked,
@@ -360,7 +400,13 @@ impl Snapshots<'_> {
         Ok(())
     }
 
-    /// Supplies what `plan` asks for until it succeeds, and then runs `execute` under the same keys.
+    /// Runs `plan` until it succeeds, and then `execute` with its result under the same conflict
+    /// keys. Between two attempts, removes the obstacle that `plan` has reported:
+    ///
+    /// - A missing conflict key is added.
+    /// - A range that is unreadable or fails its checksum is repaired from another replica. If that
+    ///   fails, the next attempt is told that the range is lost.
+    /// - A corrupt version is given up.
     fn with_history<P, T>(
         self,
         (others, confined_to): (Option<OtherSets<'_>>, ProjectId),
@@ -448,11 +494,12 @@ impl Snapshots<'_> {
         }
     }
 
+    /// Replaces the corrupt version `name` with a mark that makes its readers fail with EIO.
     fn give_up_version(self, others: Option<OtherSets<'_>>, name: HistoryName) -> Outcome<()> {
         self.run_rounds(others, |it, _| it.give_up(name))
     }
 
-    /// Marks all folders as damaged.
+    /// Durably marks all folders as damaged, because they may have missed saves.
     pub fn damage_folders(self) -> Outcome<()> {
         self.edit_catalog(None, |it| {
             it.damage();

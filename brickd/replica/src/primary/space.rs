@@ -4,8 +4,9 @@
 //! measurement, so that a fast writer cannot run into the reserve between two measurements. A large
 //! change does not rely on these figures: it first allocates its blocks (`space/reservation.rs`).
 //!
-//! Other bricks on a disk spend the same free space. So a measurement covers only a small share of it,
-//! after which all disks are measured again. Together the bricks then overrun far less than the reserve.
+//! Other bricks on a disk spend the same free space. So a measurement covers only a small share of
+//! it, after which all disks are measured again. Together the bricks then overrun far less than the
+//! reserve.
 //!
 //! A change that does not fit is checked once more, against the space that all replicas report
 //! after they have applied every earlier change. Space can lag for two reasons. A replica with a
@@ -32,7 +33,8 @@ use crate::core::Role;
 
 /// Maximum age of the cached measurement of the local disk.
 const MEASUREMENT_TTL: Duration = Duration::from_millis(100);
-/// A measurement covers changes of the free space divided by this, but at least [`COVERED_BYTES_MIN`].
+/// A measurement covers changes of the free space divided by this, but at least
+/// [`COVERED_BYTES_MIN`].
 const COVERED_SHARE: u64 = 32;
 const COVERED_BYTES_MIN: u64 = 8 << 20;
 /// How long a change that does not fit waits for earlier changes to be applied and for fresh free
@@ -258,8 +260,8 @@ impl<'a> SpaceManager<'a> {
         disk
     }
 
-    /// Subtracts the space of `planned`, which is being ordered, from the free space of every replica.
-    /// The caller keeps the result until the change is complete.
+    /// Subtracts the space of `planned`, which is being ordered, from the free space of every
+    /// replica. The caller keeps the result until the change is complete.
     pub(super) fn charge_plan(self, planned: &Planned) -> Charge<'a> {
         self.charge(DiskSpace {
             bytes: planned.space_bytes,

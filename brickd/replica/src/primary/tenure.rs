@@ -1,7 +1,7 @@
 //! The state that exists only while a replica is primary.
 //!
-//! A [`Tenure`] begins and ends under the core's lock, together with the role. So no request finds a
-//! primary that has not yet taken over, or one with the state of an earlier tenure.
+//! A [`Tenure`] begins and ends under the core's lock, together with the role. So no request finds
+//! a primary that has not yet taken over, or one with the state of an earlier tenure.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, Once};
@@ -114,8 +114,8 @@ impl Replica {
         }
     }
 
-    /// Takes over the clients' sessions and leases, and starts the grace period in which they reclaim
-    /// their opens.
+    /// Takes over the clients' sessions and leases, and starts the grace period in which they
+    /// reclaim their opens.
     fn begin_tenure(&self, succession: Succession) -> Tenure {
         let mut sessions = self.lock_session_state();
         let now_ms = now_ms();

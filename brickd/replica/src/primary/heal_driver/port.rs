@@ -126,7 +126,8 @@ impl DriverPort {
         Err(TargetLost)
     }
 
-    /// Blocks until the heal target has answered all changes up to `number`. Fails if it has rejected a repair.
+    /// Blocks until the heal target has answered all changes up to `number`. Fails if it has
+    /// rejected a repair.
     fn wait_until_applied(&self, number: u64) -> Result<(), TargetLost> {
         self.wait_for(|_, unacked| unacked.keys().next().is_none_or(|first| *first > number))?;
         // A rejection fails the run before its change counts as answered.

@@ -1,7 +1,8 @@
-//! Finds the requests from which a mount without leases gets dentries. Their directories are not delegated.
+//! Finds the requests from which a mount without leases gets dentries. Their directories are not
+//! delegated.
 //!
-//! They are recorded twice. Before the execution, so that a concurrent grant is recalled by its own reply; and
-//! after it, because the dentry's timeout may begin only then.
+//! They are recorded twice. Before the execution, so that a concurrent grant is recalled by its own
+//! reply; and after it, because the dentry's timeout may begin only then.
 
 use brickd_namespace::session_state::SessionTable;
 use mortar_common::Gfid;

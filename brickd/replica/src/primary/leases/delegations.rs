@@ -31,7 +31,8 @@ use crate::{NotServed, Operation, Replica};
 
 /// With fewer free inodes nothing is delegated, so that a create itself reports ENOSPC or EDQUOT.
 const FREE_OBJECTS_MIN: u64 = 10_000;
-/// A larger directory is not delegated. This is half of what ext4 holds at worst, with blocks of 1 KiB.
+/// A larger directory is not delegated. This is half of what ext4 holds at worst, with blocks of 1
+/// KiB.
 const DIRECTORY_BYTES_MAX: u64 = 4 << 20;
 /// A recalled directory is not delegated for this long.
 const COOLDOWN_MS: u64 = 10_000;
@@ -39,9 +40,11 @@ const COOLDOWN_MS: u64 = 10_000;
 const COOLDOWNS_MAX: usize = 65_536;
 /// Nothing is delegated for this long after a recall of all delegations.
 const PAUSE_MS: u64 = 300;
-/// How long a request waits for a holder before it is sent again. Another set waits only 2 s for its reply.
+/// How long a request waits for a holder before it is sent again. Another set waits only 2 s for
+/// its reply.
 pub(super) const WAIT_MS_MAX: u64 = 1_500;
-/// A holder may not know of a delegation whose grant it has abandoned. After this long it must return all.
+/// A holder may not know of a delegation whose grant it has abandoned. After this long it must
+/// return all.
 const ESCALATE_AFTER_MS: u64 = 1_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -116,6 +119,8 @@ impl Replica {
 }
 
 impl Delegations<'_> {
+    /// Runs `access` on the locked recalls of the tenure. Returns `None` unless this replica is
+    /// primary.
     fn with_recalls<T>(self, access: impl FnOnce(&mut Recalls) -> T) -> Option<T> {
         self.replica
             .tenure()
@@ -164,6 +169,8 @@ impl Delegations<'_> {
         (!is_free).then_some(FsError::Busy)
     }
 
+    /// Returns whether a mount may log changes in `project`: delegations are not paused, there is
+    /// enough space, and it may buffer writes there.
     fn may_log_in(self, project: ProjectId) -> bool {
         let space = self.replica.space().left();
         let in_quota = self
@@ -212,8 +219,8 @@ impl Delegations<'_> {
         }
     }
 
-    /// Runs `execute`, the logged rmdir of `directory`. If its entry is a pointer, that sends a request to this
-    /// set, which must not wait for the log.
+    /// Runs `execute`, the logged rmdir of `directory`. If its entry is a pointer, that sends a
+    /// request to this set, which must not wait for the log.
     pub fn while_removing<T>(self, directory: Gfid, execute: impl FnOnce() -> T) -> T {
         self.with_recalls(|it| it.removing.push(directory));
         let outcome = execute();
@@ -221,7 +228,8 @@ impl Delegations<'_> {
         outcome
     }
 
-    /// Returns the directories among the `keys` of `operation` that another session must return first.
+    /// Returns the directories among the `keys` of `operation` that another session must return
+    /// first.
     pub(in crate::primary) fn held_by_others(
         self,
         operation: &Operation<'_>,
@@ -255,7 +263,8 @@ impl Delegations<'_> {
             .collect()
     }
 
-    /// Waits until `operation` may use `objects`. Returns the number of delegations that had ended by then.
+    /// Waits until `operation` may use `objects`. Returns the number of delegations that had ended
+    /// by then.
     pub(in crate::primary) fn recall_for(
         self,
         operation: &Operation<'_>,
@@ -266,7 +275,8 @@ impl Delegations<'_> {
         };
         self.await_returns(SilentHolder::Evict, Some(operation.request), &held, || ())
             .inspect_err(|_| {
-                // The requests of a holder from the other side of a split-brain wait for this merge.
+                // The requests of a holder from the other side of a split-brain wait for this
+                // merge.
                 if operation.request.split_brain_work() == SplitBrainWork::Merge {
                     let holders = Vec::from_iter(
                         held(&self.replica.lock_session_state())
@@ -281,6 +291,7 @@ impl Delegations<'_> {
             })
     }
 
+    /// Returns whether one of `objects` is delegated to another session than that of `operation`.
     pub(in crate::primary) fn is_held_by_other(
         self,
         operation: &Operation<'_>,
@@ -322,7 +333,8 @@ impl Delegations<'_> {
         .map(drop)
     }
 
-    /// Waits until all sessions but the silent and the stalled ones have sent their logs, and returned their delegations.
+    /// Waits until all sessions but the silent and the stalled ones have sent their logs, and
+    /// returned their delegations.
     ///
     /// # Errors
     /// Fails if one takes too long.
@@ -330,7 +342,8 @@ impl Delegations<'_> {
         self.flush_logs_of(|_| true)
     }
 
-    /// Waits for the buffers and logs of all mounts, and allows none until the volume has had time to stop.
+    /// Waits for the buffers and logs of all mounts, and allows none until the volume has had time
+    /// to stop.
     ///
     /// # Errors
     /// Fails if a mount takes too long.
@@ -341,11 +354,14 @@ impl Delegations<'_> {
         flushed
     }
 
+    /// Returns whether the mounts were drained for a stop of the volume, or this replica is not
+    /// primary.
     pub(super) fn expects_stop(self) -> bool {
         self.with_recalls(|it| now_ms() < it.stopping_until_ms) != Some(false)
     }
 
-    /// Keeps a backup running for a moment, in case its primary is stopping too and still accepts logs.
+    /// Keeps a backup running for a moment, in case its primary is stopping too and still accepts
+    /// logs.
     pub(super) fn linger_for_logs(self) {
         let until_ms = now_ms() + PAUSE_MS;
         while now_ms() < until_ms
@@ -361,6 +377,7 @@ impl Delegations<'_> {
         }
     }
 
+    /// Like [`Self::flush_change_logs`], for the sessions for which `is_wanted` holds.
     pub(in crate::primary) fn flush_logs_of(
         self,
         is_wanted: impl Fn(SessionId) -> bool,
@@ -409,7 +426,8 @@ impl Delegations<'_> {
         }
     }
 
-    /// Recalls what `held` lists for `request` until nothing is left. Calls `on_poll` before each look.
+    /// Recalls what `held` lists for `request` until nothing is left. Calls `on_poll` before each
+    /// look.
     fn await_returns(
         self,
         silent: SilentHolder,

@@ -37,10 +37,12 @@ pub(crate) struct WriteLeaseState {
 }
 
 impl WriteLeaseState {
+    /// Returns whether mounts may get new write leases and delegations.
     pub(super) fn is_enabled(&self) -> bool {
         self.is_enabled.load(Ordering::SeqCst)
     }
 
+    /// Returns whether a mount may hold a write lease.
     pub(super) fn may_exist(&self) -> bool {
         self.was_enabled.load(Ordering::SeqCst)
     }
@@ -93,9 +95,11 @@ impl<'a> WriteLeases<'a> {
         }
     }
 
-    /// Ends write-behind before a clean stop. No replica may be left to accept the buffers afterwards.
+    /// Ends write-behind before a clean stop. No replica may be left to accept the buffers
+    /// afterwards.
     ///
-    /// This can take seconds. The replica must still get its partners' messages, or it loses its lease and evicts them.
+    /// This can take seconds. The replica must still get its partners' messages, or it loses its
+    /// lease and evicts them.
     pub fn drain(self) {
         self.state.is_enabled.store(false, Ordering::SeqCst);
         self.flush_all();
@@ -110,7 +114,8 @@ impl<'a> WriteLeases<'a> {
         self.recall(&files, None);
     }
 
-    /// Returns the file that `request` has changed, and whether its further changes can be buffered.
+    /// Returns the file that `request` has changed, and whether its further changes can be
+    /// buffered.
     pub(super) fn bufferable_file(
         self,
         request: &Request,
@@ -146,7 +151,8 @@ impl<'a> WriteLeases<'a> {
         ))
     }
 
-    /// Returns whether a mount may acknowledge changes in `project` before it sends them, given the space.
+    /// Returns whether a mount may acknowledge changes in `project` before it sends them, given the
+    /// space.
     pub(super) fn may_buffer_in(self, project: ProjectId) -> bool {
         // A merge would end the session of a standalone replica, and discard its buffers.
         self.state.is_enabled()
@@ -156,8 +162,9 @@ impl<'a> WriteLeases<'a> {
             && !self.replica.snapshots().has_job_fence(project.0)
     }
 
-    /// Returns whether the disk and the quota of `project` have space for buffered writes. When that
-    /// ends, revokes the leases: each file that kept its own could add a buffer beyond the limit.
+    /// Returns whether the disk and the quota of `project` have space for buffered writes. When
+    /// that ends, revokes the leases: each file that kept its own could add a buffer beyond the
+    /// limit.
     fn check_space_for_buffers(self, project: ProjectId) -> bool {
         let Some(tenure) = self.replica.tenure() else {
             return false;
@@ -182,7 +189,8 @@ impl<'a> WriteLeases<'a> {
         has_space
     }
 
-    /// Returns the lease table's time before a read, or `None` if there are no write leases.
+    /// Returns the lease table's logical time, to be taken before a read, or `None` if there are no
+    /// write leases.
     pub(in crate::primary) fn stamp(self) -> Option<Stamp> {
         self.state
             .may_exist()

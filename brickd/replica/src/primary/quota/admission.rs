@@ -1,8 +1,10 @@
-//! Enforces the limits of quotas before a change is ordered. A refusal at apply would evict a replica.
+//! Enforces the limits of quotas before a change is ordered. A refusal at apply would evict a
+//! replica.
 //!
-//! A replica set uses its share of the remaining room on its own. For more, it first reserves the growth
-//! as a *bid*, and then exchanges reports with the other sets. So of two concurrent bids, at least one sees
-//! the other. If both cannot fit, the higher set withdraws until the lower one has decided.
+//! A replica set uses its share of the remaining room on its own. For more, it first reserves the
+//! growth as a *bid*, and then exchanges reports with the other sets. So of two concurrent bids, at
+//! least one sees the other. If both cannot fit, the higher set withdraws until the lower one has
+//! decided.
 //!
 //! Only stored data refuses a change, and only after the pending frees. Reservations make it wait.
 
@@ -23,7 +25,8 @@ use crate::{NotServed, Replica};
 /// How often a change waits for frees before it is refused. The deferred unlinks of the first round
 /// cause the frees of the second.
 const FREE_ROUNDS: u32 = 2;
-/// How long one round waits. Both end within the timeout of a create that another set has requested.
+/// How long one round waits. Both end within the timeout of a create that another set has
+/// requested.
 const FREES_TIMEOUT: Duration = Duration::from_millis(900);
 /// A mount releases a closed file within this time.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(300);
@@ -38,7 +41,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub enum Freshness {
     /// The present one.
     Current,
-    /// The one after the pending frees and deferred unlinks, for which silent sessions give up their files in this quota.
+    /// The one after the pending frees and deferred unlinks, for which silent sessions give up
+    /// their files in this quota.
     AfterFrees(ProjectId),
 }
 

@@ -15,8 +15,8 @@ use super::bad_blocks::Search;
 use super::{FINE_SUM_BYTES, SUM_BYTES, ScrubError, Scrubber, Scrubs, pieces};
 
 impl Scrubs<'_> {
-    /// Repairs what an in-sync replica verifies of `gfid`, and accepts the primary's bytes or names for the
-    /// rest. Blocks that the disk cannot read become zeros.
+    /// Repairs what an in-sync replica verifies of `gfid`, and accepts the primary's bytes or names
+    /// for the rest. Blocks that the disk cannot read become zeros.
     ///
     /// # Errors
     /// Fails if the replica set changes meanwhile, and for a file while a replica is out of sync.

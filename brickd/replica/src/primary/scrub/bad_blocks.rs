@@ -27,7 +27,8 @@ pub(super) enum Search {
     All,
 }
 
-/// The files of which this brick has fetched unreadable blocks from another replica since it started.
+/// The files of which this brick has fetched unreadable blocks from another replica since it
+/// started.
 #[derive(Default)]
 pub(super) struct BadBlocks {
     fetched: Mutex<HashSet<Gfid>>,

@@ -53,8 +53,8 @@ impl Scrubber<'_> {
         self.recheck(gfid, suspected, findings, versions)
     }
 
-    /// Removes from the differing `ranges` what a truncated replica merely lacks. That casts no doubt on the
-    /// data of the others, and is reported as a difference in the attributes.
+    /// Removes from the differing `ranges` what a truncated replica merely lacks. That casts no
+    /// doubt on the data of the others, and is reported as a difference in the attributes.
     pub(super) fn without_truncated(
         &self,
         gfid: Gfid,

@@ -157,6 +157,7 @@ impl DamagedFiles<'_> {
         !self.directories().is_empty() && !self.replica.is_fully_replicated()
     }
 
+    /// Returns the directories that could not be repaired. Only the primary reports them.
     fn directories(self) -> Vec<Gfid> {
         let digests = self
             .replica
@@ -178,6 +179,7 @@ impl DamagedFiles<'_> {
         (self.still_damaged().len() + self.directories().len()) as u64
     }
 
+    /// Removes the file `gfid` from the list.
     pub(super) fn forget(self, gfid: Gfid) {
         self.with_list(|files| files.remove(&gfid));
     }
@@ -199,6 +201,8 @@ impl DamagedFiles<'_> {
         is_damaged
     }
 
+    /// Lists the file `gfid` with its `damage`, and logs it if it is new. Does nothing if the file
+    /// no longer exists.
     pub(super) fn record(self, gfid: Gfid, damage: Damage) -> Result<(), BrickError> {
         let Some(object) = if_exists(self.replica.store.object(gfid))? else {
             return Ok(());
@@ -260,7 +264,7 @@ impl DamagedFiles<'_> {
         });
     }
 
-    /// Returns the files outside the history that could not be repaired.
+    /// Returns the files that could not be repaired, except for those that hold data of snapshots.
     pub fn live_files(self) -> Vec<Gfid> {
         let all = self.still_damaged().into_iter().filter_map(|it| it.gfid);
         all.filter(|it| !is_history(*it)).collect()
@@ -277,6 +281,7 @@ impl DamagedFiles<'_> {
         records
     }
 
+    /// Runs `edit` on the locked list. The first call of a tenure loads it.
     fn with_list<T>(self, edit: impl FnOnce(&mut BTreeMap<Gfid, FileSums>) -> T) -> T {
         // A request that has outlived its tenure gets the stored list.
         let damaged = self

@@ -36,8 +36,8 @@ pub(super) fn read_op(gfid: Gfid, range: &Range<u64>) -> Op {
 }
 
 impl Scrubber<'_> {
-    /// Reads a file range from one replica. `replica_index` is 0 for the primary, and counts the other
-    /// replicas from 1.
+    /// Reads a file range from one replica. `replica_index` is 0 for the primary, and counts the
+    /// other replicas from 1.
     ///
     /// # Errors
     /// Fails on a disk error or if the replica is unreachable.
@@ -60,8 +60,8 @@ impl Scrubber<'_> {
     }
 
     /// Returns the offset of the first data at or after `from` in another replica's file, like
-    /// `SEEK_DATA`, or [`NO_DATA`](brickd_repair::heal::query::NO_DATA) if only holes follow. `replica_index` counts
-    /// the other replicas from 1.
+    /// `SEEK_DATA`, or [`NO_DATA`](brickd_repair::heal::query::NO_DATA) if only holes follow.
+    /// `replica_index` counts the other replicas from 1.
     ///
     /// # Errors
     /// Fails if the replica is unreachable or lacks the file.

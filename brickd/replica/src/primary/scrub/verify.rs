@@ -48,7 +48,7 @@ impl Verifier {
     /// Verifies the primary's data in `range` of a file, and repairs it if needed. Compares the
     /// data with the other in-sync replicas or, if there are none, with the stored checksums. A
     /// repair may also take data from the out-of-sync replica `donor`. A file that cannot be
-    /// repaired is listed as damaged, see [`DamagedFiles::contains`].
+    /// repaired is listed as damaged, see [`super::DamagedFiles::contains`].
     ///
     /// A repair locks the file, so the caller must not hold any conflict key (request lock).
     ///
@@ -97,8 +97,8 @@ impl Verifier {
         Ok(())
     }
 
-    /// Returns whether a file has the same size on all in-sync replicas. [`Verifier::verify`] cannot see
-    /// what a truncated primary lacks. The caller must not hold any conflict key.
+    /// Returns whether a file has the same size on all in-sync replicas. [`Verifier::verify`]
+    /// cannot see what a truncated primary lacks. The caller must not hold any conflict key.
     ///
     /// # Errors
     /// Fails if the replica set has changed or this brick has failed.
@@ -126,8 +126,8 @@ impl Verifier {
         Ok(are_equal)
     }
 
-    /// Returns whether `range` of a file is the same on all in-sync replicas, or `None` if there is no other.
-    /// Repairs nothing and takes no conflict key, so the caller must hold off changes.
+    /// Returns whether `range` of a file is the same on all in-sync replicas, or `None` if there is
+    /// no other. Repairs nothing and takes no conflict key, so the caller must hold off changes.
     ///
     /// # Errors
     /// Fails if the replica set has changed, or a replica cannot read the range.
@@ -157,7 +157,8 @@ impl Verifier {
         self.scrubber(replica).data_of_any(gfid, range, 1)
     }
 
-    /// Like [`Verifier::verify`], for the primary's holes in `range` where another replica has data.
+    /// Like [`Verifier::verify`], for the primary's holes in `range` where another replica has
+    /// data.
     ///
     /// # Errors
     /// Fails if the replica set has changed or this brick has failed.

@@ -140,7 +140,8 @@ fn unlink_if_exists(ops: SurvivorOps<'_>, temp_dentry: &Dentry) -> Result<(), Fs
     }
 }
 
-/// Generates a gfid for the new version `dentry`, which places it in the set of the versions directory.
+/// Generates a gfid for the new version `dentry`, which places it in the set of the versions
+/// directory.
 fn new_gfid_for(dentry: &Dentry, layout: &Layout) -> Gfid {
     let gfids = GfidGenerator::default();
     match layout.home_of(Gfid::SPLIT) {

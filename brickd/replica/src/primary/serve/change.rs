@@ -39,7 +39,8 @@ pub enum Attempt {
     Applied(Box<Planned>, PrimaryProof),
     /// The operation fails with this errno, and has had no visible effect.
     Refused(FsError),
-    /// A disk cannot store one of the steps, for this reason. Earlier steps stay, as after a failover.
+    /// A disk cannot store one of the steps, for this reason. Earlier steps stay, as after a
+    /// failover.
     Declined(FsError),
     /// The operation has already been executed, with this entry in the reply cache.
     Cached(Recorded),
@@ -252,8 +253,8 @@ impl Replica {
         }
     }
 
-    /// Plans a logged change if nothing is in its way. The caller has other changes in flight, so this waits
-    /// for no conflict key.
+    /// Plans a logged change if nothing is in its way. The caller has other changes in flight, so
+    /// this waits for no conflict key.
     pub(super) fn admit_at_once(
         &self,
         operation: &Operation<'_>,
@@ -315,7 +316,8 @@ impl Replica {
 
     /// Returns whether another session must flush its buffers before `planned` is ordered.
     fn must_wait_for_writer(&self, planned: &Planned, operation: &Operation<'_>) -> bool {
-        // An internal fsync repeats that of a retransmitted request, which may be the writer's own flush.
+        // An internal fsync repeats that of a retransmitted request, which may be the writer's own
+        // flush.
         let is_internal_sync =
             operation.requester().is_none() && matches!(operation.op.op, Some(OpKind::Fsync(_)));
         !is_internal_sync
@@ -348,8 +350,8 @@ impl Replica {
         Ok(pass)
     }
 
-    /// If `next` removes a directory in another set, which cannot be undone, admits the steps that will follow. A lack
-    /// of space for the snapshots then refuses the whole operation.
+    /// If `next` removes a directory in another set, which cannot be undone, admits the steps that
+    /// will follow. A lack of space for the snapshots then refuses the whole operation.
     fn admit_ahead(
         &self,
         next: &Next,
@@ -465,8 +467,8 @@ impl Replica {
             Ok(Plan::Prerequisite(Prerequisite::CompleteRename(object))) => {
                 Next::Return(Attempt::NeedsRename(object))
             }
-            // The name may refer to another file by now, to which no outcome below applies. A change
-            // that proceeds in pieces has taken effect before that, and must complete.
+            // The name may refer to another file by now, to which no outcome below applies. A
+            // change that proceeds in pieces has taken effect before that, and must complete.
             _ if !saves.has_begun && self.may_use_stale_dentry(operation) => refuse(FsError::Stale),
             Ok(Plan::Prerequisite(Prerequisite::Remote(request))) => {
                 Next::Return(Attempt::NeedsReply(request))
@@ -660,8 +662,8 @@ impl Replica {
         Ok(self.order_recalled(step, origin, guard)?)
     }
 
-    /// Like [`Replica::order_step`], for a step of no client whose keys are held and whose leases are
-    /// recalled. Returns its number.
+    /// Like [`Replica::order_step`], for a step of no client whose keys are held and whose leases
+    /// are recalled. Returns its number.
     pub(crate) fn order_internal(&self, step: Step) -> Result<u64, ChangeError> {
         self.order_with_payload(step, Bytes::new())
     }

@@ -35,8 +35,8 @@ impl Replica {
         }
     }
 
-    /// Returns the reply cache entry of the operation `origin` if it has been executed. Fails if its
-    /// request is obsolete, because the client has abandoned it or has reused its session slot.
+    /// Returns the reply cache entry of the operation `origin` if it has been executed. Fails if
+    /// its request is obsolete, because the client has abandoned it or has reused its session slot.
     ///
     /// Call this under the operation's conflict keys: another thread may complete a rename between
     /// replica sets, which caches its reply and removes the old name atomically.

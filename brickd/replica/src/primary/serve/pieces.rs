@@ -1,4 +1,5 @@
-//! Completes a truncation or a hole that has lost its first piece (`snapshots/saves.rs`), on any primary.
+//! Completes a truncation or a hole that has lost its first piece (`snapshots/saves.rs`), on any
+//! primary.
 //!
 //! | rule | the failure that it prevents |
 //! |---|---|
@@ -6,7 +7,8 @@
 //! | After the first piece, a refusal makes the client send the request again. | A call fails although a part of the file is gone. |
 //! | The primary waits for nothing but fresh figures of the free space. | The change holds up snapshots, fences and the next holder of its service lock for ever. |
 //!
-//! Only a fence stops it for good, with EIO: what follows a fence must not be undone by the rest of the change.
+//! Only a fence stops it for good, with EIO: what follows a fence must not be undone by the rest of
+//! the change.
 
 use brickd_namespace::Origin;
 use brickd_namespace::session_state::OPS_PER_REQUEST_MAX;
@@ -20,8 +22,8 @@ use crate::Replica;
 use crate::primary::order::ChangeError;
 
 impl Operation<'_> {
-    /// Returns the identity of its pieces in the reply cache. They count down from the last index, so they
-    /// meet no operation of the request, and replicas of any release store them.
+    /// Returns the identity of its pieces in the reply cache. They count down from the last index,
+    /// so they meet no operation of the request, and replicas of any release store them.
     fn origin_of_pieces(&self) -> Option<Origin> {
         let index = (OPS_PER_REQUEST_MAX - 1).checked_sub(self.origin.index)?;
         let is_free = index as usize >= self.request.ops.len() && self.requester().is_some();

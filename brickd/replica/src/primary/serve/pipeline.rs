@@ -1,11 +1,12 @@
-//! Replicates many steps in one round trip: those of an `Update`, or of the entries of a change log. The
-//! backups apply them in order, because they share a conflict key.
+//! Replicates many steps in one round trip: those of an `Update`, or of the entries of a change
+//! log. The backups apply them in order, because they share a conflict key.
 //!
-//! An entry joins the pipeline only if its conflict keys are free at once. Otherwise a create would be planned
-//! before its directory exists, or two batches would wait for each other's keys.
+//! An entry joins the pipeline only if its conflict keys are free at once. Otherwise a create would
+//! be planned before its directory exists, or two batches would wait for each other's keys.
 //!
-//! When a step fails, later entries may already count as successful. So its errno goes into the reply cache, and the
-//! client is told to retransmit the request, which then stops at the right entry.
+//! When a step fails, later entries may already count as successful. So its errno goes into the
+//! reply cache, and the client is told to retransmit the request, which then stops at the right
+//! entry.
 
 use std::sync::Arc;
 use std::time::Duration;

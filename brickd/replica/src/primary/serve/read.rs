@@ -16,7 +16,8 @@ const READ_ATTEMPTS_MAX: usize = 8;
 const PREFETCHED_FILES_MAX: usize = 64;
 
 impl Replica {
-    /// Starts to fetch the files that a request reads after its first, so that the disk can order its seeks.
+    /// Starts to fetch the files that a request reads after its first, so that the disk can order
+    /// its seeks.
     pub(super) fn prefetch(&self, ops: &[Op]) {
         let reads = ops.iter().filter_map(|it| {
             if let Some(OpKind::Read(read)) = &it.op {
@@ -38,7 +39,8 @@ impl Replica {
     }
 
     /// Executes a read-only operation, and appends any file data to `output`. `others` is the
-    /// planner's input about the volume's other sets. Waits for the changes that other sessions buffer or log.
+    /// planner's input about the volume's other sets. Waits for the changes that other sessions
+    /// buffer or log.
     ///
     /// # Errors
     /// The status that makes the client retry, if the brick has failed.
@@ -67,7 +69,8 @@ impl Replica {
         if request.for_set && mortar_sys::is_planted("read-for-set-without-recall") {
             return self.read_once(operation, others, output);
         }
-        // Monitoring must not cost a silent mount its log. A change that follows from such a read does evict it.
+        // Monitoring must not cost a silent mount its log. A change that follows from such a read
+        // does evict it.
         if request.for_set && request.split_brain_work() == SplitBrainWork::None {
             self.delegations()
                 .recall_from_responsive(&used)
@@ -149,7 +152,8 @@ impl Replica {
         {
             return Ok(result);
         }
-        // An entry that is a pointer has no attributes, but may have been collapsed by the second read.
+        // An entry that is a pointer has no attributes, but may have been collapsed by the second
+        // read.
         if let Some(result::Ok::Readdir(page)) = &result.ok {
             let bare = page.entries.iter().filter(|it| it.object.is_none());
             files.extend(bare.filter_map(|it| it.gfid));

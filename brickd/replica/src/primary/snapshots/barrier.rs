@@ -1,14 +1,16 @@
-//! The barrier that makes a snapshot crash-consistent across replica sets.
+//! The barrier that makes a snapshot crash-consistent across replica sets. An *attempt* to take a
+//! snapshot leads all sets through four phases:
 //!
 //! | phase | effect in each set | the failure that it prevents |
 //! |---|---|---|
 //! | quiesce | links, unlinks, renames and rmdirs wait; buffered writes and change logs are flushed | a directory has two names; a returned write is missing |
 //! | hold | all changes wait | data goes to a set that is cut, then its commit record to one that is not |
-//! | cut | changes are saved for the new folder, and continue | |
+//! | cut | the snapshot's content is fixed; changes continue, and save old states in the new folder | |
 //! | seal | the bricks are synced, and the folder is marked ready | a power loss changes a ready snapshot |
 //!
-//! The cut is in memory only, so the pause includes no disk write. A phase that lasts too long, or a
-//! failover, ends the attempt. A change waits without its conflict keys, and is then planned again.
+//! The cut is in memory only, so the pause includes no disk write. A phase that lasts too long, or
+//! a failover, ends the attempt. A change waits without its conflict keys, and is then planned
+//! again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,19 +24,28 @@ use mortar_sys::{Mutex, MutexGuard, Signal, now_ms};
 use super::{Outcome, Snapshots, catalog_key};
 use crate::Tenure;
 
+/// The barrier opens by itself after this long in the quiesce phase.
 const QUIESCE_MS_MAX: u64 = 2_000;
-/// Of more files that wait to be freed, a snapshot keeps the rest needlessly.
+/// Maximum number of closed orphans that are excluded from a snapshot. Further ones are kept for it
+/// needlessly.
 const CLOSED_ORPHANS_MAX: usize = 10_000;
+/// The barrier opens by itself after this long in the hold phase.
 const HOLD_MS_MAX: u64 = 500;
 
+/// Which operations the barrier stops.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 enum Phase {
+    /// None.
     #[default]
     Open,
+    /// Those that may change two replica sets.
     Quiesced,
+    /// All changes of the disk.
     Held,
 }
 
+/// The barrier of one tenure. It also holds the catalog, so that a change passes it only with the
+/// catalog that is current.
 #[derive(Default)]
 pub(super) struct Barrier {
     state: Mutex<State>,
@@ -43,16 +54,20 @@ pub(super) struct Barrier {
 
 #[derive(Default)]
 struct State {
+    /// `None` until it is loaded.
     catalog: Option<Arc<Catalog>>,
-    /// The snapshot of the last attempt. It gets no second one, in case a delayed duplicate arrives.
+    /// The snapshot number of the last attempt. A number gets no second attempt, in case a delayed
+    /// duplicate arrives.
     number: u32,
     phase: Phase,
+    /// When the phase times out.
     until_ms: u64,
-    /// The operations in flight, by the phase that must wait for them.
+    /// The number of passes in use, by the phase that must wait for them.
     running: [usize; 3],
 }
 
-/// Lets one operation through the barrier.
+/// Shows that an operation has passed the barrier. The phase that stops such operations waits until
+/// it is dropped.
 pub struct Pass(Arc<Tenure>, Phase);
 
 impl Drop for Pass {
@@ -64,7 +79,8 @@ impl Drop for Pass {
 }
 
 impl Pass {
-    /// Admits a change that was planned with `catalog`, unless that is outdated or changes are held.
+    /// Admits a change that was planned with `catalog`, unless that is outdated or changes are
+    /// held.
     pub(super) fn for_change(tenure: Arc<Tenure>, catalog: &Arc<Catalog>) -> Option<Pass> {
         let mut state = tenure.snapshots.barrier.state.lock();
         state
@@ -78,23 +94,28 @@ impl Pass {
 }
 
 impl Barrier {
+    /// Returns the catalog, if it is loaded.
     pub fn catalog(&self) -> Option<Arc<Catalog>> {
         self.state.lock().catalog.clone()
     }
 
+    /// Makes `catalog` the current one, and returns it.
     pub fn install(&self, catalog: Catalog) -> Arc<Catalog> {
         self.state.lock().catalog.insert(Arc::new(catalog)).clone()
     }
 
+    /// Drops the catalog, so that its next user loads it from the brick.
     pub fn unload(&self) {
         self.state.lock().catalog = None;
     }
 
+    /// Blocks until the hold phase is over.
     pub fn wait_while_held(&self) {
         drop(self.wait_while(|it| it.phase == Phase::Held));
     }
 
-    /// Waits while `is_blocked`, at most until the phase has timed out.
+    /// Blocks while the barrier is closed and `is_blocked` holds. Opens the barrier if its phase
+    /// has timed out. Returns the locked state.
     fn wait_while(&self, is_blocked: impl Fn(&State) -> bool) -> MutexGuard<'_, State> {
         let mut state = self.state.lock();
         while state.phase != Phase::Open {
@@ -111,7 +132,8 @@ impl Barrier {
         state
     }
 
-    /// Waits for the operations that `phase` stops. Fails unless the attempt `number` is still in that phase.
+    /// Waits for the running operations of the kind that `phase` stops, and returns the locked
+    /// state. Fails with EBUSY unless the attempt `number` is still in that phase.
     fn drain(&self, number: u32, phase: Phase) -> Result<MutexGuard<'_, State>, FsError> {
         let is_current = |it: &State| (it.number, it.phase) == (number, phase);
         Some(self.wait_while(|it| is_current(it) && it.running[phase as usize] > 0))
@@ -121,25 +143,30 @@ impl Barrier {
 }
 
 impl Snapshots<'_> {
-    /// Admits an operation that changes two replica sets, one after the other.
+    /// Admits an operation that may change two replica sets, one after the other. Blocks while the
+    /// barrier is closed. No snapshot is cut until the result is dropped, so none shows half of the
+    /// operation. Returns `None` unless this replica is primary.
     pub fn begin_compound_change(self) -> Option<impl Sized + use<>> {
         self.pass_for_compound_change()
     }
 
+    /// Like [`Self::begin_compound_change`], for a caller that stores the pass in a field.
     pub(super) fn pass_for_compound_change(self) -> Option<Pass> {
         let tenure = self.replica.tenure()?;
         tenure.snapshots.barrier.wait_while(|_| true).running[Phase::Quiesced as usize] += 1;
         Some(Pass(tenure, Phase::Quiesced))
     }
 
-    /// Returns whether a snapshot is waiting for buffered writes.
+    /// Returns whether the barrier is closed, in the quiesce or the hold phase. Mounts must not
+    /// begin to buffer changes then.
     pub(in crate::primary) fn is_quiesced(self) -> bool {
         self.replica
             .tenure()
             .is_some_and(|it| it.snapshots.barrier.wait_while(|_| false).phase != Phase::Open)
     }
 
-    /// Notes the files that have no name, so that they are neither saved nor kept for the snapshot `number`.
+    /// Records the files that have no name before the snapshot `number` is cut. It does not contain
+    /// them, so they are neither saved nor kept for it.
     pub fn note_unnamed_files(self, number: u32) {
         let mut files = {
             let state = self.replica.lock_session_state();
@@ -158,7 +185,8 @@ impl Snapshots<'_> {
         }
     }
 
-    /// Returns the files with links whose entries another replica set has removed, and the number of those links.
+    /// Returns the files that still have links for directory entries which another replica set has
+    /// removed, each with the number of those links. A snapshot must not count them.
     fn removed_links(self) -> Vec<(Gfid, u32)> {
         let state = self.replica.lock_session_state();
         let now = now_ms();
@@ -167,7 +195,9 @@ impl Snapshots<'_> {
         counts.filter(|it| it.1 > 0).collect()
     }
 
-    /// Begins the attempt to take the snapshot `number`.
+    /// Begins the attempt to take the snapshot `number`: stops new compound changes, has the mounts
+    /// flush their buffers and logs, and waits for the compound changes in flight. Fails with EBUSY
+    /// if that takes too long, or if the attempt cannot begin.
     pub fn quiesce(self, number: u32) -> Result<(), FsError> {
         let tenure = self.replica.tenure().ok_or(FsError::Busy)?;
         let mut state = tenure.snapshots.barrier.wait_while(|_| false);
@@ -189,7 +219,8 @@ impl Snapshots<'_> {
             .map(drop)
     }
 
-    /// Stops new changes, and waits for those in flight.
+    /// Continues the attempt `number`: stops all new changes, and waits for those in flight. Fails
+    /// with EBUSY if the attempt has ended.
     pub fn hold(self, number: u32) -> Result<(), FsError> {
         let tenure = self.replica.tenure().ok_or(FsError::Busy)?;
         if let Ok(mut state) = tenure.snapshots.barrier.drain(number, Phase::Quiesced) {
@@ -206,7 +237,8 @@ impl Snapshots<'_> {
         Ok(())
     }
 
-    /// Makes this moment the content of `snapshot`, and lets changes continue.
+    /// Makes the present state the content of `snapshot`, and lets changes continue. Fails with
+    /// EBUSY if the hold phase has ended without a cut.
     pub fn cut(self, snapshot: &Snapshot) -> Result<(), FsError> {
         let _guard = self.replica.lock_keys(catalog_key());
         let (tenure, catalog) = self.loaded_catalog().ok_or(FsError::Busy)?;
@@ -223,7 +255,7 @@ impl Snapshots<'_> {
         Ok(())
     }
 
-    /// Lets the changes continue that the attempt `number` has stopped.
+    /// Opens the barrier, if it is the attempt `number` that has closed it.
     pub fn end_barrier(self, number: u32) {
         let Some(tenure) = self.replica.tenure() else {
             return;

@@ -1,4 +1,7 @@
-//! Keeps a change from being ordered until the snapshots have what it destroys.
+//! Delays a change until everything that it would destroy is saved for the snapshots.
+//!
+//! A planned change asks [`Snapshots::admit_steps`] under its conflict keys. If the answer is a
+//! [`Delay`], it releases the keys, calls [`Snapshots::resolve_delay`], and is planned again.
 
 use std::sync::atomic::Ordering;
 
@@ -15,13 +18,19 @@ use mortar_proto::data::change::Step;
 use super::barrier::Pass;
 use super::{HistoryFailure, Outcome, Saves, Snapshots};
 
-/// Why a change must release its keys, and be planned again.
+/// Why a change cannot be ordered yet. It must release its conflict keys, and be planned again.
 pub enum Delay {
+    /// The catalog is not loaded.
     Load,
+    /// The barrier holds all changes, or the catalog has changed since the plan.
     Barrier,
+    /// The change also needs these conflict keys.
     Keys(Keys),
+    /// An old state must be saved first, or the catalog must be changed.
     Need(Need),
+    /// The folder with this number can take no more versions, so the change fails.
     FolderFull(u32),
+    /// The change fails with this error.
     Failed(PlanError),
 }
 
@@ -40,8 +49,12 @@ impl From<HistoryError> for Delay {
 }
 
 impl Snapshots<'_> {
-    /// Amends the `steps` of a change for the snapshots. Returns the steps that must follow them, and a
-    /// pass that must live until all are applied.
+    /// Checks that the `steps` of a change destroy nothing that a snapshot still needs, and passes
+    /// the barrier. Also amends them: a new object is stamped with the number of the newest
+    /// snapshot, and a file that a snapshot may contain is orphaned instead of freed.
+    ///
+    /// Returns the steps that must follow to keep such files, and a pass that must live until all
+    /// steps are applied. A change that does not concern the snapshots gets no pass.
     pub(in crate::primary) fn admit_steps<'a>(
         self,
         steps: impl Iterator<Item = &'a mut Step>,
@@ -50,7 +63,7 @@ impl Snapshots<'_> {
         let mut steps = steps
             .filter(|it| !is_memory_only(it) && !matches!(it, Step::Fsync(_)))
             .peekable();
-        // The copy of a migrating object is nobody's state yet.
+        // No snapshot shows the unfinished copy of a migrating object.
         if steps.peek().is_none() || context.others.is_some_and(|it| it.migration.is_some()) {
             return Ok((Vec::new(), None));
         }
@@ -81,7 +94,8 @@ impl Snapshots<'_> {
         ))
     }
 
-    /// Removes the cause of `delay`, and returns the further keys that the change needs.
+    /// Removes the cause of `delay`, and returns the further conflict keys that the change needs.
+    /// Records in `saves` what it saves. The caller must hold no conflict key.
     pub(in crate::primary) fn resolve_delay(
         self,
         delay: Delay,
@@ -113,7 +127,8 @@ impl Snapshots<'_> {
         Ok(Keys::none())
     }
 
-    /// Frees the orphan `file` if it `may_free` it, or keeps it for a snapshot.
+    /// Frees the orphan `file`, or moves it into the history if a snapshot may contain it. Does
+    /// nothing unless `may_free` holds under the file's conflict keys.
     pub(in crate::primary) fn free_orphan(
         self,
         file: Gfid,

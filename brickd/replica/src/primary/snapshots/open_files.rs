@@ -1,6 +1,7 @@
-//! Finds and revokes the opens behind the fence of a restore.
+//! Finds and ends the opens of the files that a restore replaces.
 //!
-//! The restore gives the name of each open file to a copy. Freeing the original then makes every old
+//! A restore job raises a *fence*, which keeps mounts from the objects that it rewrites. It gives
+//! the name of each file that is still open to a copy. Freeing the original then makes every old
 //! descriptor fail, in clients of any release and in those that are silent now.
 
 use std::collections::BTreeSet;
@@ -13,20 +14,22 @@ use mortar_proto::data::{FolderList, JobFence, ReleaseStep};
 use super::Outcome;
 use super::Snapshots;
 
-/// More would not fit into a reply.
+/// Maximum number of open files that are listed. More would not fit into a reply.
 const OPEN_FILES_MAX: usize = 40_000;
-/// Maximum number of mounts that are named.
+/// Maximum number of mounts that are named as the holders of open files.
 const HOLDERS_MAX: usize = 20;
 
 impl Snapshots<'_> {
-    /// Returns whether a restore keeps mounts from the objects with the quota tag `project`.
+    /// Returns whether a fence keeps mounts from the objects with the quota tag `project`. Returns
+    /// `false` while the catalog is not loaded.
     pub(in crate::primary) fn has_job_fence(self, project: u32) -> bool {
         self.loaded_catalog()
             .is_some_and(|it| it.1.fences.raised.iter().any(|it| it.excludes(project)))
     }
 
-    /// Lists the files behind `fence` that are open. Fails with EAGAIN while
-    /// mounts reclaim their opens.
+    /// Lists the open files behind `fence`, and the mounts that have them open. Fails with EAGAIN
+    /// while mounts reclaim their opens after a failover, and with E2BIG if there are too many
+    /// files.
     pub fn open_files(self, fence: &JobFence) -> Outcome<FolderList> {
         let state = self.replica.lock_session_state();
         if state.reclaim() == Reclaim::Running {
@@ -61,7 +64,8 @@ impl Snapshots<'_> {
         })
     }
 
-    /// Ends the sessions of all mounts, with their opens and locks, unless `fence` has been superseded.
+    /// Ends the sessions of all mounts, with their opens and locks. Fails with EBUSY if `fence` is
+    /// no longer raised, and with EAGAIN if a session is left.
     pub fn evict_mounts(self, fence: &JobFence) -> Outcome<()> {
         if !self.catalog()?.fences.raised.contains(fence) {
             return Err(FsError::Busy.into());
@@ -82,7 +86,8 @@ impl Snapshots<'_> {
             .ok_or(FsError::Again.into())
     }
 
-    /// Ends the opens and locks of the files behind `fence` that have no name, and frees them.
+    /// Ends the opens and locks of the files behind `fence` that have lost their names, and frees
+    /// those files. Fails with EBUSY if `fence` is no longer raised.
     pub fn revoke_opens(self, fence: &JobFence) -> Outcome<()> {
         if !self.catalog()?.fences.raised.contains(fence) {
             return Err(FsError::Busy.into());

@@ -1,8 +1,11 @@
-//! Saves old states for one change, and leaves no copies behind if the change is refused.
+//! Saves the old states that one change would destroy, and frees the copies again if the change is
+//! refused.
 //!
-//! A truncation or a hole frees as much as it must save. If there is no space for the whole copy, it proceeds in
-//! *pieces*, from the end: each is saved into the reserve, and then cut off. Readers may see the file between two
-//! pieces. A snapshot cannot, unless the attempt is interrupted. See `serve/pieces.rs` for what happens then.
+//! A truncation or a punched hole frees as much space as its save needs, so it must also work on a
+//! full disk. If there is no space for the whole copy, it proceeds in *pieces*, from the end: each
+//! is saved into the brick's reserve, and then cut off the file. Readers may see the file between
+//! two pieces. A snapshot cannot, unless the attempt is interrupted. See `serve/pieces.rs` for what
+//! happens then.
 
 use std::cell::Cell;
 use std::ops::Range;
@@ -16,11 +19,12 @@ use tracing::debug;
 
 use super::{HistoryFailure, Outcome, Pass, Snapshots};
 
-/// What one attempt of a change has saved.
+/// What has been saved during one attempt to execute a change.
 #[derive(Default)]
 pub(in crate::primary) struct Saves {
-    /// The ranges that it has begun to copy. There is one for each step.
+    /// The file ranges whose copying has begun. There is one for each step.
     ranges: Vec<(Gfid, Range<u64>)>,
+    /// Set once the change proceeds in pieces.
     pieces: Option<Pieces>,
     /// A piece has been freed, perhaps by an earlier transmission. So the change must complete.
     pub has_begun: bool,
@@ -29,13 +33,15 @@ pub(in crate::primary) struct Saves {
 /// The state of a change that proceeds in pieces.
 struct Pieces {
     file: Gfid,
-    /// The offset from which on the file has just been saved, and can be freed.
+    /// The start of the piece that has just been saved and can now be freed.
     saved_from: Option<u64>,
+    /// Keeps a snapshot from being cut between two pieces.
     _holds_off_snapshots: Option<Pass>,
 }
 
 impl Saves {
-    /// Returns the step that must be ordered instead of `planned` to free the piece that has just been saved.
+    /// Returns the step that frees the piece that has just been saved, if there is one. It must be
+    /// ordered before `planned` is planned again.
     pub fn take_piece(&mut self, planned: &Planned, context: &Context<'_>) -> Option<Step> {
         let pieces = self.pieces.as_mut()?;
         let gfid = Some(pieces.file);
@@ -70,7 +76,8 @@ impl Saves {
 }
 
 impl Snapshots<'_> {
-    /// Saves `part` of the object `gfid`, or its next piece.
+    /// Saves `part` of the object `gfid`, and records that in `saves`. If the change frees that
+    /// part and the whole copy does not fit, saves only its last piece.
     pub(super) fn save_for_change(
         self,
         others: Option<OtherSets<'_>>,
@@ -109,7 +116,8 @@ impl Snapshots<'_> {
         Ok(())
     }
 
-    /// Runs `work`, and once more with up-to-date figures if it finds no space.
+    /// Runs `work`. If it fails with ENOSPC, waits for fresh reports of the free space and runs it
+    /// once more.
     fn with_fresh_space(self, work: impl Fn() -> Outcome<()>) -> Outcome<()> {
         match work() {
             Err(HistoryFailure::Refused(FsError::NoSpace)) => {
@@ -120,7 +128,11 @@ impl Snapshots<'_> {
         }
     }
 
-    /// A new snapshot makes a long save start over. It then holds off further snapshots, or it might never end.
+    /// Copies `part` of the object `gfid` into the history. `reserve` says whether the copy may use
+    /// the brick's reserve.
+    ///
+    /// A new snapshot makes a long save start over. The second attempt holds off further snapshots,
+    /// or the save might never end.
     fn save(
         self,
         others: Option<OtherSets<'_>>,
@@ -145,7 +157,8 @@ impl Snapshots<'_> {
         Ok(())
     }
 
-    /// Frees the copies in `saves`, whose change has been refused. The caller must hold no conflict key.
+    /// Frees the copies in `saves`, whose change has been refused. A failure leaves them with the
+    /// snapshot. The caller must hold no conflict key.
     pub(in crate::primary) fn undo_saves(self, saves: Saves, others: Option<OtherSets<'_>>) {
         if mortar_sys::is_planted("keep-refused-copies") {
             return;

@@ -3,8 +3,8 @@
 //!
 //! Part of the brick's reserve covers this case. If that is not enough, the replica leaves the
 //! epoch once another one has applied the change, and rejoins automatically when space is
-//! available. The last replica cannot leave. It discards a change of file data, which then fails with
-//! ENOSPC and releases the file for its removal. Any other change waits for free space.
+//! available. The last replica cannot leave. It discards a change of file data, which then fails
+//! with ENOSPC and releases the file for its removal. Any other change waits for free space.
 
 use std::time::Duration;
 
@@ -82,8 +82,9 @@ impl SpaceManager<'_> {
         }
     }
 
-    /// Completes an ordered change without applying it, if this is the only in-sync replica. Returns
-    /// whether it has. Heals and migrations copy whatever a failed attempt has left in the file.
+    /// Completes an ordered change without applying it, if this is the only in-sync replica.
+    /// Returns whether it has. Heals and migrations copy whatever a failed attempt has left in the
+    /// file.
     fn discard(self, numbered: &OrderedChange) -> bool {
         let change = &numbered.change;
         if !self.replica.lock_core().may_discard(change.epoch) {
@@ -100,8 +101,8 @@ impl SpaceManager<'_> {
         true
     }
 
-    /// Discards a change that follows a discarded one of the same operation. Retries while a heal log
-    /// cannot be written, unless this replica stops or is no longer primary.
+    /// Discards a change that follows a discarded one of the same operation. Retries while a heal
+    /// log cannot be written, unless this replica stops or is no longer primary.
     pub(in crate::primary) fn discard_when_possible(
         self,
         numbered: &OrderedChange,

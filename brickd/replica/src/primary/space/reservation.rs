@@ -1,12 +1,12 @@
 //! Reserves the space of a large change on every replica before the change is ordered.
 //!
 //! A disk may be shared by bricks of any set, volume or brickd process, and by other programs. The
-//! only account that they all share is the file system's. So each replica first allocates the blocks
-//! in the file, without changing its size or content. Nobody else can take them afterwards.
+//! only account that they all share is the file system's. So each replica first allocates the
+//! blocks in the file, without changing its size or content. Nobody else can take them afterwards.
 //!
 //! A reservation is an ordered change, but the only one that may fail on an in-sync replica. The
-//! primary learns of a failure from a heartbeat reply. It then frees the blocks on all replicas, and
-//! the operation fails with ENOSPC. After a failover in between, they stay with the file.
+//! primary learns of a failure from a heartbeat reply. It then frees the blocks on all replicas,
+//! and the operation fails with ENOSPC. After a failover in between, they stay with the file.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -31,8 +31,8 @@ const PUNCH_HOLE: u32 = libc::FALLOC_FL_PUNCH_HOLE.cast_unsigned();
 const FAILURES_MAX: usize = 256;
 /// With more free space than this, a copy reserves none. It is small, and may only share blocks.
 const COPY_RESERVES_BELOW: u64 = 4 << 30;
-/// Maximum number of extents and holes that are examined to undo a reservation. Blocks in later holes
-/// stay with the file, as they do after a failed fallocate(2) on ext4.
+/// Maximum number of extents and holes that are examined to undo a reservation. Blocks in later
+/// holes stay with the file, as they do after a failed fallocate(2) on ext4.
 const UNDO_EXTENTS_MAX: usize = 1024;
 
 /// The steps that reserve the space of one change.
@@ -125,8 +125,8 @@ impl SpaceTracker {
         self.lock().failed_reservations.iter().copied().collect()
     }
 
-    /// Returns whether the reservations `numbers`, which were applied by `since_ms`, fit on the local
-    /// disk and on those of `others`. Returns `None` while that is unknown.
+    /// Returns whether the reservations `numbers`, which were applied by `since_ms`, fit on the
+    /// local disk and on those of `others`. Returns `None` while that is unknown.
     fn did_fit(&self, numbers: &[u64], others: &[BrickId], since_ms: u64) -> Option<bool> {
         let inner = self.lock();
         let mut fits = !inner
@@ -152,8 +152,8 @@ impl SpaceManager<'_> {
     /// whether it has. The caller holds the change's conflict keys, and has recalled its leases.
     ///
     /// # Errors
-    /// [`ChangeError::NoSpace`] if a replica lacks the space. The file's size, content and mtime are
-    /// then unchanged.
+    /// [`ChangeError::NoSpace`] if a replica lacks the space. The file's size, content and mtime
+    /// are then unchanged.
     pub(in crate::primary) fn reserve(self, planned: &Planned) -> Result<bool, ChangeError> {
         let Some(reservation) = Reservation::of(planned, || self.left().bytes_left) else {
             return Ok(false);
@@ -175,7 +175,8 @@ impl SpaceManager<'_> {
         if self.wait_until_reported(&numbers.collect::<Result<Vec<_>, _>>()?)? {
             return Ok(true);
         }
-        // The steps truncate the file to its former size. A successor of this primary may have extended it.
+        // The steps truncate the file to its former size. A successor of this primary may have
+        // extended it.
         let is_unchanged = size()? == size_before;
         if !is_unchanged && self.replica.role().0 != Role::Primary {
             return Err(ChangeError::NotNow(NotServing::Wait));
@@ -192,8 +193,8 @@ impl SpaceManager<'_> {
     }
 
     /// Returns whether the applied reservations `numbers` fit on all in-sync replicas. Fails
-    /// if a replica neither reports nor is evicted in time, or if this one is no longer the primary.
-    /// The client then retries.
+    /// if a replica neither reports nor is evicted in time, or if this one is no longer the
+    /// primary. The client then retries.
     fn wait_until_reported(self, numbers: &[u64]) -> Result<bool, ChangeError> {
         let begin = mortar_sys::now();
         let applied_ms = now_ms();
@@ -220,7 +221,8 @@ impl SpaceManager<'_> {
         Err(ChangeError::NotNow(NotServing::Wait))
     }
 
-    /// Returns the steps that will free the blocks of `reservation`, but none that the file has now.
+    /// Returns the steps that will free the blocks of `reservation`, but none that the file has
+    /// now.
     fn undo_steps(self, reservation: &Reservation) -> Result<Vec<Step>, BrickError> {
         let file = reservation.file;
         let object = self.replica.store.object(file)?;

@@ -1,5 +1,5 @@
-//! Names and evicts the sessions that keep responding, but do not send the changes that others wait for.
-//! `brickd/namespace/src/lease_table/stalls.rs` measures the wait.
+//! Names and evicts the sessions that keep responding, but do not send the changes that others wait
+//! for. `brickd/namespace/src/lease_table/stalls.rs` measures the wait.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -19,7 +19,8 @@ const EVICTED_MAX: usize = 64;
 /// An evicted mount is reported for at most this long.
 const EVICTED_REPORT_MS: u64 = 600_000;
 
-/// The mounts that were evicted for a stalled log. One whose network is still faulty cannot learn of its loss.
+/// The mounts that were evicted for a stalled log. One whose network is still faulty cannot learn
+/// of its loss.
 #[derive(Default)]
 pub(super) struct EvictedMounts(VecDeque<EvictedMount>);
 
@@ -67,8 +68,8 @@ impl Delegations<'_> {
         (stall_ms >= STALLED_AFTER_MS).then_some(stall_ms / 1_000)
     }
 
-    /// Ends `session`, whose log is stalled. Unlike a silent one, it may still answer from its cache, so its
-    /// lease must run out first.
+    /// Ends `session`, whose log is stalled. Unlike a silent one, it may still answer from its
+    /// cache, so its lease must run out first.
     pub(super) fn evict_stalled(self, session: SessionId) -> Result<(), NotServed> {
         let name = self.replica.sessions().mount_name(session);
         let mut state = self.replica.lock_session_state();

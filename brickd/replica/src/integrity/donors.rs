@@ -10,12 +10,12 @@ use mortar_common::{BrickId, FsError, Gfid};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::result::Ok as Answer;
 use mortar_proto::data::{self, BlockState, FetchBlocks, Op, RawBlock, RawBlocks};
-use mortar_proto::wire::LEVEL_DIGESTS;
 use mortar_sys::{is_planted, now_ms};
 use prost::Message;
 
 use super::Integrity;
 use crate::Replica;
+use crate::compat::v0_4;
 use crate::core::Role;
 use crate::heal_tracker::Omission;
 use crate::primary::replica_client::ReplicaClient;
@@ -94,8 +94,7 @@ impl Integrity<'_> {
         self.replica.partner_bricks().into_iter().all(|brick| {
             let donation = self.fetch_from(brick, (gfid, &(offset..offset + 1)), Standing::Stale);
             let is_in_sync = self.in_sync_incarnation(brick).is_some();
-            // An older release does not know the request.
-            let is_old = self.replica.ports.min_peer_level() < LEVEL_DIGESTS;
+            let is_old = v0_4::may_not_serve_blocks(self.replica.ports.min_peer_level());
             is_in_sync && donation.map_or(is_old, |it| !it.blocks.blocks.iter().any(is_verified))
         })
     }

@@ -19,6 +19,7 @@ use super::pending::{Stage, WaitOutcome, Waiter};
 use super::streams::{OrderedChange, OutgoingStream, StreamSerial, UnackedChanges, lock_unacked};
 use crate::Replica;
 use crate::clients::state_transfer;
+use crate::compat::v0_2;
 use crate::core::{ChangeAck, Role, VotingMode};
 use crate::heal_tracker::Ordered;
 
@@ -368,14 +369,11 @@ impl Replica {
         epoch: EpochRef,
     ) -> EvictionInfo {
         let of_stream = self.heal_tracker.page_cache_of(brick, incarnation);
-        // An older release reports its page cache ID only in its state message.
-        let core = self.lock_core();
-        let known = core.state_of(brick);
-        let known = known.filter(|state| state.incarnation == incarnation.0);
+        let of_state = v0_2::page_cache_in_state(&self.lock_core(), brick, incarnation);
         EvictionInfo {
             epoch,
             incarnation: Some(incarnation),
-            page_cache: of_stream.unwrap_or(known.map_or(0, |state| state.page_cache)),
+            page_cache: of_stream.unwrap_or(of_state),
         }
     }
 

@@ -32,7 +32,7 @@ use brickd_namespace::keys::{Key, Keys, Mode};
 use brickd_repair::heal::checksums::{Checksums, Version};
 use brickd_repair::heal::query::{
     NO_DATA, disk_sum_query, file_type, if_exists, next_data_on_any_replica, parse_seek_reply,
-    scrub_stat_query, scrub_sum, with_labels,
+    scrub_stat_query, scrub_sum,
 };
 use brickd_repair::heal::scrub::{
     Finding, Mismatch, Scrub, ScrubScope, VoteOutcome, majority_vote,
@@ -52,6 +52,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::conflict_scheduler::KeyGuard;
 use super::replica_client::ReplicaClient;
 use crate::Replica;
+use crate::compat::{v0_1, v0_2};
 use crate::core::Role;
 use bad_blocks::BadBlocks;
 use damaged::Damage;
@@ -110,15 +111,6 @@ enum Compared {
     Sound(Checksums),
     /// The old checksums. The data was faulty, so the next scrub compares it again.
     Faulty(Checksums),
-}
-
-/// The remedy to recommend to the administrator for a finding.
-#[derive(Clone, Copy)]
-enum Remedy {
-    /// Overwrite only this file. The correct replica may differ from file to file.
-    Overwrite,
-    /// Reset and refill the whole brick.
-    Refill,
 }
 
 /// Preserves both versions of a differing file, so that an administrator can choose between them.
@@ -326,7 +318,7 @@ impl<'a> Scrubber<'a> {
             match what {
                 Mismatch::Attributes => {
                     if majority_vote(&self.attribute_sums(gfid)?) != VoteOutcome::Equal {
-                        self.report_finding(gfid, "attributes differ", Remedy::Refill);
+                        self.report_finding(gfid, "attributes differ", refill_remedy);
                     }
                 }
                 Mismatch::Name(name) => {
@@ -335,7 +327,7 @@ impl<'a> Scrubber<'a> {
                         self.report_finding(
                             gfid,
                             &format!("directory entry '{name}' differs"),
-                            Remedy::Refill,
+                            refill_remedy,
                         );
                     }
                 }
@@ -399,7 +391,7 @@ impl<'a> Scrubber<'a> {
                 info!(%gfid, %error, "scrub: cannot keep both versions of a file whose replicas differ; listing \
                      the file as damaged");
                 if !can_lose {
-                    self.report_finding(gfid, "content differs", Remedy::Overwrite);
+                    self.report_finding(gfid, "content differs", v0_2::remedy_for_differing_file);
                 }
             }
             if can_lose {
@@ -454,25 +446,16 @@ impl<'a> Scrubber<'a> {
         Ok(Some(guard))
     }
 
-    fn report_finding(&self, gfid: Gfid, what: &str, remedy: Remedy) {
+    /// Reports `what`, a difference between the replicas of `gfid` that is not repaired. `remedy`
+    /// returns the advice for the administrator, given the volume's name.
+    fn report_finding(&self, gfid: Gfid, what: &str, remedy: fn(&str) -> String) {
         let names: Vec<String> = self
             .others()
             .into_iter()
             .map(|copy| self.replica.ports.name_of(copy))
             .collect();
         let volume = &self.replica.setting().volume_name;
-        let remedy = match remedy {
-            Remedy::Overwrite => format!(
-                "copy the correct version from its brick to a temporary location, copy it from \
-                 there over the file in the mount, and run 'mortar volume heal {volume} full'"
-            ),
-            Remedy::Refill => format!(
-                "compare the listed files on the bricks, and save any that are right only on the \
-                 faulty brick. Then rebuild that brick with 'mortar \
-                 volume reset-brick {volume} BRICK start' and 'mortar volume reset-brick {volume} \
-                 BRICK BRICK commit force'"
-            ),
-        };
+        let remedy = remedy(volume);
         let others = names.join(", ");
         let why = format!(
             "{what} between this brick and {others}, although the bricks are marked in sync: \
@@ -487,14 +470,10 @@ impl<'a> Scrubber<'a> {
     /// An element is `None` if that replica lacks the object.
     fn attribute_sums(&self, gfid: Gfid) -> Result<Vec<Option<u64>>, ScrubError> {
         let local = if_exists(self.replica.store().heal_object(gfid))?;
-        let older = local
-            .clone()
-            .map(|local| with_labels(&**self.replica.store(), local));
-        let older = older.transpose()?.as_ref().map(scrub_sum);
+        let older = v0_1::attribute_sum(&**self.replica.store(), local.as_ref())?;
         let local = local.as_ref().map(scrub_sum);
         self.collect_from_replicas(local, scrub_stat_query(gfid), |answer| {
             answer.objects.first()?;
-            // An older release computes a different checksum for the same attributes.
             sum_of(answer).map(|sum| local.filter(|_| Some(sum) == older).unwrap_or(sum))
         })
     }
@@ -566,6 +545,16 @@ impl<'a> Scrubber<'a> {
         self.confirm_read_lease()?;
         Ok(all)
     }
+}
+
+/// Returns the advice to reset and refill the faulty brick of `volume`.
+fn refill_remedy(volume: &str) -> String {
+    format!(
+        "compare the listed files on the bricks, and save any that are right only on the \
+         faulty brick. Then rebuild that brick with 'mortar \
+         volume reset-brick {volume} BRICK start' and 'mortar volume reset-brick {volume} \
+         BRICK BRICK commit force'"
+    )
 }
 
 fn sum_of(answer: &data::Result) -> Option<u64> {

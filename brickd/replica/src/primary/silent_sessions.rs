@@ -19,6 +19,7 @@ use tracing::{debug, info};
 
 use super::serve::{NotServed, Operation};
 use crate::Replica;
+use crate::compat::v0_4;
 
 /// With less free space, another brick on the same disk may be refusing writes.
 const FREE_BYTES_MIN: u64 = 4 << 20;
@@ -104,8 +105,9 @@ impl SilentSessions<'_> {
             let mut broken = table.broken_locks(session).iter();
             broken.all(|it| fenced.contains(it)) || is_planted("resume-with-broken-locks")
         };
-        if alive.fenced.is_none() && !is_informed(&self.replica.lock_session_state()) {
-            // An older client can lose its locks only together with its session.
+        if v0_4::loses_locks_only_with_session(alive)
+            && !is_informed(&self.replica.lock_session_state())
+        {
             return self.end(session, Need::Lock);
         }
         self.replica

@@ -29,6 +29,7 @@ use mortar_proto::data::{BeaconAnswer, DiskSpace, StatFs};
 use mortar_sys::{HashMap, Mutex, MutexGuard, now_ms};
 
 use crate::Replica;
+use crate::compat::v0_1;
 use crate::core::Role;
 
 /// Maximum age of the cached measurement of the local disk.
@@ -125,14 +126,11 @@ impl SpaceState {
 }
 
 impl SpaceTracker {
-    /// Records the free space that another replica reports in a heartbeat reply. An older release
-    /// reports only its free bytes.
+    /// Records the free space that another replica reports in a heartbeat reply.
     pub(crate) fn record_report(&self, answer: &BeaconAnswer) {
-        let disk = answer.disk.unwrap_or(StatFs {
-            block_size: 1,
-            blocks_available: answer.free_bytes,
-            ..StatFs::default()
-        });
+        let disk = answer
+            .disk
+            .unwrap_or_else(|| v0_1::disk_from_free_bytes(answer));
         let mut inner = self.lock();
         let report = SpaceReport {
             queried_ms: answer.sent,

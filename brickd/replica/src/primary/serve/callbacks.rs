@@ -5,7 +5,7 @@
 //! its holder's close. A non-blocking lock request therefore fails only after the holder's client
 //! has forwarded every close it knows of. To receive callbacks, a client keeps a long-poll request
 //! open, whose reply carries the callback's number. An idle client does not, and is first
-//! summoned over its heartbeat stream. Clients of release 0.1.0 get no callbacks.
+//! summoned over its heartbeat stream. A client that never polls gets no callbacks.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};

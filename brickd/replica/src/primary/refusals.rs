@@ -238,7 +238,11 @@ impl Refusals<'_> {
             is_due
         });
         if is_due {
-            info!(volume = self.replica.setting.volume_name, %failure, "the brick's file system has refused a change although it is not full");
+            info!(
+                volume = self.replica.setting.volume_name,
+                %failure,
+                "the brick's file system has refused a change although it is not full"
+            );
         }
         Some(self.decline(numbered, failure.fs_error()))
     }

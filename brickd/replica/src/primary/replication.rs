@@ -314,7 +314,8 @@ impl Replica {
                     copy = self.ports.name_of(from),
                     ack.reason, "heal: the target replica rejected a repair; restarting the heal"
                 );
-                self.heal_state.fail(from); // The heal restarts from the dirty records, which still exist.
+                // The heal restarts from the dirty records, which still exist.
+                self.heal_state.fail(from);
             } else {
                 self.heal_tracker.log_unapplied(from, &numbered.change);
             }

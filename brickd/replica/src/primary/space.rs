@@ -316,7 +316,8 @@ impl<'a> SpaceManager<'a> {
             && !self.replica.is_stopped()
             && !self.tracker.has_blocked_changes()
             // A backup gets no reports, and its caller must find the new primary.
-            && (self.replica.role().0 == Role::Primary || mortar_sys::is_planted("wait-for-space-as-backup"))
+            && (self.replica.role().0 == Role::Primary
+                || mortar_sys::is_planted("wait-for-space-as-backup"))
         {
             if settled_ms.is_none() {
                 let frees_soon = self.replica.lock_session_state().frees_soon();

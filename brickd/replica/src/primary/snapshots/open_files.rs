@@ -11,8 +11,7 @@ use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{FolderList, JobFence, ReleaseStep};
 
-use super::Outcome;
-use super::Snapshots;
+use super::{Outcome, Snapshots};
 
 /// Maximum number of open files that are listed. More would not fit into a reply.
 const OPEN_FILES_MAX: usize = 40_000;

@@ -15,8 +15,8 @@ use mortar_common::{BrickId, Gfid};
 use mortar_proto::control::{ChecksumState, Coverage};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, CoverStage, Op};
-use mortar_proto::wire::LEVEL_DIGESTS;
 use mortar_proto::registry::Epoch;
+use mortar_proto::wire::LEVEL_DIGESTS;
 use mortar_sys::{Mutex, is_planted};
 
 use crate::Replica;

@@ -23,6 +23,10 @@ const MOVED_AFTER_0_3: Moves = &[
 ];
 
 const MOVED_AFTER_0_4: Moves = &[
+    (
+        "brickd_replica::primary::history",
+        &["brickd_replica::primary::snapshots"],
+    ),
     ("brickd_history", &["brickd_snapshots"]),
     ("brickd_pool::admin_adapters", &["brickd_admin::adapters"]),
     ("brickd_pool::admin", &["brickd_admin::commands"]),

@@ -15,7 +15,6 @@ use prost::Message;
 
 use super::Integrity;
 use crate::Replica;
-use crate::compat::v0_4;
 use crate::core::Role;
 use crate::heal_tracker::Omission;
 use crate::primary::replica_client::ReplicaClient;
@@ -88,14 +87,13 @@ impl Integrity<'_> {
     }
 
     /// Returns whether all other replicas are in sync, and reply that they cannot verify the block
-    /// at `offset`.
+    /// at `offset`. One that does not reply, or does not know the request, may still have it.
     pub fn is_lost_everywhere(self, gfid: Gfid, offset: u64) -> bool {
         let is_verified = |it: &RawBlock| it.state() == BlockState::BlockVerified;
         self.replica.partner_bricks().into_iter().all(|brick| {
             let donation = self.fetch_from(brick, (gfid, &(offset..offset + 1)), Standing::Stale);
             let is_in_sync = self.in_sync_incarnation(brick).is_some();
-            let is_old = v0_4::may_not_serve_blocks(self.replica.ports.min_peer_level());
-            is_in_sync && donation.map_or(is_old, |it| !it.blocks.blocks.iter().any(is_verified))
+            is_in_sync && donation.is_some_and(|it| !it.blocks.blocks.iter().any(is_verified))
         })
     }
 

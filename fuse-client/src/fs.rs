@@ -17,14 +17,12 @@ mod page_cache;
 mod restart;
 mod snapshots;
 
-use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use mortar_client::router::Router;
 use mortar_client::session::{Call, CallReply, Idempotency, Session, WaitPolicy};
-use mortar_common::ids::GfidGenerator;
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, GetAttr, Object, Op, Result as OpResult, op};
@@ -32,6 +30,7 @@ use mortar_proto::routing_target;
 
 use crate::cache::{Attrs, Inodes, KernelNames, NodeId, XattrCache};
 use crate::options::{ListingAttributes, PageCache, RootSquash, WriteBehind};
+use change_log::ChangeLogger;
 use coherence::invalidations::{Invalidation, InvalidationQueue};
 use coherence::listing_cache::ListingCache;
 use file_io::handles::{File, Handles};
@@ -39,7 +38,7 @@ use locking::lock_fence::{LockFence, NeededLocks};
 use locking::takeovers::{Takeovers, UntilTakeover};
 
 pub use coherence::invalidations;
-pub use coherence::recalls::RecallNotifier;
+pub use coherence::recalls::{RecallNotifier, Recalls};
 pub use coherence::syscall_retries::SyscallRetries;
 use credentials::is_unprivileged;
 pub use file_io::open::{InvalidateOnOpen, OpenArgs, OpenOutcome, PageCacheMode};
@@ -47,6 +46,7 @@ pub use file_io::range_ops::{RangeOutcome, page_bytes};
 pub use file_io::read_write::{
     READ_BYTES_MAX, ReadOutcome, ReadTarget, StalePages, WriteFlags, WriteOutcome,
 };
+pub use file_io::write_behind::BufferFlusher;
 pub use locking::lock::{Interrupt, LockCallback, LockRange, LockRequest, LockWait};
 pub use locking::pending_releases::PendingReleases;
 pub use metadata::attr::{AttrChange, TimeChange};
@@ -54,6 +54,7 @@ pub use metadata::create::NewNode;
 pub use metadata::dir::{AddOutcome, DirSink, ListedEntry, ListingDetail};
 pub use metadata::unlink_rename::RenameHow;
 pub use metadata::xattr::XattrReply;
+pub use page_cache::CachedPages;
 pub(crate) use page_cache::reader_progress::is_runnable;
 pub use restart::Succession;
 pub use restart::replay::{InFlight, Progress};
@@ -117,30 +118,26 @@ pub struct Fs {
     xattrs: XattrCache,
     handles: Handles,
     unsynced: file_io::data_losses::UnsyncedChanges,
-    write_behind: file_io::write_behind::WriteBuffers,
+    write_buffers: file_io::write_behind::WriteBuffers,
     listings: ListingCache,
     change_logs: change_log::ChangeLogs,
     small_files: file_io::small_files::SmallFiles,
-    gfids: GfidGenerator,
     invalidations: Arc<InvalidationQueue>,
     /// A queue of their own, because a lookup that holds a directory's lock may wait for `invalidations`.
     dentry_invalidations: Arc<InvalidationQueue>,
-    can_map_direct_files: AtomicBool,
-    /// Whether another process has served this mount before.
-    has_predecessor: AtomicBool,
-    recalls: OnceLock<coherence::recalls::Recalls>,
+    page_cache_support: page_cache::PageCacheSupport,
+    predecessor: restart::Predecessor,
+    recalls: Recalls,
     retries: Arc<SyscallRetries>,
-    dangling: distribution::dangling_pointers::Placeholders,
-    lock_waiters: locking::lock::Waiters,
+    placeholders: distribution::dangling_pointers::Placeholders,
+    lock_requests: locking::LockRequests,
     callers: locking::service_locks::Callers,
     takeovers: Takeovers,
     pending_releases: Arc<PendingReleases>,
-    failed_unlocks: locking::failed_unlocks::FailedUnlocks,
-    set_space: distribution::placement::SetSpaceCache,
+    placement: distribution::placement::PlacementState,
     statfs_cache: metadata::statfs::StatfsCache,
     root_fallback: distribution::root_fallback::RootFallback,
     snapshot_inodes: snapshots::SnapshotInodes,
-    snapshot_root: OnceLock<NodeId>,
 }
 
 impl Fs {
@@ -200,7 +197,7 @@ impl Fs {
         let store = router.open_table().store();
         let inodes = Inodes::new(root, settings.attribute_timeout, store);
         Arc::new(Fs {
-            has_predecessor: AtomicBool::new(false),
+            predecessor: Default::default(),
             router,
             names: mortar_sys::Mutex::new(KernelNames::new(settings.entry_timeout, store)),
             settings,
@@ -208,27 +205,24 @@ impl Fs {
             xattrs: XattrCache::default(),
             handles: Handles::new(store),
             unsynced: file_io::data_losses::UnsyncedChanges::new(store),
-            write_behind: Default::default(),
+            write_buffers: Default::default(),
             listings: ListingCache::default(),
             change_logs: Default::default(),
             small_files: Default::default(),
-            gfids: GfidGenerator::default(),
             invalidations: InvalidationQueue::new(store),
             dentry_invalidations: InvalidationQueue::new(store),
-            can_map_direct_files: AtomicBool::new(false),
-            recalls: OnceLock::new(),
+            page_cache_support: Default::default(),
+            recalls: Recalls::default(),
             retries: Arc::default(),
-            dangling: distribution::dangling_pointers::Placeholders::default(),
-            lock_waiters: locking::lock::Waiters::default(),
+            placeholders: distribution::dangling_pointers::Placeholders::default(),
+            lock_requests: Default::default(),
             callers: locking::service_locks::Callers::default(),
             takeovers: Takeovers::inherit(store),
             pending_releases: Arc::default(),
-            failed_unlocks: Default::default(),
-            set_space: distribution::placement::SetSpaceCache::default(),
+            placement: distribution::placement::PlacementState::default(),
             statfs_cache: metadata::statfs::StatfsCache::default(),
             root_fallback: root_names,
             snapshot_inodes: snapshots::SnapshotInodes::inherit(store),
-            snapshot_root: OnceLock::new(),
         })
     }
 
@@ -251,7 +245,7 @@ impl Fs {
         let of_timeouts = fs.clone();
         session.set_timeout_callback(move |outage| {
             if let Some(fs) = of_timeouts.upgrade() {
-                fs.fence_after_outage(outage);
+                fs.takeover_fence().fence_after_outage(outage);
             }
         });
     }
@@ -264,7 +258,7 @@ impl Fs {
             let releases = releases.clone();
             session.set_callback_handler(callbacks::MountCallbacks::new(releases, weak.clone()));
             weak.upgrade()
-                .map_or(Ok(()), |it| it.start_change_log(session))?;
+                .map_or(Ok(()), |it| ChangeLogger::start(&it, session))?;
             file_io::deferred_release::spawn_release_thread(&weak, session)
         });
         started.map_err(|error| format!("cannot start a background thread of the mount: {error}"))
@@ -284,6 +278,11 @@ impl Fs {
     /// being processed.
     pub fn pending_releases(&self) -> &Arc<PendingReleases> {
         &self.pending_releases
+    }
+
+    /// Returns the connection through which lease recalls reach the kernel.
+    pub fn recalls(&self) -> &Recalls {
+        &self.recalls
     }
 
     /// Returns the record of the system calls that the kernel may be retrying.
@@ -307,10 +306,10 @@ impl Fs {
     /// Stops the invalidation queue and closes all sessions. Call after the kernel has unmounted.
     pub fn stop(&self) {
         // A killed process may have left buffered writes. Their loss is logged.
-        let _ = self.write_behind.flush(None, |_| {
+        let _ = self.write_buffers.flush(None, |_| {
             WaitPolicy::until(mortar_sys::now() + UNMOUNT_FLUSH_TIMEOUT)
         });
-        self.stop_change_logs(UNMOUNT_FLUSH_TIMEOUT);
+        self.change_logger().stop(UNMOUNT_FLUSH_TIMEOUT);
         self.invalidations.stop();
         self.dentry_invalidations.stop();
         self.router.close();
@@ -318,7 +317,7 @@ impl Fs {
 
     /// Returns the session with the replica set that stores `gfid`.
     fn session_of(&self, gfid: Gfid) -> FsResult<Arc<Session>> {
-        self.router.session_with(self.home_of(gfid))
+        self.router.session_with(self.locator().home_of(gfid))
     }
 
     /// Sends `ops` in one request to the replica set that stores their objects, and updates the
@@ -379,14 +378,14 @@ impl Fs {
         // A batch of buffered writes would wait for itself.
         ops.iter()
             .take_while(|op| !matches!(op, op::Op::Update(_)))
-            .try_for_each(|op| self.flush_before(caller, op))?;
+            .try_for_each(|op| self.buffer_flusher().flush_before(caller, op))?;
         if let Some(file) = ops.first().and_then(mortar_proto::cached_dentry_target) {
             self.revalidate_dentries(caller, file)?;
         }
         let home = ops.first().and_then(routing_target).unwrap_or(Gfid::ROOT);
         // A release shares its request with an unlink, which must go to the directory's set.
         if !matches!(ops.first(), Some(op::Op::Release(_))) {
-            self.follow_reported_home(caller, home)?;
+            self.locator().follow_reported_home(caller, home)?;
         }
         let allocates_space = matches!(
             ops.first(),
@@ -395,8 +394,8 @@ impl Fs {
             )
         );
         match ops.first() {
-            Some(op::Op::Fallocate(allocate)) => self.set_space.count_written(allocate.len),
-            _ if allocates_space => self.set_space.count_written(payload.len() as u64),
+            Some(op::Op::Fallocate(allocate)) => self.placement.count_written(allocate.len),
+            _ if allocates_space => self.placement.count_written(payload.len() as u64),
             _ => {}
         }
         let ops: Vec<Op> = ops.into_iter().map(|op| Op { op: Some(op) }).collect();
@@ -408,23 +407,28 @@ impl Fs {
             ..Call::new(caller, ops, effect)
         };
         let session = self.session_of(home)?;
-        let mut reply = self.log_or_send(&session, call(ops), |it| {
-            self.root_fallback.call(&self.router, &session, it)
-        })?;
+        let mut reply = self
+            .change_logger()
+            .log_or_send(&session, call(ops), |it| {
+                self.root_fallback.call(&self.router, &session, it)
+            })?;
         for _ in 0..MIGRATIONS_FOLLOWED_MAX {
-            if !self.needs_resend_after_migration(caller, &mut reply)? {
+            if !self.locator().needs_resend(caller, &mut reply)? {
                 break;
             }
             let ops = std::mem::take(&mut reply.ops);
             let session = self.session_of(home)?;
-            reply = self.log_or_send(&session, call(ops), |it| session.call(it))?;
+            reply = self
+                .change_logger()
+                .log_or_send(&session, call(ops), |it| session.call(it))?;
         }
         if is_change {
-            self.record_unsynced(&reply);
+            self.loss_tracker().record_unsynced(&reply);
         }
-        self.rewrite_placeholder_reply(home, is_stat, &mut reply);
+        self.dangling_pointers()
+            .rewrite_reply(home, is_stat, &mut reply);
         if allocates_space && reply.results.iter().any(|it| it.errno == libc::ENOSPC) {
-            self.mark_set_full(home);
+            self.placer().mark_set_full(home);
         }
         self.record_objects(&reply);
         Ok(reply)

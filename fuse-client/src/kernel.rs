@@ -161,7 +161,7 @@ impl Loop {
             fs.store(),
         )?);
         if init_flags & own::DIRECT_IO_ALLOW_MMAP != 0 {
-            fs.allow_direct_reads();
+            fs.cached_pages().allow_direct_reads();
         }
         Ok(Loop {
             engine,
@@ -195,7 +195,8 @@ impl Loop {
         let Loop {
             engine, device, fs, ..
         } = self;
-        fs.start_recalls(own::recall_notifier(device.try_clone()?))?;
+        fs.recalls()
+            .start(own::recall_notifier(device.try_clone()?))?;
         let pruner = Pruner::new(device.try_clone()?);
         // Stop the file system on unmount. Otherwise a request blocked on an unavailable brick
         // would keep its thread, and so the process, alive although nobody waits for the reply.

@@ -38,7 +38,7 @@ impl CallbackHandler for MountCallbacks {
 
     fn invalidate(&self, task: &KernelTask) {
         if let Some(fs) = self.fs.upgrade() {
-            fs.run_kernel_task(task);
+            fs.recalls.run_task(task, &fs.inodes);
         }
     }
 
@@ -46,7 +46,7 @@ impl CallbackHandler for MountCallbacks {
         if let Some(fs) = self.fs.upgrade() {
             // After a timeout, the primary repeats the recall.
             let _ = fs
-                .write_behind
+                .write_buffers
                 .flush(Some(file), |_| WaitPolicy::until(mortar_sys::now()));
         }
     }

@@ -160,13 +160,32 @@ impl ChangeLog {
     }
 }
 
+/// Decides which changes are logged, and keeps all other requests in order with the logs.
+#[derive(Clone, Copy)]
+pub(super) struct ChangeLogger<'a> {
+    fs: &'a Fs,
+}
+
 impl Fs {
-    fn log_of(&self, session: &Session) -> Option<Arc<ChangeLog>> {
-        (self.settings.write_behind == WriteBehind::Full)
-            .then(|| self.change_logs.by_set.lock().get(&session.set()).cloned())?
+    /// Returns the interface of the change logs.
+    pub(super) fn change_logger(&self) -> ChangeLogger<'_> {
+        ChangeLogger { fs: self }
+    }
+}
+
+impl ChangeLogger<'_> {
+    fn log_of(self, session: &Session) -> Option<Arc<ChangeLog>> {
+        (self.fs.settings.write_behind == WriteBehind::Full).then(|| {
+            self.fs
+                .change_logs
+                .by_set
+                .lock()
+                .get(&session.set())
+                .cloned()
+        })?
     }
 
-    pub(super) fn is_delegated(&self, session: &Session, directory: Gfid) -> bool {
+    pub(super) fn is_delegated(self, session: &Session, directory: Gfid) -> bool {
         self.log_of(session).is_some()
             && session
                 .lease_cache()
@@ -177,7 +196,7 @@ impl Fs {
 
     /// Logs `call` and returns its predicted reply, or else passes it to `send` when the log allows that.
     pub(super) fn log_or_send<'a>(
-        &self,
+        self,
         session: &Session,
         call: Call<'a>,
         send: impl Fn(Call<'a>) -> FsResult<CallReply>,
@@ -193,7 +212,7 @@ impl Fs {
         if !is_change || ordering::is_flush(&call) {
             return log.send_in_order(call, send);
         }
-        self.flush_buffers_of(call.caller, session)?;
+        self.fs.write_buffers.flush_set(call.caller, session)?;
         if let [data::Op { op: Some(op) }] = &call.ops[..]
             // A primary may refuse the change of a service, which would lose the log of all programs.
             && call.precondition.is_none_or(|it| it.service_locks().is_empty())
@@ -217,21 +236,28 @@ impl Fs {
             }
         }
         // What it has waited for may have been lost.
-        log.send_in_order(call, |it| self.change_logs.check().and_then(|()| send(it)))
+        log.send_in_order(call, |it| {
+            self.fs.change_logs.check().and_then(|()| send(it))
+        })
     }
 
-    fn try_log(&self, log: &ChangeLog, op: &Op, call: &Call<'_>) -> Result<data::Result, Obstacle> {
+    fn try_log(self, log: &ChangeLog, op: &Op, call: &Call<'_>) -> Result<data::Result, Obstacle> {
         let session = &log.session;
-        let is_remote = matches!(op, Op::Create(it) if it.gfid.is_none_or(|it| self.home_of(it) != session.set()));
-        let writer = self.origin_of(call.caller).process;
+        let is_remote = matches!(op, Op::Create(it) if it.gfid.is_none_or(|it| self.fs.locator().home_of(it) != session.set()));
+        let writer = self.fs.callers.origin_of(call.caller).process;
         let State {
             entries,
             delegations,
             busy,
         } = &mut *log.state.lock();
         let (mut cache, now_ms) = (session.leased().ok_or(Obstacle::Final)?, now_ms());
-        let is_suspended = now_ms < self.change_logs.suspended_until_ms.load(Ordering::SeqCst)
-            || self.change_logs.check().is_err();
+        let is_suspended = now_ms
+            < self
+                .fs
+                .change_logs
+                .suspended_until_ms
+                .load(Ordering::SeqCst)
+            || self.fs.change_logs.check().is_err();
         if is_remote || is_suspended || entries.is_overdue(now_ms) {
             return Err(Obstacle::Final);
         }

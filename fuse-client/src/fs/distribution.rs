@@ -6,3 +6,18 @@ pub(super) mod migrated_files;
 pub(super) mod placement;
 pub(super) mod rename_lock;
 pub(super) mod root_fallback;
+
+use super::Fs;
+
+/// Finds the replica set that stores an object, and follows the object when it migrates.
+#[derive(Clone, Copy)]
+pub(super) struct Locator<'a> {
+    fs: &'a Fs,
+}
+
+impl Fs {
+    /// Returns the interface that locates objects.
+    pub(super) fn locator(&self) -> Locator<'_> {
+        Locator { fs: self }
+    }
+}

@@ -5,7 +5,7 @@ pub(super) mod replay;
 use std::collections::BTreeMap;
 use std::mem::ManuallyDrop;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use mortar_client::records::Store;
@@ -22,6 +22,18 @@ use crate::cache::NodeId;
 
 /// The kernel may serve what it has cached under the predecessor's lease for this long.
 const LEASE_WAIT_MS: u64 = TERM_MS + TERM_MS / 10;
+
+/// Tells whether another client process has served this mount before.
+#[derive(Debug, Default)]
+pub(super) struct Predecessor {
+    exists: AtomicBool,
+}
+
+impl Predecessor {
+    pub(super) fn exists(&self) -> bool {
+        self.exists.load(Ordering::Relaxed)
+    }
+}
 
 /// An inherited mount that has sent nothing yet. Dropping it leaves the records for the next attempt.
 pub struct Succession {
@@ -63,12 +75,12 @@ impl Fs {
         let sessions = router.sessions();
         let fs = Fs::with_root(router, settings, root, Default::default());
         std::mem::forget(fs.clone());
-        fs.has_predecessor.store(true, Ordering::Relaxed);
+        fs.predecessor.exists.store(true, Ordering::Relaxed);
         fs.names
             .lock()
             .inherit(|node| fs.inodes.gfid(node).ok(), mortar_sys::now());
         // The log names a path, which says more than the inode of a lost buffer.
-        fs.inherit_change_logs();
+        fs.change_logger().inherit_losses();
         fs.inherit_handles(unanswered);
         for queued in fs.store().inherit::<mount::Invalidation>() {
             let node = NodeId(queued.node);
@@ -96,7 +108,7 @@ impl Fs {
         {
             let gfid = handle.object.unwrap_or_default();
             if let Some(file) = self.handles.inherit(handle, self.inodes.node(gfid)) {
-                table.inherit_handle(gfid, self.home_of(gfid));
+                table.inherit_handle(gfid, self.locator().home_of(gfid));
                 files.push(file);
             }
         }
@@ -111,7 +123,8 @@ impl Fs {
             }
         }
         for buffered in store.inherit::<mount::Buffered>() {
-            self.report_lost_writes(buffered.file.unwrap_or_default(), FsError::Io);
+            self.buffer_flusher()
+                .report_lost_writes(buffered.file.unwrap_or_default(), FsError::Io);
         }
         files
             .iter()
@@ -121,7 +134,7 @@ impl Fs {
 
     /// Fetches the attributes of `node` if only a predecessor has had them. A change of its data relies on them.
     pub fn load_inherited_attrs(&self, caller: Caller, node: NodeId) {
-        if self.has_predecessor.load(Ordering::Relaxed)
+        if self.predecessor.exists()
             && let Some(gfid) = self.inodes.inherited_gfid(node)
         {
             // The change itself reports a failure.
@@ -137,8 +150,8 @@ impl Fs {
         name: &[u8],
     ) -> Option<Gfid> {
         let found = self
-            .has_predecessor
-            .load(Ordering::Relaxed)
+            .predecessor
+            .exists()
             .then(|| self.lookup_gfid(caller, parent, name))?;
         self.inodes.gfid(self.inodes.node(found.ok()?)).ok()
     }

@@ -8,7 +8,7 @@ mod listing;
 mod privileges;
 mod secondary;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -38,7 +38,11 @@ const SEARCHES_MAX: usize = 3;
 
 /// The inodes in `.snaps` that the kernel knows.
 #[derive(Debug)]
-pub(super) struct SnapshotInodes(Mutex<HashMap<NodeId, (Kept<SnapshotInode>, Cached)>>);
+pub(super) struct SnapshotInodes {
+    known: Mutex<HashMap<NodeId, (Kept<SnapshotInode>, Cached)>>,
+    /// Set if this is a mount of a snapshot: the inode that the kernel knows as the root.
+    mounted_root: OnceLock<NodeId>,
+}
 
 #[derive(Clone, Debug, Default)]
 struct Cached {
@@ -48,16 +52,17 @@ struct Cached {
 
 impl SnapshotInodes {
     pub fn inherit(store: Store) -> Self {
-        SnapshotInodes(Mutex::new(
-            store
-                .inherit::<SnapshotInode>()
-                .map(|it| (NodeId(it.node), (it, Cached::default())))
-                .collect(),
-        ))
+        let known = store
+            .inherit::<SnapshotInode>()
+            .map(|it| (NodeId(it.node), (it, Cached::default())));
+        SnapshotInodes {
+            known: Mutex::new(known.collect()),
+            mounted_root: OnceLock::new(),
+        }
     }
 
     pub fn forget(&self, node: NodeId, lookups: u64) {
-        let mut all = self.0.lock();
+        let mut all = self.known.lock();
         if all.get_mut(&node).is_some_and(|it| {
             it.0.update(|it| {
                 it.lookups = it.lookups.saturating_sub(lookups);
@@ -69,7 +74,7 @@ impl SnapshotInodes {
     }
 
     fn get(&self, node: NodeId) -> FsResult<(SnapshotInode, Cached)> {
-        self.0
+        self.known
             .lock()
             .get(&node)
             .map(|it| (*it.0, it.1.clone()))
@@ -77,7 +82,7 @@ impl SnapshotInodes {
     }
 
     fn update(&self, node: u64, change: impl FnOnce(&mut Cached)) {
-        if let Some(known) = self.0.lock().get_mut(&NodeId(node)) {
+        if let Some(known) = self.known.lock().get_mut(&NodeId(node)) {
             change(&mut known.1);
         }
     }
@@ -124,10 +129,23 @@ fn attrs_of(header: &HealObjectStep, ino: u64) -> FsResult<Attrs> {
     })
 }
 
+/// Serves the requests for inodes in snapshots.
+#[derive(Clone, Copy)]
+pub(crate) struct SnapshotReader<'a> {
+    fs: &'a Fs,
+}
+
 impl Fs {
+    /// Returns the read-only file system of the snapshots.
+    pub(crate) fn snapshots(&self) -> SnapshotReader<'_> {
+        SnapshotReader { fs: self }
+    }
+}
+
+impl SnapshotReader<'_> {
     /// Returns the directory `path` of the snapshot `name`. Its inode stays for the life of the mount.
-    pub fn pin_snapshot(&self, name: &[u8], path: &[Vec<u8>]) -> FsResult<NodeId> {
-        let (all, caller) = (self.router.snapshots(), Caller::default());
+    pub(crate) fn pin(self, name: &[u8], path: &[Vec<u8>]) -> FsResult<NodeId> {
+        let (all, caller) = (self.fs.router.snapshots(), Caller::default());
         let snapshot = all
             .iter()
             .find(|it| it.name.as_bytes() == name)
@@ -137,25 +155,27 @@ impl Fs {
             gfid: Some(snapshot.root()),
             ..SnapshotInode::default()
         };
-        let top = self.snapshot_entry(caller, root_of(&above, snapshot), None, TIMEOUT)?;
-        let found = path.iter().try_fold(top, |parent, name| {
-            self.lookup_in_snapshots(caller, parent.node, name)
-        })?;
+        let top = self.entry(caller, root_of(&above, snapshot), None, TIMEOUT)?;
+        let found = path
+            .iter()
+            .try_fold(top, |parent, name| self.lookup(caller, parent.node, name))?;
         (found.attrs.file_type() == libc::S_IFDIR)
             .then_some(found.node)
             .ok_or(FsError::NotDirectory)
     }
 
-    /// Makes `node`, a result of [`Fs::pin_snapshot`], the root of the mount.
-    pub fn set_snapshot_root(&self, node: NodeId) {
-        self.snapshot_root.get_or_init(|| node);
+    /// Makes `node`, a result of [`SnapshotReader::pin`], the root of the mount.
+    pub(crate) fn set_mounted_root(self, node: NodeId) {
+        self.fs.snapshot_inodes.mounted_root.get_or_init(|| node);
     }
 
     /// Returns the inode that the kernel means by `node`. A mount of a snapshot or of a secondary has no live ones.
-    pub fn mounted_node(&self, node: NodeId) -> NodeId {
+    pub(crate) fn mounted_node(self, node: NodeId) -> NodeId {
         (node == NodeId::ROOT)
             .then(|| {
-                self.snapshot_root
+                self.fs
+                    .snapshot_inodes
+                    .mounted_root
                     .get()
                     .copied()
                     .or_else(|| self.round_root())
@@ -165,10 +185,12 @@ impl Fs {
     }
 
     /// Returns the root that was opened as `handle`. In snapshots, the handle of a directory is its node ID.
-    pub fn opened_root(&self, handle: u64) -> NodeId {
+    pub(crate) fn opened_root(self, handle: u64) -> NodeId {
         let opened = Some(NodeId(handle))
-            .filter(|it| it.is_in_snapshots() && self.handles.dir(handle).is_err());
-        self.snapshot_root
+            .filter(|it| it.is_in_snapshots() && self.fs.handles.dir(handle).is_err());
+        self.fs
+            .snapshot_inodes
+            .mounted_root
             .get()
             .copied()
             .or(opened)
@@ -176,8 +198,8 @@ impl Fs {
     }
 
     /// Completes the lookup of a `name` that `parent`, a directory outside `.snaps`, lacks.
-    pub(super) fn lookup_snaps_directory(&self, parent: NodeId, name: &[u8]) -> FsResult<Entry> {
-        if name != DIRECTORY || !self.router.shows_snapshots() {
+    pub(super) fn lookup_snaps_directory(self, parent: NodeId, name: &[u8]) -> FsResult<Entry> {
+        if name != DIRECTORY || !self.fs.router.shows_snapshots() {
             return Err(FsError::NotFound);
         }
         let live = SnapshotInode {
@@ -185,13 +207,13 @@ impl Fs {
             anchor: parent.0,
             ..SnapshotInode::default()
         };
-        self.snapshot_entry(
+        self.entry(
             Caller::default(),
             child_of(
                 &live,
                 match parent.is_in_snapshots() {
-                    true => self.snapshot_inodes.get(parent)?.0.gfid,
-                    false => Some(self.inodes.gfid(parent)?),
+                    true => self.fs.snapshot_inodes.get(parent)?.0.gfid,
+                    false => Some(self.fs.inodes.gfid(parent)?),
                 },
             ),
             None,
@@ -199,16 +221,11 @@ impl Fs {
         )
     }
 
-    pub(super) fn lookup_in_snapshots(
-        &self,
-        caller: Caller,
-        parent: NodeId,
-        name: &[u8],
-    ) -> FsResult<Entry> {
-        let (directory, Cached { home, .. }) = self.snapshot_inodes.get(parent)?;
+    pub(super) fn lookup(self, caller: Caller, parent: NodeId, name: &[u8]) -> FsResult<Entry> {
+        let (directory, Cached { home, .. }) = self.fs.snapshot_inodes.get(parent)?;
         match name {
-            b"." => self.snapshot_entry(caller, directory, home, Duration::ZERO),
-            b".." => self.lookup(caller, NodeId(directory.parent), b"."),
+            b"." => self.entry(caller, directory, home, Duration::ZERO),
+            b".." => self.fs.lookup(caller, NodeId(directory.parent), b"."),
             _ if directory.number == 0 => {
                 let named = |all: &[Snapshot]| {
                     all.iter()
@@ -216,21 +233,21 @@ impl Fs {
                         .map(|it| root_of(&directory, it))
                         .ok_or(FsError::NotFound)
                 };
-                let root = named(&self.router.snapshots())?;
-                if self.snapshot_inodes.get(NodeId(root.node)).is_err() {
+                let root = named(&self.fs.router.snapshots())?;
+                if self.fs.snapshot_inodes.get(NodeId(root.node)).is_err() {
                     named(&self.snapshots_of(caller, &directory)?)?;
                 }
                 // The name may soon be that of another snapshot.
-                self.snapshot_entry(
+                self.entry(
                     caller,
                     root,
-                    directory.gfid.map(|it| self.home_of(it)),
+                    directory.gfid.map(|it| self.fs.locator().home_of(it)),
                     Duration::ZERO,
                 )
             }
             _ => {
                 let is_root = secondary::is_root(&directory);
-                let reply = match self.ask_snapshot(
+                let reply = match self.ask(
                     caller,
                     &directory,
                     home,
@@ -248,7 +265,7 @@ impl Fs {
                     return Err(FsError::Io);
                 };
                 let found = page.entries.first().ok_or(FsError::Io)?;
-                self.snapshot_entry(
+                self.entry(
                     caller,
                     child_of(&directory, found.gfid),
                     SetIndex::from_home(found.home).or(Some(set)),
@@ -258,41 +275,39 @@ impl Fs {
         }
     }
 
-    pub(super) fn getattr_in_snapshots(
-        &self,
-        caller: Caller,
-        node: NodeId,
-    ) -> FsResult<(Attrs, Duration)> {
-        let inode = self.snapshot_inodes.get(node)?.0;
+    pub(super) fn getattr(self, caller: Caller, node: NodeId) -> FsResult<(Attrs, Duration)> {
+        let inode = self.fs.snapshot_inodes.get(node)?.0;
         let ino = inode
             .gfid
             .filter(|_| secondary::is_root(&inode))
             .map_or(node.0, Gfid::ino);
         Ok((
-            attrs_of(&*self.snapshot_header(caller, node)?, ino)?,
+            attrs_of(&*self.header(caller, node)?, ino)?,
             secondary::timeout_in(&inode),
         ))
     }
 
     /// Returns the attributes, xattrs and symlink target of `node`.
-    pub fn snapshot_header(&self, caller: Caller, node: NodeId) -> FsResult<Arc<HealObjectStep>> {
-        let (inode, mut cached) = self.snapshot_inodes.get(node)?;
+    pub(crate) fn header(self, caller: Caller, node: NodeId) -> FsResult<Arc<HealObjectStep>> {
+        let (inode, mut cached) = self.fs.snapshot_inodes.get(node)?;
         self.load_header(caller, &inode, &mut cached)
-            .inspect(|_| self.snapshot_inodes.update(node.0, |it| *it = cached))
+            .inspect(|_| self.fs.snapshot_inodes.update(node.0, |it| *it = cached))
     }
 
     /// Returns the snapshots that may contain the directory of `snaps`.
-    fn snapshots_of(&self, caller: Caller, snaps: &SnapshotInode) -> FsResult<Vec<Snapshot>> {
-        if self.router.shown_round().is_some() {
+    fn snapshots_of(self, caller: Caller, snaps: &SnapshotInode) -> FsResult<Vec<Snapshot>> {
+        if self.fs.router.shown_round().is_some() {
             return Ok(self.snapshots_on_secondary(caller, snaps));
         }
         let live = *target_object(
             &self
+                .fs
                 .read_op(caller, Op::getattr(snaps.gfid.unwrap_or_default()))?
                 .0,
         )?;
         let mut found = Vec::new();
         for snapshot in self
+            .fs
             .router
             .snapshots()
             .iter()
@@ -301,7 +316,7 @@ impl Fs {
             // The directory may have changed its quota since. Only its history knows.
             let may_be_retagged = || {
                 live.project != 0
-                    && !self.router.snapshots().iter().any(|it| {
+                    && !self.fs.router.snapshots().iter().any(|it| {
                         it.number <= snapshot.number && it.projects.contains(&live.project)
                     })
             };
@@ -311,7 +326,7 @@ impl Fs {
                     &root_of(snaps, snapshot),
                     &mut Cached {
                         header: None,
-                        home: snaps.gfid.map(|it| self.home_of(it)),
+                        home: snaps.gfid.map(|it| self.fs.locator().home_of(it)),
                     },
                 )
             };
@@ -323,15 +338,15 @@ impl Fs {
     }
 
     /// Counts a lookup of `inode`, which is probably in the replica set `home`.
-    fn snapshot_entry(
-        &self,
+    fn entry(
+        self,
         caller: Caller,
         inode: SnapshotInode,
         home: Option<SetIndex>,
         entry_timeout: Duration,
     ) -> FsResult<Entry> {
-        let known = self.snapshot_inodes.get(NodeId(inode.node));
-        self.count_snapshot_lookup(
+        let known = self.fs.snapshot_inodes.get(NodeId(inode.node));
+        self.count_lookup(
             caller,
             inode,
             known.map_or(Cached { header: None, home }, |it| it.1),
@@ -339,8 +354,8 @@ impl Fs {
         )
     }
 
-    fn count_snapshot_lookup(
-        &self,
+    fn count_lookup(
+        self,
         caller: Caller,
         inode: SnapshotInode,
         mut cached: Cached,
@@ -353,10 +368,10 @@ impl Fs {
             entry_timeout = Duration::ZERO;
         }
         let attrs = attrs_of(&header, node.0)?;
-        let mut all = self.snapshot_inodes.0.lock();
+        let mut all = self.fs.snapshot_inodes.known.lock();
         let (known, _) = all.entry(node).or_insert_with(|| {
             (
-                self.store().keep(SnapshotInode {
+                self.fs.store().keep(SnapshotInode {
                     lookups: 0,
                     ..inode
                 }),
@@ -370,9 +385,9 @@ impl Fs {
         let count = all.len();
         drop(all);
         if attrs.file_type() != libc::S_IFDIR {
-            self.invalidations.add_eviction_candidate(
+            self.fs.invalidations.add_eviction_candidate(
                 node,
-                count + self.inodes.len() > self.settings.inode_limit,
+                count + self.fs.inodes.len() > self.fs.settings.inode_limit,
             );
         }
         Ok(Entry {
@@ -384,13 +399,13 @@ impl Fs {
     }
 
     fn load_header(
-        &self,
+        self,
         caller: Caller,
         inode: &SnapshotInode,
         cached: &mut Cached,
     ) -> FsResult<Arc<HealObjectStep>> {
         if inode.number == 0 {
-            let time = self.router.snapshots().last().map(|it| Time {
+            let time = self.fs.router.snapshots().last().map(|it| Time {
                 secs: it.created_secs,
                 nanos: 0,
             });
@@ -413,7 +428,7 @@ impl Fs {
             return Ok(header.clone());
         }
         let (Answer::Bytes(bytes), _, set) =
-            self.ask_snapshot(caller, inode, cached.home, What::Header(true))?
+            self.ask(caller, inode, cached.home, What::Header(true))?
         else {
             return Err(FsError::Io);
         };
@@ -427,8 +442,9 @@ impl Fs {
     }
 
     /// Returns the folder of the snapshot of `inode`. Fails with ESTALE if that has been deleted or deactivated.
-    fn check_shown(&self, inode: &SnapshotInode) -> FsResult<FolderId> {
-        self.router
+    fn check_shown(self, inode: &SnapshotInode) -> FsResult<FolderId> {
+        self.fs
+            .router
             .snapshots()
             .iter()
             .find(|it| it.id == inode.id)
@@ -436,22 +452,23 @@ impl Fs {
             .ok_or(FsError::Stale)
     }
 
-    fn ask_snapshot(
-        &self,
+    fn ask(
+        self,
         caller: Caller,
         inode: &SnapshotInode,
         home: Option<SetIndex>,
         what: What,
     ) -> FsResult<(Answer, Bytes, SetIndex)> {
         match search(
-            &self.router,
+            &self.fs.router,
             caller,
             read_of(self.check_shown(inode)?, inode.gfid, what),
             home,
         ) {
             Err(FsError::Io) => self.check_shown(inode).and(Err(FsError::Io)),
             reply => reply.inspect(|found| {
-                self.snapshot_inodes
+                self.fs
+                    .snapshot_inodes
                     .update(inode.node, |it| it.home = Some(found.2))
             }),
         }

@@ -130,7 +130,10 @@ fn obey(fs: &Fs, reader: &ReaderRole, memory: &Memory) {
         .store(fs.router().uses_tls().into(), SeqCst);
     let is_ordered = memory.is_in(Stage::Flushing) || memory.is_in(Stage::Retiring);
     if !is_ordered
-        || fs.drain_buffers(UNBUFFERED_FOR, FLUSH_TIMEOUT).is_err()
+        || fs
+            .buffer_flusher()
+            .drain(UNBUFFERED_FOR, FLUSH_TIMEOUT)
+            .is_err()
         || memory.advance(Stage::Flushing, Stage::Flushed)
     {
         return;

@@ -242,7 +242,8 @@ impl Handler {
             InvalidateOnOpen::Pages { data_counter, size } => {
                 return self
                     .fs
-                    .refresh_pages(node, data_counter, size, || response.complete(reply));
+                    .page_refresher()
+                    .refresh(node, data_counter, size, || response.complete(reply));
             }
         };
         self.fs.invalidations().push(note);
@@ -279,7 +280,11 @@ impl Handler {
                     .invalidations()
                     .push(Invalidation::Range { node, range, then });
             }
-            StalePages::Extended(growth) => self.fs.grow(node, growth, then(response, append)),
+            StalePages::Extended(growth) => {
+                self.fs
+                    .page_refresher()
+                    .grow(node, growth, then(response, append))
+            }
         }
     }
 
@@ -377,8 +382,12 @@ impl Handler {
                     refresh: Some(attrs),
                 }) => {
                     let then = || response.complete(Reply::Data(bytes));
-                    self.fs
-                        .refresh_pages(node, attrs.data_counter, Some(attrs.size), then);
+                    self.fs.page_refresher().refresh(
+                        node,
+                        attrs.data_counter,
+                        Some(attrs.size),
+                        then,
+                    );
                 }
                 outcome => {
                     let reply = self.settle(
@@ -477,19 +486,20 @@ impl Handler {
                     return response.complete_and_return(reply);
                 };
                 let ready_at = mortar_sys::now();
-                self.fs.hide_running_appends(node, attrs);
-                self.fs.record_size_query(caller.pid, node);
+                self.fs.cached_pages().hide_running_appends(node, attrs);
+                self.fs.cached_pages().record_size_query(caller.pid, node);
                 let attrs = *attrs;
                 let purpose = match op {
                     Operation::GetAttr { has_handle: true } => AttrPurpose::Io,
                     _ => AttrPurpose::Other,
                 };
-                if !self.fs.must_refresh_pages(node, &attrs, purpose) {
+                if !self.fs.cached_pages().must_refresh(node, &attrs, purpose) {
                     return response.complete_and_return(aged(reply, ready_at));
                 }
                 let then = move || response.complete(aged(reply, ready_at));
                 self.fs
-                    .refresh_pages(node, attrs.data_counter, Some(attrs.size), then);
+                    .page_refresher()
+                    .refresh(node, attrs.data_counter, Some(attrs.size), then);
             }
         }
     }
@@ -506,12 +516,12 @@ struct CountingSink<'a> {
 impl DirSink for CountingSink<'_> {
     fn add(&mut self, mut entry: ListedEntry<'_>) -> AddOutcome {
         let reported = entry.plus.as_mut().map(|(node, attrs)| {
-            self.fs.hide_running_appends(*node, attrs);
+            self.fs.cached_pages().hide_running_appends(*node, attrs);
             *node
         });
         let space = self.sink.add(entry);
         if let Some(node) = reported.filter(|_| space == AddOutcome::Added) {
-            self.fs.record_size_query(self.thread, node);
+            self.fs.cached_pages().record_size_query(self.thread, node);
         }
         self.entries += usize::from(space == AddOutcome::Added);
         space

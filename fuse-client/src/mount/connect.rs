@@ -82,10 +82,15 @@ fn connect_to_snapshot(
         },
         store,
     )?;
-    let node = fs.pin_snapshot(name, path).map_err(|error| {
-fs.router().close();
-format!("cannot mount the snapshot {} of volume {volume}: {error}; 'mortar snapshot info' must show it as started", name.escape_ascii()) })?;
-    fs.set_snapshot_root(node);
+    let node = fs.snapshots().pin(name, path).map_err(|error| {
+        fs.router().close();
+        format!(
+            "cannot mount the snapshot {} of volume {volume}: {error}; 'mortar snapshot info' \
+             must show it as started",
+            name.escape_ascii()
+        )
+    })?;
+    fs.snapshots().set_mounted_root(node);
     std::mem::forget(store.insert(&MountedSnapshot {
         volume,
         node: node.0,
@@ -131,7 +136,8 @@ pub fn inherit(
     snapshot.iter().for_each(|it| {
         succession
             .fs
-            .set_snapshot_root(crate::cache::NodeId(it.node))
+            .snapshots()
+            .set_mounted_root(crate::cache::NodeId(it.node))
     });
     Ok(succession)
 }

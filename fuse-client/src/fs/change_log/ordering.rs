@@ -9,7 +9,8 @@ use mortar_proto::lease::LeaseKey;
 use mortar_proto::routing_target;
 
 use super::ChangeLog;
-use crate::fs::{Fs, FsResult};
+use super::{ChangeLogger, ChangeLogs};
+use crate::fs::FsResult;
 use crate::options::WriteBehind;
 
 /// Stands for the last entry of a log.
@@ -148,10 +149,10 @@ impl ChangeLog {
     }
 }
 
-impl Fs {
+impl ChangeLogger<'_> {
     /// Waits for the logs of other sets if `op` may publish their changes, and for all logs if it promises them.
-    pub(in crate::fs) fn flush_logs_before(&self, caller: Caller, op: &Op) -> FsResult<()> {
-        if self.settings.write_behind != WriteBehind::Full {
+    pub(in crate::fs) fn flush_before(self, caller: Caller, op: &Op) -> FsResult<()> {
+        if self.fs.settings.write_behind != WriteBehind::Full {
             return Ok(());
         }
         if let Op::Link(link) = op {
@@ -159,20 +160,23 @@ impl Fs {
         }
         let is_unlock = matches!(op, Op::Setlock(set) if set.lock.is_some_and(|it| it.r#type() == LockType::LockUnlock));
         if is_unlock || matches!(op, Op::ReleaseOwner(_)) {
-            return self.flush_logs(caller);
+            return self.fs.change_logs.flush(caller);
         }
         if let Op::Fsync(sync) = op {
-            self.flush_buffers_except(caller, sync.gfid)?;
+            self.fs.write_buffers.flush_except(caller, sync.gfid)?;
             return self
-                .flush_logs(caller)
-                .and_then(|()| self.change_logs.check());
+                .fs
+                .change_logs
+                .flush(caller)
+                .and_then(|()| self.fs.change_logs.check());
         }
         if matches!(
             op,
             Op::Link(_) | Op::Rename(_) | Op::Unlink(_) | Op::Rmdir(_)
         ) {
-            let own = routing_target(op).map(|it| self.home_of(it));
-            self.change_logs
+            let own = routing_target(op).map(|it| self.fs.locator().home_of(it));
+            self.fs
+                .change_logs
                 .all()
                 .iter()
                 .filter(|it| Some(it.session.set()) != own)
@@ -182,27 +186,14 @@ impl Fs {
     }
 
     /// Returns whether the log of `session` has entries that the primary may lack.
-    pub(in crate::fs) fn has_unsent_entries(&self, session: &Session) -> bool {
+    pub(in crate::fs) fn has_unsent_entries(self, session: &Session) -> bool {
         self.log_of(session)
             .is_some_and(|it| it.state.lock().entries.oldest().is_some())
     }
 
-    /// Blocks until the present entries of all logs are acknowledged or lost.
-    pub(in crate::fs) fn flush_logs(&self, caller: Caller) -> FsResult<()> {
-        let logs = self.change_logs.all();
-        let awaited = Vec::from_iter(
-            logs.iter()
-                .filter_map(|it| Some((it, it.state.lock().entries.hurry(ALL)?))),
-        );
-        awaited.iter().for_each(|it| it.0.due.notify_one());
-        awaited
-            .into_iter()
-            .try_for_each(|(log, number)| log.flush(caller, number))
-    }
-
     /// Blocks until the primary of `session` has the logged changes of `objects`.
-    pub(in crate::fs) fn await_logged(
-        &self,
+    pub(in crate::fs) fn flush_objects(
+        self,
         caller: Caller,
         session: &Session,
         objects: &[Gfid],
@@ -218,9 +209,9 @@ impl Fs {
     }
 
     /// Makes further changes of the new `file` synchronous.
-    pub(in crate::fs) fn stop_logging_to(&self, file: Gfid) {
-        if self.settings.write_behind == WriteBehind::Full
-            && let Ok(session) = self.session_of(file)
+    pub(in crate::fs) fn stop_logging_to(self, file: Gfid) {
+        if self.fs.settings.write_behind == WriteBehind::Full
+            && let Ok(session) = self.fs.session_of(file)
         {
             session
                 .lease_cache()
@@ -229,5 +220,20 @@ impl Fs {
                 .entry(file)
                 .and_modify(|it| it.private_to = None);
         }
+    }
+}
+
+impl ChangeLogs {
+    /// Blocks until the present entries of all logs are acknowledged or lost.
+    pub(in crate::fs) fn flush(&self, caller: Caller) -> FsResult<()> {
+        let logs = self.all();
+        let awaited = Vec::from_iter(
+            logs.iter()
+                .filter_map(|it| Some((it, it.state.lock().entries.hurry(ALL)?))),
+        );
+        awaited.iter().for_each(|it| it.0.due.notify_one());
+        awaited
+            .into_iter()
+            .try_for_each(|(log, number)| log.flush(caller, number))
     }
 }

@@ -14,6 +14,7 @@ use mortar_sys::{Mutex, Signal, now_ms};
 use super::delegations::Delegations;
 use super::entries::{Batch, Entries};
 use super::{ChangeLog, State};
+use super::{ChangeLogger, ChangeLogs};
 use crate::fs::locking::lock_fence::{LockFence, NeededLocks};
 use crate::fs::{Fs, FsResult};
 use crate::options::WriteBehind;
@@ -59,7 +60,7 @@ impl ChangeLog {
             } else if let Some(batch) = entries.take_due(now_ms) {
                 drop(state);
                 let Some(fs) = fs.upgrade() else { return };
-                fs.send_entries(self, batch);
+                fs.change_logger().send_entries(self, batch);
             } else {
                 let wait_ms = entries
                     .due_ms()
@@ -95,16 +96,13 @@ impl ChangeLog {
     }
 }
 
-impl Fs {
-    pub(in crate::fs) fn start_change_log(
-        self: &Arc<Self>,
-        session: &Arc<Session>,
-    ) -> std::io::Result<()> {
-        if self.settings.write_behind != WriteBehind::Full {
+impl ChangeLogger<'_> {
+    pub(in crate::fs) fn start(fs: &Arc<Fs>, session: &Arc<Session>) -> std::io::Result<()> {
+        if fs.settings.write_behind != WriteBehind::Full {
             return Ok(());
         }
         let state = State {
-            entries: Entries::new(self.store().empty()),
+            entries: Entries::new(fs.store().empty()),
             delegations: Delegations::default(),
             busy: Vec::new(),
         };
@@ -115,19 +113,20 @@ impl Fs {
             progress: Signal::default(),
             warned: Once::new(),
         });
-        if self.has_predecessor.load(Ordering::Relaxed) {
+        if fs.predecessor.exists() {
             log.surrender();
         }
-        let (fs, own) = (Arc::downgrade(self), log.clone());
-        mortar_sys::spawn("change log", move || own.run(&fs))?;
-        self.change_logs.by_set.lock().insert(session.set(), log);
+        let weak = Arc::downgrade(fs);
+        let own = log.clone();
+        mortar_sys::spawn("change log", move || own.run(&weak))?;
+        fs.change_logs.by_set.lock().insert(session.set(), log);
         Ok(())
     }
 
-    fn send_entries(&self, log: &ChangeLog, batch: Batch) {
+    fn send_entries(self, log: &ChangeLog, batch: Batch) {
         let (session, caller, last) = (&log.session, Caller::default(), batch.ops.len() - 1);
         let fence = LockFence {
-            fs: self,
+            fs: self.fs,
             caller,
             needs: NeededLocks::ForBuffer(
                 batch.logged[0].directory.unwrap_or_default(),
@@ -171,14 +170,15 @@ impl Fs {
         state.delegations.uncovered_until_ms =
             state.delegations.uncovered_until_ms.max(uncovered_until_ms);
         drop(state);
-        self.invalidate_after_lock_loss(&damaged);
+        self.fs.invalidate_after_lock_loss(&damaged);
         log.progress.notify_all();
     }
 
     /// With `write-behind=full`, fails the mount because buffered writes to `file` are lost. Its user relies
     /// on one fsync for all files, and later changes would leave no prefix.
-    pub(in crate::fs) fn fail_after_lost_writes(&self, file: Gfid) {
-        if self.settings.write_behind == WriteBehind::Full && self.change_logs.check().is_ok() {
+    pub(in crate::fs) fn fail_after_lost_writes(self, file: Gfid) {
+        if self.fs.settings.write_behind == WriteBehind::Full && self.fs.change_logs.check().is_ok()
+        {
             let name = format!("<inode {}>", file.ino()).into_bytes();
             let first = Backlog {
                 directory: None,
@@ -188,13 +188,14 @@ impl Fs {
         }
     }
 
-    fn record_lost_changes(&self, first: &Backlog, cause: &str) {
-        self.change_logs
+    fn record_lost_changes(self, first: &Backlog, cause: &str) {
+        self.fs
+            .change_logs
             .loss
-            .get_or_init(|| self.store().insert(first));
+            .get_or_init(|| self.fs.store().insert(first));
         let ancestors = first
             .directory
-            .and_then(|it| self.cached_ancestors(self.inodes.node(it)).ok())
+            .and_then(|it| self.fs.cached_ancestors(self.fs.inodes.node(it)).ok())
             .unwrap_or_default();
         let names = Vec::from_iter(
             ancestors
@@ -210,40 +211,39 @@ impl Fs {
         );
     }
 
-    pub(in crate::fs) fn inherit_change_logs(&self) {
-        self.store().inherit::<Backlog>().for_each(|it| {
+    pub(in crate::fs) fn inherit_losses(self) {
+        self.fs.store().inherit::<Backlog>().for_each(|it| {
             self.record_lost_changes(&it, "an earlier client process has not sent them")
         });
     }
 
-    /// Logs nothing for the time `pause`. Waits until `deadline` for the logs to drain and the delegations to return.
-    pub(in crate::fs) fn drain_change_logs(
-        &self,
-        pause: Duration,
-        deadline: Instant,
-    ) -> FsResult<()> {
-        self.change_logs
-            .suspended_until_ms
-            .store(now_ms() + pause.as_millis() as u64, Ordering::SeqCst);
-        let mut logs = self.change_logs.all();
-        logs.retain(|it| !it.state.lock().delegations.is_empty());
-        logs.iter().for_each(|it| it.surrender());
-        logs.iter().try_for_each(|it| {
-            it.wait_until(&WaitPolicy::until(deadline), |it| it.delegations.is_empty())
-        })
-    }
-
     /// Sends the logs before the sessions close, or reports their loss after `timeout`.
-    pub(in crate::fs) fn stop_change_logs(&self, timeout: Duration) {
+    pub(in crate::fs) fn stop(self, timeout: Duration) {
         if self
-            .drain_change_logs(2 * timeout, mortar_sys::now() + timeout)
+            .fs
+            .change_logs
+            .drain(2 * timeout, mortar_sys::now() + timeout)
             .is_err()
         {
-            for log in self.change_logs.all() {
+            for log in self.fs.change_logs.all() {
                 log.state.lock().entries.oldest().inspect(|it| {
                     self.record_lost_changes(it, "the bricks were unreachable at the unmount")
                 });
             }
         }
+    }
+}
+
+impl ChangeLogs {
+    /// Logs nothing for the time `pause`. Waits until `deadline` for the logs to drain and the delegations to return.
+    pub(in crate::fs) fn drain(&self, pause: Duration, deadline: Instant) -> FsResult<()> {
+        self.suspended_until_ms
+            .store(now_ms() + pause.as_millis() as u64, Ordering::SeqCst);
+        let mut logs = self.all();
+        logs.retain(|it| !it.state.lock().delegations.is_empty());
+        logs.iter().for_each(|it| it.surrender());
+        logs.iter().try_for_each(|it| {
+            it.wait_until(&WaitPolicy::until(deadline), |it| it.delegations.is_empty())
+        })
     }
 }

@@ -39,11 +39,11 @@ impl Fs {
         attrs: &Attrs,
         sent_at: Instant,
     ) -> FsResult<Duration> {
-        if self.must_see_readers(gfid) {
+        if self.cached_pages().must_see_readers(gfid) {
             return Ok(Duration::ZERO);
         }
         // The kernel must ask again before it reads.
-        let has_stale_pages = self.has_stale_pages(gfid, attrs);
+        let has_stale_pages = self.cached_pages().are_stale(gfid, attrs);
         let is_reported = |object: &Object| {
             let cached = Attrs::from_object(object).map(|(_, it)| Attrs {
                 begins: attrs.begins,
@@ -63,7 +63,7 @@ impl Fs {
     /// Returns the timeout for attributes in the reply to SETATTR or LINK. The kernel applies those even
     /// if an invalidation has overtaken them.
     pub(in crate::fs) fn changed_attr_timeout(&self, gfid: Gfid, sent_at: Instant) -> Duration {
-        match self.uses_leases(gfid) || self.must_see_readers(gfid) {
+        match self.uses_leases(gfid) || self.cached_pages().must_see_readers(gfid) {
             true => Duration::ZERO,
             false => self.inodes.remaining_ttl(sent_at),
         }

@@ -1,15 +1,14 @@
 //! Removes recalled items from the kernel's cache. This bypasses the invalidation queue, in which an
 //! acknowledgement could wait behind the writeback of pages.
 
-use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use mortar_client::lease::{KernelAction, KernelTask};
 use mortar_sys::now_ms;
 
-use crate::cache::NodeId;
-use crate::fs::Fs;
+use crate::cache::{Inodes, NodeId};
 
 /// Maximum number of dentry invalidations that wait for the thread. Further dentries time out.
 const DENTRIES_QUEUED_MAX: usize = 64;
@@ -37,22 +36,28 @@ struct DentryRecall {
 }
 
 /// The connection through which recalls reach the kernel.
+#[derive(Debug, Default)]
+pub struct Recalls {
+    /// Unset until [`Recalls::start`].
+    kernel: OnceLock<Kernel>,
+}
+
 #[derive(Debug)]
-pub(in crate::fs) struct Recalls {
-    pub notifier: Arc<dyn RecallNotifier>,
+struct Kernel {
+    notifier: Arc<dyn RecallNotifier>,
     dentries: SyncSender<DentryRecall>,
 }
 
-impl Fs {
+impl Recalls {
     /// Starts to pass recalls to the kernel through `notifier`.
     ///
     /// # Errors
     /// Fails if a thread cannot be spawned.
-    pub fn start_recalls(&self, notifier: Arc<dyn RecallNotifier>) -> std::io::Result<()> {
+    pub fn start(&self, notifier: Arc<dyn RecallNotifier>) -> std::io::Result<()> {
         let (dentries, queue) = sync_channel::<DentryRecall>(DENTRIES_QUEUED_MAX);
         let notifier = self
-            .recalls
-            .get_or_init(|| Recalls { notifier, dentries })
+            .kernel
+            .get_or_init(|| Kernel { notifier, dentries })
             .notifier
             .clone();
         mortar_sys::spawn("recalls", move || {
@@ -65,18 +70,23 @@ impl Fs {
         Ok(())
     }
 
+    /// Returns the notifier, once recalls have started.
+    pub(in crate::fs) fn notifier(&self) -> Option<&dyn RecallNotifier> {
+        self.kernel.get().map(|it| &*it.notifier)
+    }
+
     /// Blocks until the kernel has carried out `task`, or until the task has expired.
-    pub(in crate::fs) fn run_kernel_task(&self, task: &KernelTask) {
-        let Some(recalls) = self.recalls.get() else {
+    pub(in crate::fs) fn run_task(&self, task: &KernelTask, inodes: &Inodes) {
+        let Some(kernel) = self.kernel.get() else {
             return;
         };
         let left = || Duration::from_millis(task.expired_ms.saturating_sub(now_ms()));
         match &task.action {
             KernelAction::InvalidateAttributes(gfid) => {
-                let node = self.inodes.node(*gfid);
+                let node = inodes.node(*gfid);
                 // The kernel may be about to build the inode from an earlier reply.
-                while !recalls.notifier.recall_attributes(node)
-                    && self.inodes.gfid(node).is_ok()
+                while !kernel.notifier.recall_attributes(node)
+                    && inodes.gfid(node).is_ok()
                     && !left().is_zero()
                 {
                     mortar_sys::sleep(RETRY_INTERVAL);
@@ -85,12 +95,12 @@ impl Fs {
             KernelAction::InvalidateDentry(parent, name) => {
                 let (done, finished) = sync_channel(1);
                 let recall = DentryRecall {
-                    parent: self.inodes.node(*parent),
+                    parent: inodes.node(*parent),
                     name: name.clone(),
                     expired_ms: task.expired_ms,
                     done,
                 };
-                if recalls.dentries.try_send(recall).is_err()
+                if kernel.dentries.try_send(recall).is_err()
                     || finished.recv_timeout(left()).is_err()
                 {
                     mortar_sys::sleep(left());

@@ -35,21 +35,34 @@ impl Placeholders {
     }
 }
 
+/// Substitutes placeholder inodes for the objects of an abandoned replica set.
+#[derive(Clone, Copy)]
+pub(in crate::fs) struct DanglingPointers<'a> {
+    fs: &'a Fs,
+}
+
 impl Fs {
+    /// Returns the interface for directory entries whose object is lost.
+    pub(in crate::fs) fn dangling_pointers(&self) -> DanglingPointers<'_> {
+        DanglingPointers { fs: self }
+    }
+}
+
+impl DanglingPointers<'_> {
     /// Returns whether the administrator has abandoned the replica set `set` as lost, so that
     /// directory entries may point to objects that no longer exist.
-    pub(in crate::fs) fn is_set_abandoned(&self, set: SetIndex) -> bool {
-        self.router.layout().is_some_and(|it| it.was_lost(set))
+    fn is_set_abandoned(self, set: SetIndex) -> bool {
+        self.fs.router.layout().is_some_and(|it| it.was_lost(set))
     }
 
     /// Creates a placeholder inode for `target` and returns its attributes. `target` is an object
     /// whose replica set was lost, while its directory entry survives in another set. The
     /// placeholder lets the kernel look up and remove the entry. Returns `None` unless the
     /// administrator has abandoned the object's set as lost.
-    pub(in crate::fs) fn create_placeholder(&self, target: &Object) -> Option<Object> {
+    pub(in crate::fs) fn create_placeholder(self, target: &Object) -> Option<Object> {
         let gfid = target
             .gfid
-            .filter(|it| self.is_set_abandoned(self.home_of(*it)))?;
+            .filter(|it| self.is_set_abandoned(self.fs.locator().home_of(*it)))?;
         let time = Some(Time::default());
         let object = Object {
             nlink: 1,
@@ -59,8 +72,11 @@ impl Fs {
             ctime: time,
             ..*target
         };
-        self.dangling.is_used.store(true, Ordering::Relaxed);
-        self.dangling.lock().insert(self.inodes.node(gfid), object);
+        self.fs.placeholders.is_used.store(true, Ordering::Relaxed);
+        self.fs
+            .placeholders
+            .lock()
+            .insert(self.fs.inodes.node(gfid), object);
         Some(object)
     }
 
@@ -68,17 +84,12 @@ impl Fs {
     /// client has a placeholder inode for it. A stat (`is_stat`) then returns the placeholder's
     /// attributes, and any other request fails with EIO. This lets users look up and remove the
     /// lost object's directory entry.
-    pub(in crate::fs) fn rewrite_placeholder_reply(
-        &self,
-        gfid: Gfid,
-        is_stat: bool,
-        reply: &mut CallReply,
-    ) {
+    pub(in crate::fs) fn rewrite_reply(self, gfid: Gfid, is_stat: bool, reply: &mut CallReply) {
         let first = reply.results.first_mut();
         let Some(result) = first.filter(|result| result.errno == libc::ESTALE) else {
             return;
         };
-        match self.dangling.lock().get(&self.inodes.node(gfid)) {
+        match self.fs.placeholders.lock().get(&self.fs.inodes.node(gfid)) {
             Some(object) if is_stat => (result.errno, result.objects) = (0, vec![*object]),
             Some(_) => result.errno = libc::EIO,
             None => {}

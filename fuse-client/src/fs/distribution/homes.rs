@@ -1,7 +1,7 @@
 //! Tracks the replica set that stores each object.
 //!
 //! A location in a reply is only a hint. It routes the requests for a closed object. An open file stays
-//! bound to the set that has its opens and locks, until [`Fs::change_home`] moves it with all its state.
+//! bound to the set that has its opens and locks, until [`Locator::change_home`] moves it with all its state.
 
 use std::time::Instant;
 
@@ -11,7 +11,8 @@ use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, GetAttr, Object, Op, Open, op};
 
-use crate::fs::{Fs, FsResult, may_have_been_applied};
+use super::Locator;
+use crate::fs::{FsResult, may_have_been_applied};
 
 /// The mode of an unfinished copy, which hosts of older releases do not hide.
 const UNFINISHED_COPY_MODE: u32 = libc::S_IFREG | libc::S_ISVTX;
@@ -33,41 +34,41 @@ pub(super) enum Presence {
     Absent(Option<SetIndex>),
 }
 
-impl Fs {
+impl Locator<'_> {
     /// Returns the replica set to which requests for `gfid` go.
-    pub(in crate::fs) fn home_of(&self, gfid: Gfid) -> SetIndex {
-        let bound = self.router.open_table().home(gfid);
+    pub(in crate::fs) fn home_of(self, gfid: Gfid) -> SetIndex {
+        let bound = self.fs.router.open_table().home(gfid);
         bound.unwrap_or_else(|| self.reported_home(gfid))
     }
 
     /// Returns the location of `gfid` that replies have reported, or else the one that the layout assigns.
-    fn reported_home(&self, gfid: Gfid) -> SetIndex {
+    fn reported_home(self, gfid: Gfid) -> SetIndex {
         if gfid == Gfid::ROOT {
-            return self.router.home_of(gfid);
+            return self.fs.router.home_of(gfid);
         }
-        let home = self.router.migrated_to(gfid);
-        let home = home.or_else(|| SetIndex::from_home(self.inodes.home(gfid)));
-        home.unwrap_or_else(|| self.router.home_of(gfid))
+        let home = self.fs.router.migrated_to(gfid);
+        let home = home.or_else(|| SetIndex::from_home(self.fs.inodes.home(gfid)));
+        home.unwrap_or_else(|| self.fs.router.home_of(gfid))
     }
 
     /// Follows an open file that a reply has reported in another replica set. The former set would say
     /// so too, but it may be down.
-    pub(in crate::fs) fn follow_reported_home(&self, caller: Caller, gfid: Gfid) -> FsResult<()> {
-        let Some(from) = self.router.open_table().home(gfid) else {
+    pub(in crate::fs) fn follow_reported_home(self, caller: Caller, gfid: Gfid) -> FsResult<()> {
+        let Some(from) = self.fs.router.open_table().home(gfid) else {
             return Ok(());
         };
         let to = self.reported_home(gfid);
         if to == from {
             return Ok(());
         }
-        let session = self.router.session_with(to)?;
+        let session = self.fs.router.session_with(to)?;
         let reply = session.call_unless_down(&probe(caller, gfid))?;
         match reply.map(|it| self.presence_in(it)).transpose()? {
             Some(Presence::Here(found)) => self.change_home(caller, gfid, from, &found),
             // The report may be outdated, so the set that has the file's state decides.
             Some(Presence::Absent(_)) | None => {
                 let home = SetIndex::to_home(Some(self.home_of(gfid)));
-                self.router.cache_home(gfid, home);
+                self.fs.router.cache_home(gfid, home);
                 Ok(())
             }
         }
@@ -75,12 +76,16 @@ impl Fs {
 
     /// Asks the replica set `set` for `gfid`, and waits for it if it is down.
     pub(super) fn find_in(
-        &self,
+        self,
         caller: Caller,
         gfid: Gfid,
         set: SetIndex,
     ) -> FsResult<Option<Located>> {
-        let reply = self.router.session_with(set)?.call(probe(caller, gfid))?;
+        let reply = self
+            .fs
+            .router
+            .session_with(set)?
+            .call(probe(caller, gfid))?;
         Ok(match self.presence_in(reply)? {
             Presence::Here(found) => Some(found),
             Presence::Absent(_) => None,
@@ -88,7 +93,7 @@ impl Fs {
     }
 
     /// Interprets the reply to a [`probe`]. Fails if the set could not tell.
-    pub(super) fn presence_in(&self, mut reply: CallReply) -> FsResult<Presence> {
+    pub(super) fn presence_in(self, mut reply: CallReply) -> FsResult<Presence> {
         let first = reply.results.first().and_then(|it| it.objects.first());
         let object = first.copied().unwrap_or_default();
         if object.elsewhere {
@@ -107,6 +112,7 @@ impl Fs {
         let is_unfinished = object.mode == UNFINISHED_COPY_MODE
             && open == OpenAtTarget::No
             && !self
+                .fs
                 .router
                 .layout()
                 .is_some_and(|it| it.moves_directories());
@@ -124,42 +130,45 @@ impl Fs {
     /// Records that `gfid` has migrated out of the replica set `from`, and moves this mount's state of it.
     /// If the new set has not taken over an open file's state, the locks are lost and the file is reopened.
     pub(super) fn change_home(
-        &self,
+        self,
         caller: Caller,
         gfid: Gfid,
         from: SetIndex,
         found: &Located,
     ) -> FsResult<()> {
         let (old, new) = (
-            self.router.session_with(from)?,
-            self.router.session_with(found.set)?,
+            self.fs.router.session_with(from)?,
+            self.fs.router.session_with(found.set)?,
         );
-        let (table, home) = (self.router.open_table(), SetIndex::to_home(Some(found.set)));
+        let (table, home) = (
+            self.fs.router.open_table(),
+            SetIndex::to_home(Some(found.set)),
+        );
         if found.open == OpenAtTarget::No {
             // Other threads use the new set before the file is reopened there.
             table.record_reopen(gfid, mortar_common::ProjectId(found.object.project));
         }
-        self.router.cache_home(gfid, home);
+        self.fs.router.cache_home(gfid, home);
         let Some(transfer) = table.change_home(gfid, (from, found.set), found.open) else {
             return Ok(());
         };
         tracing::debug!(%gfid, set = found.set.0, ?transfer, "an open file has migrated");
-        self.inodes.migrated(gfid, home);
-        self.inodes.update_attrs(&found.object, found.sent_at);
-        let files = self.handles.files_of(gfid);
+        self.fs.inodes.migrated(gfid, home);
+        self.fs.inodes.update_attrs(&found.object, found.sent_at);
+        let files = self.fs.handles.files_of(gfid);
         for file in &files {
             file.record
                 .record_migration(old.loss_count(), new.loss_count());
         }
         if transfer == Transfer::Complete {
-            self.unsynced.record_transfer(gfid, &old);
+            self.fs.unsynced.record_transfer(gfid, &old);
         } else if files.iter().any(|it| it.check_locks().is_err()) {
             tracing::warn!(
                 inode = gfid.ino(),
                 "a locked file has migrated to another replica set while this client was evicted. \
                  Its locks are lost: it returns EIO until it is closed"
             );
-            self.invalidate_after_lock_loss(&[gfid]);
+            self.fs.invalidate_after_lock_loss(&[gfid]);
         }
         let opens = new.open_state();
         let Some(registration) = opens.share_open(gfid) else {

@@ -14,8 +14,9 @@ use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, Object, Op, op};
 use mortar_proto::{cached_dentry_target, routing_target};
 
+use super::Locator;
 use super::homes::{Presence, probe};
-use crate::fs::{Fs, FsResult, MIGRATIONS_FOLLOWED_MAX};
+use crate::fs::{FsResult, MIGRATIONS_FOLLOWED_MAX};
 
 /// Whether to look for an object whose former set gives no hint.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -27,7 +28,7 @@ enum Search {
     Never,
 }
 
-impl Fs {
+impl Locator<'_> {
     /// Checks `reply` for files that have migrated to another replica set, and updates their cached
     /// locations. Returns `true` if the request failed with ESTALE because of a migration and must
     /// be resent to the new set. Also fetches, from the new set, any attributes that `reply` lacks
@@ -35,8 +36,8 @@ impl Fs {
     ///
     /// A `copy_file_range` request is not resent: this function fails with `NotSupported` if its
     /// source or destination has migrated.
-    pub(in crate::fs) fn needs_resend_after_migration(
-        &self,
+    pub(in crate::fs) fn needs_resend(
+        self,
         caller: Caller,
         reply: &mut CallReply,
     ) -> FsResult<bool> {
@@ -79,7 +80,7 @@ impl Fs {
         let first = reply.ops.first().and_then(|it| it.op.as_ref());
         let search = if reply.ops.iter().any(is_release) {
             Search::Never
-        } else if first.and_then(cached_dentry_target).is_some() && !self.handles.is_open(file) {
+        } else if first.and_then(cached_dentry_target).is_some() && !self.fs.handles.is_open(file) {
             Search::SetsThatAreUp
         } else {
             Search::AllSets
@@ -105,13 +106,13 @@ impl Fs {
     ///
     /// Fails with `SetDown` for a create, whose caller must place the new object again.
     fn follow_directories(
-        &self,
+        self,
         caller: Caller,
         op: &mut op::Op,
         queried: SetIndex,
         forwarding: Option<Object>,
     ) -> FsResult<bool> {
-        let layout = self.router.layout().filter(|it| it.has_migrated());
+        let layout = self.fs.router.layout().filter(|it| it.has_migrated());
         let (Some(_), Some(directory)) = (layout, routing_target(op)) else {
             return Ok(false);
         };
@@ -125,7 +126,11 @@ impl Fs {
             op::Op::Link(link) => (link.gfid, &mut link.home),
             op::Op::Rename(rename) => {
                 if has_moved && rename.whiteout.is_some() {
-                    rename.whiteout = Some(self.colocated_gfid(directory, &rename.from_name));
+                    rename.whiteout = Some(
+                        self.fs
+                            .placer()
+                            .colocated_gfid(directory, &rename.from_name),
+                    );
                 }
                 (rename.to_parent, &mut rename.to_home)
             }
@@ -142,7 +147,7 @@ impl Fs {
     /// Updates the location of `gfid`, which may have left the set `expected`. `forwarding` is that
     /// set's hint, if any.
     fn locate(
-        &self,
+        self,
         caller: Caller,
         gfid: Gfid,
         expected: SetIndex,
@@ -153,7 +158,7 @@ impl Fs {
             return Ok(());
         }
         if let Some(gone) = forwarding.filter(|it| it.elsewhere && it.gfid == Some(gfid)) {
-            self.router.cache_home(gfid, gone.home);
+            self.fs.router.cache_home(gfid, gone.home);
             self.follow_reported_home(caller, gfid)?;
         }
         match search != Search::Never && self.home_of(gfid) == expected {
@@ -164,10 +169,10 @@ impl Fs {
 
     /// Returns whether a file that this mount holds open is now stored in a replica set other than
     /// `set`.
-    fn has_migrated_from(&self, file: Gfid, set: SetIndex) -> bool {
-        let home = self.router.open_table().home(file);
+    fn has_migrated_from(self, file: Gfid, set: SetIndex) -> bool {
+        let home = self.fs.router.open_table().home(file);
         home.is_some_and(|home| home != set)
-            && self.router.layout().is_some_and(|it| it.has_migrated())
+            && self.fs.router.layout().is_some_and(|it| it.has_migrated())
     }
 
     /// Redirects this mount's I/O on the open file `gfid` to the replica set that the file has
@@ -175,12 +180,12 @@ impl Fs {
     /// destination before a migration. Returns `None`, and changes nothing, if no migration was
     /// announced or the file has not arrived yet.
     pub(in crate::fs) fn follow_migration(
-        &self,
+        self,
         caller: Caller,
         gfid: Gfid,
     ) -> FsResult<Option<Object>> {
         let from = self.home_of(gfid);
-        let Some(to) = self.router.open_table().migration_target(gfid) else {
+        let Some(to) = self.fs.router.open_table().migration_target(gfid) else {
             return Ok(None);
         };
         let found = self.find_in(caller, gfid, to)?;
@@ -195,16 +200,16 @@ impl Fs {
     /// its location if another set has it. A bind mount or an open descriptor has no path that the
     /// kernel could look up again.
     fn search_sets(
-        &self,
+        self,
         caller: Caller,
         gfid: Gfid,
         expected: SetIndex,
         search: Search,
     ) -> FsResult<()> {
-        let attrs = self.inodes.last_attrs(self.inodes.node(gfid));
+        let attrs = self.fs.inodes.last_attrs(self.fs.inodes.node(gfid));
         let may_be_file = attrs.is_none_or(|attrs| attrs.file_type() == libc::S_IFREG);
         let may_migrate = |it: &Layout| it.moves_directories() || may_be_file && it.has_migrated();
-        if self.router.layout().filter(may_migrate).is_none() {
+        if self.fs.router.layout().filter(may_migrate).is_none() {
             return Ok(());
         }
         let call = probe(caller, gfid);
@@ -212,7 +217,7 @@ impl Fs {
         let mut hints = 0..MIGRATIONS_FOLLOWED_MAX;
         loop {
             // A set that is removed during the search leaves no hint of where its objects went.
-            let current = self.router.sets();
+            let current = self.fs.router.sets();
             if listed != current {
                 sets = Vec::from_iter(current.iter().copied().filter(|set| *set != expected));
                 // The expected set also refuses a file that it still has, if the kernel's dentry is stale.
@@ -220,9 +225,12 @@ impl Fs {
                 (listed, down) = (current, Vec::new());
             }
             let (set, reply) = if let Some(set) = sets.pop() {
-                (set, self.router.session_with(set)?.call_unless_down(&call)?)
+                (
+                    set,
+                    self.fs.router.session_with(set)?.call_unless_down(&call)?,
+                )
             } else if let Some(set) = down.pop().filter(|_| search == Search::AllSets) {
-                let session = self.router.session_with(set)?;
+                let session = self.fs.router.session_with(set)?;
                 (set, Some(session.call(call.clone())?))
             } else {
                 return Ok(());

@@ -1,5 +1,6 @@
 //! Chooses the replica set for new objects in a distributed volume.
 
+use mortar_common::ids::GfidGenerator;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,10 +17,11 @@ use crate::fs::Fs;
 /// TTL of the cached free space of the replica sets.
 const SPACE_TTL: Duration = Duration::from_secs(10);
 
-/// The cached free space of each replica set.
+/// The source of new gfids, and the cached free space of each replica set.
 #[derive(Debug, Default)]
-pub struct SetSpaceCache {
-    state: Mutex<SetSpaceState>,
+pub(in crate::fs) struct PlacementState {
+    gfids: GfidGenerator,
+    space: Mutex<SetSpaceState>,
     /// The bytes that this mount has written since the query.
     written: AtomicU64,
 }
@@ -32,13 +34,13 @@ struct SetSpaceState {
     full: BTreeMap<SetIndex, Instant>,
 }
 
-impl SetSpaceCache {
+impl PlacementState {
     pub fn count_written(&self, bytes: u64) {
         self.written.fetch_add(bytes, Ordering::Relaxed);
     }
 
     fn lock(&self) -> MutexGuard<'_, SetSpaceState> {
-        self.state.lock()
+        self.space.lock()
     }
 
     fn is_full(&self, set: SetIndex) -> bool {
@@ -48,17 +50,30 @@ impl SetSpaceCache {
     }
 }
 
+/// Chooses the replica set and the gfid of each new object.
+#[derive(Clone, Copy)]
+pub(in crate::fs) struct Placer<'a> {
+    fs: &'a Fs,
+}
+
 impl Fs {
+    /// Returns the interface that places new objects.
+    pub(in crate::fs) fn placer(&self) -> Placer<'_> {
+        Placer { fs: self }
+    }
+}
+
+impl Placer<'_> {
     /// Chooses the replica set for a new object and generates a gfid that routes to that set. A
     /// gfid embeds a hash slot, which the volume's layout maps to a set. The choice follows the
     /// parent directory's placement policy and avoids full sets. In a volume of one set, the slot
     /// is a hash of the name.
-    pub(in crate::fs) fn new_gfid(&self, parent: Gfid, name: &[u8], new: NewKind) -> Gfid {
-        let Some(layout) = self.router.layout() else {
-            return self.gfids.generate(name_slot(parent, name));
+    pub(in crate::fs) fn new_gfid(self, parent: Gfid, name: &[u8], new: NewKind) -> Gfid {
+        let Some(layout) = self.fs.router.layout() else {
+            return self.fs.placement.gfids.generate(name_slot(parent, name));
         };
-        let parent_slot = layout.slot_of(parent, self.home_of(parent));
-        let has_room = |set| layout.accepts_objects(set) && !self.set_space.is_full(set);
+        let parent_slot = layout.slot_of(parent, self.fs.locator().home_of(parent));
+        let has_room = |set| layout.accepts_objects(set) && !self.fs.placement.is_full(set);
         let slot = match self.placement_in(parent, parent_slot, new) {
             Placement::In(slot) if has_room(layout.set_of(slot)) => slot,
             Placement::In(_) | Placement::Independent => {
@@ -68,14 +83,18 @@ impl Fs {
                     .unwrap_or(parent_slot)
             }
         };
-        self.gfids.generate_in(&layout, slot)
+        self.fs.placement.gfids.generate_in(&layout, slot)
     }
 
-    /// Like [`Fs::new_gfid`], for a file without a name. Returns `None` if the file must stay in the
+    /// Like [`Placer::new_gfid`], for a file without a name. Returns `None` if the file must stay in the
     /// replica set of `parent`, because there is no other, or a peer runs an older release.
-    pub(in crate::fs) fn new_unnamed_gfid(&self, parent: Gfid) -> Option<Gfid> {
-        self.router.layout()?;
-        let hints = self.inodes.last_attrs(self.inodes.node(parent))?.begins?;
+    pub(in crate::fs) fn new_unnamed_gfid(self, parent: Gfid) -> Option<Gfid> {
+        self.fs.router.layout()?;
+        let hints = self
+            .fs
+            .inodes
+            .last_attrs(self.fs.inodes.node(parent))?
+            .begins?;
         hints.covers_unnamed.then(|| {
             let stand_in = mortar_common::ids::random_id().to_le_bytes();
             self.new_gfid(parent, &stand_in, NewKind::File)
@@ -88,9 +107,13 @@ impl Fs {
     ///
     /// If the policy is unknown, returns `Independent` for a child of the root. Any other child
     /// gets the parent's hash slot, `parent_slot`.
-    fn placement_in(&self, parent: Gfid, parent_slot: Slot, new: NewKind) -> Placement {
-        let node = self.inodes.node(parent);
-        let policy = self.inodes.last_attrs(node).and_then(|attrs| attrs.begins);
+    fn placement_in(self, parent: Gfid, parent_slot: Slot, new: NewKind) -> Placement {
+        let node = self.fs.inodes.node(parent);
+        let policy = self
+            .fs
+            .inodes
+            .last_attrs(node)
+            .and_then(|attrs| attrs.begins);
         let code = match (policy, new) {
             // No policy was reported: the parent's replica set runs an older release.
             (None, _) if parent == Gfid::ROOT => return Placement::Independent,
@@ -103,31 +126,26 @@ impl Fs {
 
     /// Generates the gfid of a new object that must be stored in the same replica set as its
     /// `parent` directory.
-    pub(in crate::fs) fn colocated_gfid(&self, parent: Gfid, name: &[u8]) -> Gfid {
-        match self.router.layout() {
-            Some(layout) => self
-                .gfids
-                .generate_in(&layout, layout.slot_of(parent, self.home_of(parent))),
-            None => self.gfids.generate(name_slot(parent, name)),
+    pub(in crate::fs) fn colocated_gfid(self, parent: Gfid, name: &[u8]) -> Gfid {
+        match self.fs.router.layout() {
+            Some(layout) => self.fs.placement.gfids.generate_in(
+                &layout,
+                layout.slot_of(parent, self.fs.locator().home_of(parent)),
+            ),
+            None => self.fs.placement.gfids.generate(name_slot(parent, name)),
         }
-    }
-
-    /// Discards the cached free space of the replica sets, so that the next placement queries them
-    /// again. Called when a set turns out to be down.
-    pub(in crate::fs) fn invalidate_set_space(&self) {
-        self.set_space.lock().space = None;
     }
 
     /// Marks the replica set that stores `file` as full after an ENOSPC, so that new objects are
     /// placed in other sets for the next 10 s. Also discards the cached free space if the set was
     /// not yet marked. Does nothing in a volume of one set.
-    pub(in crate::fs) fn mark_set_full(&self, file: Gfid) {
-        if self.router.layout().is_none() {
+    pub(in crate::fs) fn mark_set_full(self, file: Gfid) {
+        if self.fs.router.layout().is_none() {
             return;
         }
-        let set = self.home_of(file);
-        let is_newly_full = !self.set_space.is_full(set);
-        let mut state = self.set_space.lock();
+        let set = self.fs.locator().home_of(file);
+        let is_newly_full = !self.fs.placement.is_full(set);
+        let mut state = self.fs.placement.lock();
         state.full.insert(set, mortar_sys::now());
         if is_newly_full {
             state.space = None;
@@ -138,30 +156,30 @@ impl Fs {
         }
     }
 
-    fn space_of_sets(&self, layout: &Layout) -> Arc<SetSelector> {
-        let mut sets = self.router.sets();
+    fn space_of_sets(self, layout: &Layout) -> Arc<SetSelector> {
+        let mut sets = self.fs.router.sets();
         sets.retain(|set| layout.accepts_objects(*set));
-        if let Some((since, queried, space)) = &self.set_space.lock().space
+        if let Some((since, queried, space)) = &self.fs.placement.lock().space
             && since.elapsed() < SPACE_TTL
             && *queried == sets
-            && self.set_space.written.load(Ordering::Relaxed) <= space.valid_for_bytes()
+            && self.fs.placement.written.load(Ordering::Relaxed) <= space.valid_for_bytes()
         {
             return space.clone();
         }
-        self.set_space.written.store(0, Ordering::Relaxed);
+        self.fs.placement.written.store(0, Ordering::Relaxed);
         let space = sets.iter().filter_map(|set| self.query_set_space(*set));
         let space = Arc::new(SetSelector::new(space.collect()));
-        self.set_space.lock().space = Some((mortar_sys::now(), sets, space.clone()));
+        self.fs.placement.lock().space = Some((mortar_sys::now(), sets, space.clone()));
         space
     }
 
     /// Queries the space of a replica set. Returns `None` if the query fails or the set returned
     /// ENOSPC in the last 10 s, so that new objects are placed elsewhere.
-    fn query_set_space(&self, set: SetIndex) -> Option<SetSpace> {
-        if self.set_space.is_full(set) {
+    fn query_set_space(self, set: SetIndex) -> Option<SetSpace> {
+        if self.fs.placement.is_full(set) {
             return None;
         }
-        let sizes = self.statfs_of_set(Caller::default(), set).ok()?;
+        let sizes = self.fs.statfs_of_set(Caller::default(), set).ok()?;
         let bytes = |blocks: u64| blocks.saturating_mul(sizes.block_size);
         let used_bytes = bytes(sizes.blocks.saturating_sub(sizes.blocks_free));
         Some(SetSpace {
@@ -171,5 +189,13 @@ impl Fs {
             total_inodes: sizes.files,
             free_inodes: sizes.files_free,
         })
+    }
+}
+
+impl PlacementState {
+    /// Discards the cached free space of the replica sets, so that the next placement queries them
+    /// again. Called when a set turns out to be down.
+    pub(in crate::fs) fn invalidate_set_space(&self) {
+        self.lock().space = None;
     }
 }

@@ -34,12 +34,45 @@ impl Drop for RenameLockGuard<'_> {
     fn drop(&mut self) {
         let caller = uninterruptible(self.caller);
         for (_, unlock) in self.locked.drain(..).rev() {
-            self.fs.unlock_or_queue(caller, unlock);
+            self.fs.file_locker().unlock_or_queue(caller, unlock);
         }
     }
 }
 
-impl RenameLockGuard<'_> {
+impl<'a> RenameLockGuard<'a> {
+    /// Locks the directories of `moves`, and verifies that they create no directory cycle. Hold the
+    /// guard until the rename completes. Fails with EINVAL for a cycle, and with ESTALE if a cached
+    /// ancestor has moved.
+    pub(in crate::fs) fn lock_and_check(
+        fs: &'a Fs,
+        caller: Caller,
+        moves: Vec<Move>,
+        layout: &Layout,
+    ) -> FsResult<Self> {
+        let Precautions {
+            locks,
+            paths,
+            makes_cycle,
+        } = Precautions::of(moves, layout);
+        let mut guard = RenameLockGuard {
+            fs,
+            caller,
+            // A primary identifies the locks by their owner alone.
+            owner: ids::random_id(),
+            locked: Vec::new(),
+        };
+        for (target, mode) in locks {
+            guard.acquire(target, mode)?;
+        }
+        paths
+            .iter()
+            .try_for_each(|path| guard.verify_ancestors(path))?;
+        match makes_cycle {
+            true => Err(FsError::Invalid),
+            false => Ok(guard),
+        }
+    }
+
     /// Records in `rename` which locks it relies on.
     pub fn protect(&self, rename: &mut Rename) {
         rename.lock_owner = self.owner;
@@ -53,13 +86,16 @@ impl RenameLockGuard<'_> {
             LockMode::Shared => LockType::LockRead,
             LockMode::Exclusive => LockType::LockWrite,
         };
-        fs.retry_unlocks(caller, &fs.session_of(directory)?)?;
+        fs.file_locker()
+            .retry_unlocks(caller, &fs.session_of(directory)?)?;
         let lock = |how| lock_op(caller, self.owner, target, how);
-        let unlock = fs.owed_unlock(directory, lock(LockType::LockUnlock));
+        let unlock = fs
+            .file_locker()
+            .owed_unlock(directory, lock(LockType::LockUnlock));
         while let Err(error) = fs.change_op(caller, lock(how), Idempotency::Repeatable) {
             if error != FsError::Again {
                 // The primary may have granted the lock.
-                fs.failed_unlocks.push(unlock);
+                fs.lock_requests.queue_unlock(unlock);
                 return Err(error);
             }
             if has_pending_signal(caller.pid) {
@@ -69,57 +105,22 @@ impl RenameLockGuard<'_> {
         self.locked.push((target, unlock));
         Ok(())
     }
-}
 
-impl Fs {
-    /// Locks the directories of `moves`, and verifies that they create no directory cycle. Hold the
-    /// guard until the rename completes. Fails with EINVAL for a cycle, and with ESTALE if a cached
-    /// ancestor has moved.
-    pub(in crate::fs) fn lock_and_check_moves(
-        &self,
-        caller: Caller,
-        moves: Vec<Move>,
-        layout: &Layout,
-    ) -> FsResult<RenameLockGuard<'_>> {
-        let Precautions {
-            locks,
-            paths,
-            makes_cycle,
-        } = Precautions::of(moves, layout);
-        let mut guard = RenameLockGuard {
-            fs: self,
-            caller,
-            // A primary identifies the locks by their owner alone.
-            owner: ids::random_id(),
-            locked: Vec::new(),
-        };
-        for (target, mode) in locks {
-            guard.acquire(target, mode)?;
-        }
-        paths
-            .iter()
-            .try_for_each(|path| self.verify_ancestors(caller, path))?;
-        match makes_cycle {
-            true => Err(FsError::Invalid),
-            false => Ok(guard),
-        }
-    }
-
-    fn verify_ancestors(&self, caller: Caller, path: &[Ancestor]) -> FsResult<()> {
+    fn verify_ancestors(&self, path: &[Ancestor]) -> FsResult<()> {
         // Consecutive ancestors in one replica set are verified in one request.
         let same_set = |one: &Ancestor, other: &Ancestor| {
-            self.home_of(one.parent) == self.home_of(other.parent)
+            self.fs.locator().home_of(one.parent) == self.fs.locator().home_of(other.parent)
         };
         for ancestors in path
             .chunk_by(same_set)
             .flat_map(|part| part.chunks(LOOKUPS_MAX))
         {
-            match self.verify_ancestor_batch(caller, ancestors) {
+            match self.verify_ancestor_batch(ancestors) {
                 // A parent may have migrated.
                 Err(FsError::Stale) if ancestors.len() > 1 => {
                     ancestors
                         .chunks(1)
-                        .try_for_each(|one| self.verify_ancestor_batch(caller, one))?;
+                        .try_for_each(|one| self.verify_ancestor_batch(one))?;
                 }
                 verified => verified?,
             }
@@ -127,6 +128,40 @@ impl Fs {
         Ok(())
     }
 
+    /// Verifies that each given directory still has its recorded parent and name, and fails with
+    /// ESTALE otherwise. All parents must be in one replica set.
+    ///
+    /// Renames each entry to itself instead of looking it up, which forces any interrupted
+    /// cross-set rename of the entry to finish first. Such a rename could otherwise complete later,
+    /// without the rename lock, and create a directory cycle.
+    fn verify_ancestor_batch(&self, ancestors: &[Ancestor]) -> FsResult<()> {
+        let self_rename = |ancestor: &Ancestor| {
+            let name = Bytes::copy_from_slice(&ancestor.name);
+            op::Op::Rename(Rename {
+                from_parent: Some(ancestor.parent),
+                from_name: name.clone(),
+                gfid: Some(ancestor.directory),
+                to_parent: Some(ancestor.parent),
+                to_name: name,
+                ..Rename::default()
+            })
+        };
+        let self_renames = ancestors.iter().map(self_rename).collect();
+        let mut reply =
+            self.fs
+                .send_ops(self.caller, self_renames, &[], Idempotency::Repeatable)?;
+        for at in 0..ancestors.len() {
+            match reply.take(at) {
+                // On ESTALE the kernel resolves the whole path again.
+                Err(FsError::NotFound) => return Err(FsError::Stale),
+                other => drop(other?),
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Fs {
     /// Returns `dir` and its cached ancestors, bottom up, without the mount's root. Fails with ELOOP
     /// after 4096 levels.
     pub(in crate::fs) fn cached_ancestors(&self, mut dir: NodeId) -> FsResult<Vec<Ancestor>> {
@@ -143,36 +178,6 @@ impl Fs {
             dir = place.parent;
         }
         Err(FsError::Loop)
-    }
-
-    /// Verifies that each given directory still has its recorded parent and name, and fails with
-    /// ESTALE otherwise. All parents must be in one replica set.
-    ///
-    /// Renames each entry to itself instead of looking it up, which forces any interrupted
-    /// cross-set rename of the entry to finish first. Such a rename could otherwise complete later,
-    /// without the rename lock, and create a directory cycle.
-    fn verify_ancestor_batch(&self, caller: Caller, ancestors: &[Ancestor]) -> FsResult<()> {
-        let self_rename = |ancestor: &Ancestor| {
-            let name = Bytes::copy_from_slice(&ancestor.name);
-            op::Op::Rename(Rename {
-                from_parent: Some(ancestor.parent),
-                from_name: name.clone(),
-                gfid: Some(ancestor.directory),
-                to_parent: Some(ancestor.parent),
-                to_name: name,
-                ..Rename::default()
-            })
-        };
-        let self_renames = ancestors.iter().map(self_rename).collect();
-        let mut reply = self.send_ops(caller, self_renames, &[], Idempotency::Repeatable)?;
-        for at in 0..ancestors.len() {
-            match reply.take(at) {
-                // On ESTALE the kernel resolves the whole path again.
-                Err(FsError::NotFound) => return Err(FsError::Stale),
-                other => drop(other?),
-            }
-        }
-        Ok(())
     }
 }
 

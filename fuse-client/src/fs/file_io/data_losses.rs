@@ -3,6 +3,7 @@
 //! A handle notices only the losses of its replica set while it is open. This table outlives handles and
 //! migrations, so that fsync through any descriptor reports a loss that nobody has been told of.
 
+use mortar_proto::data::Caller;
 use std::time::Instant;
 
 use mortar_client::session::{CallReply, Session};
@@ -12,7 +13,9 @@ use mortar_proto::data::op::Op;
 use mortar_proto::routing_target;
 use mortar_sys::{HashMap, Mutex, MutexGuard};
 
-use crate::fs::Fs;
+use super::handle_record::HandleRecord;
+use crate::fs::distribution::homes::probe;
+use crate::fs::{Fs, FsResult};
 use mortar_client::records::{Record, Store};
 use mortar_client::session::LossCount;
 use mortar_proto::mount;
@@ -132,12 +135,12 @@ impl UnsyncedChanges {
     }
 
     /// Returns the partners of `gfid` in `set`, unless it has other changes there, or too many.
-    pub fn partners(&self, gfid: Gfid, set: SetIndex) -> Option<Vec<Gfid>> {
+    fn partners(&self, gfid: Gfid, set: SetIndex) -> Option<Vec<Gfid>> {
         self.lock().get(gfid, set)?.partners.clone()
     }
 
     /// Records that `gfid` no longer depends on its `partner` in `set`.
-    pub fn forget_partner(&self, gfid: Gfid, set: SetIndex, partner: Gfid) {
+    fn forget_partner(&self, gfid: Gfid, set: SetIndex, partner: Gfid) {
         let (mut table, key) = (self.lock(), (gfid.ino(), set));
         let Some(mut span) = table.take(key) else {
             return;
@@ -151,7 +154,7 @@ impl UnsyncedChanges {
     }
 
     /// Returns whether the set of `session` is known to have lost changes since those of `gfid`.
-    pub fn is_hit(&self, gfid: Gfid, session: &Session) -> bool {
+    fn is_hit(&self, gfid: Gfid, session: &Session) -> bool {
         let losses = session.loss_count();
         self.lock()
             .get(gfid, losses.set)
@@ -164,12 +167,12 @@ impl UnsyncedChanges {
     }
 
     /// Returns whether `set` has acknowledged changes to `gfid` that may not be synced.
-    pub fn contains(&self, gfid: Gfid, set: SetIndex) -> bool {
+    fn contains(&self, gfid: Gfid, set: SetIndex) -> bool {
         self.lock().get(gfid, set).is_some()
     }
 
     /// Returns whether the set of `session` may have lost changes to `gfid`, and the mount would not know yet.
-    pub fn may_miss_loss(&self, gfid: Gfid, session: &Session) -> bool {
+    fn may_miss_loss(&self, gfid: Gfid, session: &Session) -> bool {
         let (known_until, set) = (session.losses_known_until(), session.loss_count().set);
         self.lock()
             .get(gfid, set)
@@ -178,13 +181,7 @@ impl UnsyncedChanges {
 
     /// Forgets the changes to `gfid` that the set of `session` acknowledged before `synced_from`, when a
     /// successful fsync began. First calls `report` if the set may have lost some of them.
-    pub fn settle(
-        &self,
-        gfid: Gfid,
-        session: &Session,
-        synced_from: Instant,
-        report: impl FnOnce(),
-    ) {
+    fn settle(&self, gfid: Gfid, session: &Session, synced_from: Instant, report: impl FnOnce()) {
         let (losses, has_vanished) = (session.loss_count(), session.has_vanished());
         let (mut table, key) = (self.lock(), (gfid.ino(), losses.set));
         let Some(mut span) = table.take(key) else {
@@ -214,9 +211,22 @@ impl UnsyncedChanges {
     }
 }
 
+/// Records the unsynced changes of a mount, and tells after a sync whether some may be lost.
+#[derive(Clone, Copy)]
+pub(in crate::fs) struct LossTracker<'a> {
+    fs: &'a Fs,
+}
+
 impl Fs {
+    /// Returns the interface that tracks unsynced changes.
+    pub(in crate::fs) fn loss_tracker(&self) -> LossTracker<'_> {
+        LossTracker { fs: self }
+    }
+}
+
+impl LossTracker<'_> {
     /// Records the changes that `reply`, the reply to a modification, acknowledges.
-    pub(in crate::fs) fn record_unsynced(&self, reply: &CallReply) {
+    pub(in crate::fs) fn record_unsynced(self, reply: &CallReply) {
         let done = reply.ops.iter().zip(&reply.results);
         let done = done.filter(|(_, result)| result.errno == 0);
         let mut done = done.filter_map(|(op, _)| op.op.as_ref());
@@ -233,24 +243,30 @@ impl Fs {
             return;
         };
         if empties_file(change) {
-            for session in self.router.sessions() {
-                if self.unsynced.partners(gfid, session.set()).is_none() {
-                    self.unsynced.settle(gfid, &session, reply.sent_at, || ());
+            for session in self.fs.router.sessions() {
+                if self.fs.unsynced.partners(gfid, session.set()).is_none() {
+                    self.fs
+                        .unsynced
+                        .settle(gfid, &session, reply.sent_at, || ());
                 }
             }
         }
         let record = |gfid, set, partner| {
             let losses = self
+                .fs
                 .router
                 .existing_session(set)
                 .map(|it| it.loss_count())
                 .unwrap_or_default();
             let before = losses.count - u64::from(losses.last >= Some(reply.sent_at));
-            self.unsynced.record(gfid, set, Some(before), partner);
+            self.fs.unsynced.record(gfid, set, Some(before), partner);
         };
         // A new entry and its object are lost with each other.
         let join = |directory, object| {
-            let (near, far) = (self.home_of(directory), self.home_of(object));
+            let (near, far) = (
+                self.fs.locator().home_of(directory),
+                self.fs.locator().home_of(object),
+            );
             if near != far {
                 record(directory, far, Some(object));
                 record(object, near, Some(directory));
@@ -260,7 +276,7 @@ impl Fs {
         if let Op::Rename(rename) = change
             && let Some(parent) = rename.to_parent
         {
-            record(parent, self.home_of(parent), None);
+            record(parent, self.fs.locator().home_of(parent), None);
             for (object, from, to) in [(rename.gfid, gfid, parent), (rename.to_gfid, parent, gfid)]
             {
                 if let Some(object) = object.filter(|it| self.separate(from, *it)) {
@@ -279,19 +295,95 @@ impl Fs {
     }
 
     /// Records that `object` has left `directory`. Returns whether it may have been new there, and in another set.
-    fn separate(&self, directory: Gfid, object: Gfid) -> bool {
-        let (near, far) = (self.home_of(directory), self.home_of(object));
+    fn separate(self, directory: Gfid, object: Gfid) -> bool {
+        let (near, far) = (
+            self.fs.locator().home_of(directory),
+            self.fs.locator().home_of(object),
+        );
         let is_new = near != far
-            && self.unsynced.contains(directory, far)
+            && self.fs.unsynced.contains(directory, far)
             && self
+                .fs
                 .unsynced
                 .partners(directory, far)
                 .is_none_or(|it| it.contains(&object));
         if is_new {
-            self.unsynced.forget_partner(directory, far, object);
-            self.unsynced.forget_partner(object, near, directory);
+            self.fs.unsynced.forget_partner(directory, far, object);
+            self.fs.unsynced.forget_partner(object, near, directory);
         }
         is_new
+    }
+
+    /// Fails with EIO if the handle of `tracker` has a loss to report. A sync of its object `gfid`, which
+    /// started at `began`, has just succeeded.
+    pub(super) fn check_handle(
+        self,
+        caller: Caller,
+        gfid: Gfid,
+        tracker: &HandleRecord,
+        began: Instant,
+    ) -> FsResult<()> {
+        let home = self.fs.session_of(gfid)?;
+        self.settle(caller, gfid, began, || ())?;
+        let former = self.fs.router.session_with(tracker.set())?;
+        tracker.record_migration(former.loss_count(), home.loss_count());
+        tracker.check(home.loss_count())
+    }
+
+    /// Forgets the unsynced changes of `gfid` from before `began`. If some may have been lost, notifies its
+    /// handles and calls `on_loss`.
+    pub(super) fn settle(
+        self,
+        caller: Caller,
+        gfid: Gfid,
+        began: Instant,
+        mut on_loss: impl FnMut(),
+    ) -> FsResult<()> {
+        let home = self.fs.session_of(gfid)?;
+        for session in self.fs.router.sessions() {
+            let set = session.loss_count().set;
+            if !self.fs.unsynced.contains(gfid, set) {
+                continue;
+            }
+            let partners = self.fs.unsynced.partners(gfid, set);
+            if set != home.loss_count().set && self.fs.unsynced.may_miss_loss(gfid, &session) {
+                // The object has left this set unnoticed, or has a new entry or object there. Any
+                // request reveals whether the set had lost the changes by then.
+                session.call(probe(caller, gfid))?;
+            }
+            // The loss may have preceded them.
+            let is_spared = self.fs.unsynced.is_hit(gfid, &session)
+                && partners
+                    .as_ref()
+                    .is_some_and(|all| all.iter().all(|it| self.is_existing_file(caller, *it)));
+            let mut is_lost = false;
+            self.fs.unsynced.settle(gfid, &session, began, || {
+                if !is_spared {
+                    is_lost = true;
+                    self.fs.handles.report_loss(gfid);
+                    on_loss();
+                }
+            });
+            // A partner that is newer than the sync keeps the span.
+            let is_durable = !is_lost && !self.fs.unsynced.contains(gfid, set);
+            for partner in partners.into_iter().flatten().filter(|_| is_durable) {
+                self.fs.unsynced.forget_partner(partner, home.set(), gfid);
+            }
+        }
+        Ok(())
+    }
+
+    fn is_existing_file(self, caller: Caller, gfid: Gfid) -> bool {
+        let found = self
+            .fs
+            .session_of(gfid)
+            .and_then(|it| it.call(probe(caller, gfid)));
+        let result = found.and_then(|mut it| it.take(0));
+        result.is_ok_and(|it| {
+            it.objects
+                .first()
+                .is_some_and(|it| it.mode != 0 && !it.is_dir())
+        })
     }
 }
 

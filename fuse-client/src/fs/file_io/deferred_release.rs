@@ -32,7 +32,7 @@ fn release_loop(fs: &Weak<Fs>, session: &Weak<Session>) {
             return;
         };
         if let Some(fs) = fs.upgrade()
-            && let Err(error) = fs.retry_unlocks(Caller::default(), &session)
+            && let Err(error) = fs.file_locker().retry_unlocks(Caller::default(), &session)
         {
             tracing::debug!(%error, "cannot release a lock left by a closed file or a finished \
                 rename; it may block other clients until a retry succeeds");
@@ -65,7 +65,11 @@ fn release(fs: &Fs, session: &Session, gfids: &[Gfid]) {
         let reply = session.call(Call::new(Caller::default(), ops, Idempotency::Repeatable));
         reply.map(|it| Vec::from_iter(it.results.iter().map(|it| it.errno)))
     };
-    let follow = |gfid| fs.follow_migration(Caller::default(), gfid).map(drop);
+    let follow = |gfid| {
+        fs.locator()
+            .follow_migration(Caller::default(), gfid)
+            .map(drop)
+    };
     let Outcome { released, unsure } = release_all(gfids, send, follow);
     session.open_state().finish_release(&released);
     session.open_state().abort_release(&unsure);

@@ -10,9 +10,7 @@ use mortar_client::session::Idempotency;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, Fsync, op};
 
-use super::handle_record::HandleRecord;
 use crate::cache::NodeId;
-use crate::fs::distribution::homes::probe;
 use crate::fs::{Fs, FsResult, InFlight};
 
 /// What a successful sync has found.
@@ -39,7 +37,10 @@ impl Fs {
         let file = self.handles.file(handle)?;
         let fsync = fsync_op(file.gfid, data_only);
         let mut began = mortar_sys::now();
-        let synced = match self.flush_and_sync(caller, file.gfid, fsync)? {
+        let synced = match self
+            .buffer_flusher()
+            .flush_and_sync(caller, file.gfid, fsync)?
+        {
             true => file.check_locks(),
             false => {
                 began = mortar_sys::now();
@@ -48,8 +49,10 @@ impl Fs {
                     .and_then(|mut reply| reply.take(0).map(drop))
             }
         };
-        let outcome =
-            synced.and_then(|()| self.check_losses(caller, file.gfid, &file.record, began));
+        let outcome = synced.and_then(|()| {
+            self.loss_tracker()
+                .check_handle(caller, file.gfid, &file.record, began)
+        });
         file.check_writes().and(outcome)
     }
 
@@ -59,7 +62,8 @@ impl Fs {
         let (dir, began) = (self.handles.dir(handle)?, mortar_sys::now());
         let fsync = op::Op::Fsync(fsync_op(dir.gfid, data_only));
         self.change_op(caller, fsync, Idempotency::Repeatable)?;
-        self.check_losses(caller, dir.gfid, &dir.record, began)
+        self.loss_tracker()
+            .check_handle(caller, dir.gfid, &dir.record, began)
     }
 
     /// Syncs `nodes` without a handle, for a request that began at `since`. Fails once with EIO if the unsynced
@@ -113,82 +117,12 @@ impl Fs {
             Err(FsError::Stale) => self.session_of(gfid)?.loss_count().last >= Some(since),
             Err(error) => return Err(error),
         };
-        self.settle_unsynced(caller, gfid, began, || is_lost = true)?;
+        self.loss_tracker()
+            .settle(caller, gfid, began, || is_lost = true)?;
         Ok(if is_lost {
             Synced::AfterLoss
         } else {
             Synced::Whole
-        })
-    }
-
-    /// Fails with EIO if the handle of `tracker` has a loss to report. A sync of its object `gfid`, which
-    /// started at `began`, has just succeeded.
-    fn check_losses(
-        &self,
-        caller: Caller,
-        gfid: Gfid,
-        tracker: &HandleRecord,
-        began: Instant,
-    ) -> FsResult<()> {
-        let home = self.session_of(gfid)?;
-        self.settle_unsynced(caller, gfid, began, || ())?;
-        let former = self.router.session_with(tracker.set())?;
-        tracker.record_migration(former.loss_count(), home.loss_count());
-        tracker.check(home.loss_count())
-    }
-
-    /// Forgets the unsynced changes of `gfid` from before `began`. If some may have been lost, notifies its
-    /// handles and calls `on_loss`.
-    fn settle_unsynced(
-        &self,
-        caller: Caller,
-        gfid: Gfid,
-        began: Instant,
-        mut on_loss: impl FnMut(),
-    ) -> FsResult<()> {
-        let home = self.session_of(gfid)?;
-        for session in self.router.sessions() {
-            let set = session.loss_count().set;
-            if !self.unsynced.contains(gfid, set) {
-                continue;
-            }
-            let partners = self.unsynced.partners(gfid, set);
-            if set != home.loss_count().set && self.unsynced.may_miss_loss(gfid, &session) {
-                // The object has left this set unnoticed, or has a new entry or object there. Any
-                // request reveals whether the set had lost the changes by then.
-                session.call(probe(caller, gfid))?;
-            }
-            // The loss may have preceded them.
-            let is_spared = self.unsynced.is_hit(gfid, &session)
-                && partners
-                    .as_ref()
-                    .is_some_and(|all| all.iter().all(|it| self.is_existing_file(caller, *it)));
-            let mut is_lost = false;
-            self.unsynced.settle(gfid, &session, began, || {
-                if !is_spared {
-                    is_lost = true;
-                    self.handles.report_loss(gfid);
-                    on_loss();
-                }
-            });
-            // A partner that is newer than the sync keeps the span.
-            let is_durable = !is_lost && !self.unsynced.contains(gfid, set);
-            for partner in partners.into_iter().flatten().filter(|_| is_durable) {
-                self.unsynced.forget_partner(partner, home.set(), gfid);
-            }
-        }
-        Ok(())
-    }
-
-    fn is_existing_file(&self, caller: Caller, gfid: Gfid) -> bool {
-        let found = self
-            .session_of(gfid)
-            .and_then(|it| it.call(probe(caller, gfid)));
-        let result = found.and_then(|mut it| it.take(0));
-        result.is_ok_and(|it| {
-            it.objects
-                .first()
-                .is_some_and(|it| it.mode != 0 && !it.is_dir())
         })
     }
 }

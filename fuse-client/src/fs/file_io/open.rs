@@ -66,7 +66,7 @@ pub enum InvalidateOnOpen {
     Nothing,
     /// The attributes: another client changed the file, so its size may differ.
     Attributes,
-    /// The attributes and pages; see [`Fs::refresh_pages`]. The kernel would drop the
+    /// The attributes and pages; see `PageRefresher::refresh`. The kernel would drop the
     /// pages itself, but only on receiving the reply, and until then another process could be told
     /// that they are valid.
     Pages {
@@ -99,7 +99,7 @@ impl Fs {
     ) -> FsResult<OpenOutcome> {
         let OpenArgs { flags, kill } = args;
         let gfid = self.inodes.gfid(node)?;
-        self.flush_writes(caller, gfid)?;
+        self.write_buffers.flush_file(caller, gfid)?;
         let truncate = flags & libc::O_TRUNC != 0;
         if truncate && flags & libc::O_ACCMODE == libc::O_RDONLY {
             self.check_not_executing(gfid)?;
@@ -260,8 +260,10 @@ impl Fs {
         flags: i32,
         prefetched: Option<PrefetchedData>,
     ) -> OpenOutcome {
-        let direct =
-            self.is_direct(flags) || self.should_read_directly(session, gfid, attrs, flags);
+        let direct = self.is_direct(flags)
+            || self
+                .cached_pages()
+                .should_read_directly(session, gfid, attrs, flags);
         if !self.handles.is_open(gfid) {
             session
                 .lease_cache()
@@ -275,7 +277,7 @@ impl Fs {
         // With O_TRUNC the kernel invalidates the cached content itself.
         let truncated = flags & libc::O_TRUNC != 0;
         if truncated {
-            self.wait_for_raised_size(gfid);
+            self.cached_pages().wait_for_raised_size(gfid);
         }
         let is_size_stale = self.inodes.is_kernel_size_stale(node, attrs.data_counter);
         let first = match (cached, is_size_stale) {
@@ -296,7 +298,7 @@ impl Fs {
         let flags = flags | if direct { libc::O_DIRECT } else { 0 };
         let opener = match flags & libc::O_ACCMODE {
             libc::O_RDONLY => Origin::of_thread(caller.pid),
-            _ => self.origin_of(caller),
+            _ => self.callers.origin_of(caller),
         };
         let file = File::new(
             self.handles
@@ -305,7 +307,7 @@ impl Fs {
             prefetched,
         );
         let handle = self.handles.add_file(file, attrs.size);
-        self.fence_late_open(caller, handle);
+        self.takeover_fence().fence_late_open(caller, handle);
         OpenOutcome {
             handle,
             pages,
@@ -329,13 +331,14 @@ impl Fs {
         let session = self.session_of(file.gfid)?;
         let opens = session.open_state();
         if opens.holds_lock(file.gfid, owner, LockKind::LockPosix) {
-            self.prepare_unlock(uninterruptible(caller), &session)?;
+            self.file_locker()
+                .prepare_unlock(uninterruptible(caller), &session)?;
         }
         if file.check_locks().is_err() {
-            self.discard_pages_of_holders(caller, handle);
+            self.lock_checker().discard_pages_of_holders(caller, handle);
         }
         let incarnation = session.incarnation_number();
-        // Remove the local records before the locks are released; see `Fs::unlock`.
+        // Remove the local records before the locks are released; see `FileLocker::unlock`.
         let taken = opens.take_locks_of(file.gfid, owner, LockKind::LockPosix);
         // Lifts the fence for a lost POSIX lock. Other kinds have another owner and last until
         // RELEASE.
@@ -353,7 +356,7 @@ impl Fs {
             }
             outcome?;
         }
-        self.flush_writes(caller, file.gfid)?;
+        self.write_buffers.flush_file(caller, file.gfid)?;
         if file.is_writable {
             file.check_writes()?;
             self.change_logs.check()?;
@@ -400,8 +403,10 @@ impl Fs {
             };
             outcome = outcome.and_then(|()| self.release_locks(caller, release));
             if outcome.is_err() {
-                self.failed_unlocks
-                    .push(self.owed_unlock(file.gfid, op::Op::ReleaseOwner(release)));
+                self.lock_requests.queue_unlock(
+                    self.file_locker()
+                        .owed_unlock(file.gfid, op::Op::ReleaseOwner(release)),
+                );
             }
             self.pending_releases.record_unlock();
         }
@@ -418,7 +423,10 @@ impl Fs {
         let session = self.session_of(file.gfid)?;
         let mut outcome = Ok(());
         if session.open_state().holds_lock_through(file.gfid, handle) {
-            let prepare = || self.prepare_unlock(uninterruptible(caller), &session);
+            let prepare = || {
+                self.file_locker()
+                    .prepare_unlock(uninterruptible(caller), &session)
+            };
             outcome = prepare();
             while outcome == Err(FsError::TimedOut)
                 && !mortar_sys::is_planted("trust-failed-release")
@@ -431,7 +439,7 @@ impl Fs {
             self.router.open_table().suspects().record_loss();
         }
         if file.check_locks().is_err() {
-            self.discard_pages_of_holders(caller, handle);
+            self.lock_checker().discard_pages_of_holders(caller, handle);
         }
         outcome
     }

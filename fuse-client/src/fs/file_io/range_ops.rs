@@ -104,7 +104,7 @@ impl Fs {
     /// of its handles is open read-write.
     pub fn may_have_dirty_pages(&self, handle: u64) -> bool {
         let file = self.handles.file(handle);
-        file.is_ok_and(|it| self.can_be_dirtied(it.gfid))
+        file.is_ok_and(|it| self.cached_pages().can_be_dirtied(it.gfid))
     }
 
     /// Returns the offset of the next data or hole (SEEK_DATA, SEEK_HOLE). The kernel handles the
@@ -141,7 +141,7 @@ impl Fs {
                 attrs.ok_or(FsError::Io)?
             }
         };
-        Ok(self.has_stale_pages(gfid, &attrs))
+        Ok(self.cached_pages().are_stale(gfid, &attrs))
     }
 
     /// Copies up to 64 MiB server-side from `from` (handle, offset) to `to` (node, handle, offset).
@@ -164,7 +164,9 @@ impl Fs {
         let len = server_side_copy_len(to.2, len, if is_sent { 0 } else { to_size })
             .ok_or(FsError::NotSupported)?;
         let (from_file, to_file) = (self.handles.file(from.0)?, self.handles.file(to.1)?);
-        if !is_sent && self.home_of(from_file.gfid) != self.home_of(to_file.gfid) {
+        if !is_sent
+            && self.locator().home_of(from_file.gfid) != self.locator().home_of(to_file.gfid)
+        {
             return Err(FsError::NotSupported);
         }
         let bytes = to.2..to.2.saturating_add(len);

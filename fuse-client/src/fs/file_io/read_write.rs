@@ -41,7 +41,7 @@ pub enum ReadTarget {
 pub struct ReadOutcome {
     /// The data.
     pub bytes: Bytes,
-    /// The file's attributes, if [`Fs::refresh_pages`] must precede the reply.
+    /// The file's attributes, if `PageRefresher::refresh` must precede the reply.
     pub refresh: Option<Attrs>,
 }
 
@@ -101,7 +101,7 @@ impl Fs {
         if target == ReadTarget::PageCache {
             zeros
                 .last_page
-                .record_read(caller.pid, || self.is_raise_blocked());
+                .record_read(caller.pid, || self.cached_pages().is_raise_blocked());
         }
         let (bytes, source) = self.read_from_handle(caller, node, &file, (offset, len), target)?;
         let mapping = &zeros.direct_mapping;
@@ -130,8 +130,8 @@ impl Fs {
         (offset, len): (u64, u32),
         target: ReadTarget,
     ) -> FsResult<(Bytes, Option<(Object, Instant)>)> {
-        self.check_handle(file)?;
-        self.flush_writes(caller, file.gfid)?;
+        self.lock_checker().check_handle(file)?;
+        self.write_buffers.flush_file(caller, file.gfid)?;
         let counter = self
             .inodes
             .last_attrs(node)
@@ -155,11 +155,14 @@ impl Fs {
         let is_plain = target == ReadTarget::PageCache
             && file.pages != PageCacheMode::Direct
             && !file.eof_zeros.last_page.has_appends();
-        if is_plain && let Some(bytes) = self.take_read_ahead(&read) {
+        if is_plain && let Some(bytes) = self.small_file_reader().take_read_ahead(&read) {
             return Ok((bytes, None));
         }
         let mut reply = match is_plain
-            .then(|| self.read_with_neighbours(caller, file, read))
+            .then(|| {
+                self.small_file_reader()
+                    .read_with_neighbours(caller, file, read)
+            })
             .transpose()?
             .flatten()
         {
@@ -203,10 +206,10 @@ impl Fs {
         let has_cached_readers = readers_before.is_some_and(Readers::exist);
         let may_be_mapped = !(flags.from_page_cache || flags.append)
             && (file.eof_zeros.is_padded_page_mapped()
-                || has_cached_readers && self.can_be_dirtied(file.gfid));
+                || has_cached_readers && self.cached_pages().can_be_dirtied(file.gfid));
         // Set if this write extends a page that may be mapped.
         let old_size = may_be_mapped
-            .then(|| self.buffered_size(node, file.gfid))
+            .then(|| self.buffer_writer().buffered_size(node, file.gfid))
             .filter(|it| *it < offset.saturating_add(bytes.len() as u64));
         let from = old_size.unwrap_or(offset);
         if flags.direct && flags.append {
@@ -234,7 +237,13 @@ impl Fs {
                     })
             }
         };
-        self.record_write_outcome(node, &file, (offset, bytes.len()), flags, &outcome);
+        self.cached_pages().record_write_outcome(
+            node,
+            &file,
+            (offset, bytes.len()),
+            flags,
+            &outcome,
+        );
         if !flags.direct && !flags.from_page_cache {
             let accepted = outcome.map_or(0, u64::from);
             let end = offset.saturating_add(bytes.len() as u64);
@@ -254,7 +263,8 @@ impl Fs {
         let end = offset.saturating_add(len.into());
         self.inodes.record_write_end(node, end);
         if let Some(old_size) = old_size.filter(|_| !flags.direct) {
-            self.grow_buffered(node, &file, old_size, end);
+            self.page_refresher()
+                .grow_buffered(node, &file, old_size, end);
         }
         let extended = |pages| {
             StalePages::Extended(Growth {
@@ -274,7 +284,8 @@ impl Fs {
             // Another mount has truncated the file. An invalidation after this reply could make the
             // kernel discard the attributes that correct its size.
             extended(PageRange::ALL)
-        } else if (file.eof_zeros.last_page.take_cached() || self.can_be_dirtied(file.gfid))
+        } else if (file.eof_zeros.last_page.take_cached()
+            || self.cached_pages().can_be_dirtied(file.gfid))
             && self.inodes.may_have_pages(node)
         {
             extended(PageRange {
@@ -300,26 +311,29 @@ impl Fs {
         (offset, bytes): (u64, &[u8]),
         flags: WriteFlags,
     ) -> FsResult<bool> {
-        self.check_handle(file)?;
+        self.lock_checker().check_handle(file)?;
         file.check_writes()?;
         let is_plain = !(flags.direct || flags.append || flags.sync)
             && offset < BUFFERED_OFFSET_MAX
             && (1..=UPDATE_BYTES_MAX).contains(&bytes.len());
         if flags.direct {
-            self.stop_logging_to(file.gfid);
+            self.change_logger().stop_logging_to(file.gfid);
         }
         // A hole counts towards a quota, which cannot refuse a buffered write.
-        let may_exceed_quota =
-            || self.router.has_quotas() && offset > self.buffered_size(node, file.gfid);
+        let may_exceed_quota = || {
+            self.router.has_quotas() && offset > self.buffer_writer().buffered_size(node, file.gfid)
+        };
         if is_plain
             && !may_exceed_quota()
             && file.service_locks.is_empty()
-            && !self.is_under_service_lock(caller)
-            && self.buffer(caller, file.gfid, Change::Write(offset, bytes))?
+            && !self.callers.is_under_service_lock(caller)
+            && self
+                .buffer_writer()
+                .add(caller, file.gfid, Change::Write(offset, bytes))?
         {
             return Ok(true);
         }
-        self.flush_writes(caller, file.gfid)?;
+        self.write_buffers.flush_file(caller, file.gfid)?;
         file.check_writes().map(|()| false)
     }
 
@@ -421,7 +435,7 @@ impl Fs {
         // One that a restore has invalidated matters only if it can have a writable mapping.
         through.retain(|it| {
             it.purpose == super::handles::OpenPurpose::ReadWrite
-                || self.check_handle(it).is_ok()
+                || self.lock_checker().check_handle(it).is_ok()
                 || it.check_locks().is_err()
         });
         through.push(file);

@@ -97,11 +97,24 @@ impl State {
     }
 }
 
+/// Reads ahead the small files next to one that is being read, and serves their reads.
+#[derive(Clone, Copy)]
+pub(super) struct SmallFileReader<'a> {
+    fs: &'a Fs,
+}
+
 impl Fs {
+    /// Returns the interface that reads small files in batches.
+    pub(super) fn small_file_reader(&self) -> SmallFileReader<'_> {
+        SmallFileReader { fs: self }
+    }
+}
+
+impl SmallFileReader<'_> {
     /// Answers `read` from an earlier batch. Drops the data once its end is read.
-    pub(super) fn take_read_ahead(&self, read: &Read) -> Option<Bytes> {
-        let (file, session) = (read.gfid?, self.session_of(read.gfid?).ok()?);
-        let mut state = self.small_files.0.lock();
+    pub(super) fn take_read_ahead(self, read: &Read) -> Option<Bytes> {
+        let (file, session) = (read.gfid?, self.fs.session_of(read.gfid?).ok()?);
+        let mut state = self.fs.small_files.0.lock();
         let content = state.files.get(&file)?;
         let current = session
             .leased()?
@@ -124,7 +137,7 @@ impl Fs {
 
     /// Sends `read` together with reads of other small files. Returns `None` if there are none, or `read` has failed.
     pub(super) fn read_with_neighbours(
-        &self,
+        self,
         caller: Caller,
         file: &File,
         read: Read,
@@ -141,7 +154,9 @@ impl Fs {
             .chain(others)
             .map(op::Op::Read)
             .collect();
-        let reply = self.send_ops_for_files(&[file], caller, ops, &[], Idempotency::Read)?;
+        let reply = self
+            .fs
+            .send_ops_for_files(&[file], caller, ops, &[], Idempotency::Read)?;
         let mut payload = &reply.payload[..];
         let mut parts = reply.results.iter().map_while(|result| {
             let Some(result::Ok::PayloadLen(len)) = result.ok else {
@@ -155,7 +170,7 @@ impl Fs {
         if parts.next().is_none() {
             return Ok(None);
         }
-        let mut state = self.small_files.0.lock();
+        let mut state = self.fs.small_files.0.lock();
         for (gfid, version) in batch {
             let part = parts
                 .next()
@@ -172,10 +187,10 @@ impl Fs {
         Ok(Some(reply))
     }
 
-    fn choose_batch(&self, read: &Read) -> Option<Vec<(Gfid, Version)>> {
+    fn choose_batch(self, read: &Read) -> Option<Vec<(Gfid, Version)>> {
         let file = read.gfid.filter(|_| read.offset == 0)?;
-        let (session, now_ms) = (self.session_of(file).ok()?, now_ms());
-        let (mut state, cache) = (self.small_files.0.lock(), session.leased()?);
+        let (session, now_ms) = (self.fs.session_of(file).ok()?, now_ms());
+        let (mut state, cache) = (self.fs.small_files.0.lock(), session.leased()?);
         let version_of = |it| Version::of_small(session.set(), cache.unchanged(it, now_ms)?);
         let mut bytes = version_of(file)?.size.max(read.len.into());
         let is_missing = |(gfid, version): &(Gfid, Version)| {
@@ -184,8 +199,9 @@ impl Fs {
                 .get(gfid)
                 .is_none_or(|it| it.version != *version)
                 && !self
+                    .fs
                     .inodes
-                    .has_pages(self.inodes.node(*gfid), version.data_counter)
+                    .has_pages(self.fs.inodes.node(*gfid), version.data_counter)
         };
         let candidates = cache
             .neighbours(file)

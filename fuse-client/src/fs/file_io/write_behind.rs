@@ -122,33 +122,42 @@ impl WriteBuffers {
     }
 }
 
+/// Adds changes to the buffers. It holds an `Arc`, because it starts the threads that send them.
+#[derive(Clone, Copy)]
+pub(in crate::fs) struct BufferWriter<'a> {
+    fs: &'a Arc<Fs>,
+}
+
 impl Fs {
+    /// Returns the interface that buffers changes.
+    pub(in crate::fs) fn buffer_writer(self: &Arc<Self>) -> BufferWriter<'_> {
+        BufferWriter { fs: self }
+    }
+}
+
+impl BufferWriter<'_> {
     /// Buffers `change` if that is allowed. Returns `false` if the caller must send it.
-    pub(in crate::fs) fn buffer(
-        self: &Arc<Self>,
-        caller: Caller,
-        gfid: Gfid,
-        change: Change<'_>,
-    ) -> FsResult<bool> {
-        if self.settings.write_behind == WriteBehind::Never || InFlight::replayed_change().is_some()
+    pub(super) fn add(self, caller: Caller, gfid: Gfid, change: Change<'_>) -> FsResult<bool> {
+        if self.fs.settings.write_behind == WriteBehind::Never
+            || InFlight::replayed_change().is_some()
         {
             return Ok(false);
         }
         LockFence {
-            fs: self,
+            fs: self.fs,
             caller,
             needs: NeededLocks::OfProcess(&[]),
         }
         .check()?;
-        let (session, buffers) = (self.session_of(gfid)?, &self.write_behind);
-        if self.has_unsent_entries(&session) {
+        let (session, buffers) = (self.fs.session_of(gfid)?, &self.fs.write_buffers);
+        if self.fs.change_logger().has_unsent_entries(&session) {
             return Ok(false);
         }
-        let writer = self.origin_of(caller).process;
+        let writer = self.fs.callers.origin_of(caller).process;
         let mut state = buffers.lock();
         loop {
             // A loss is recorded before its log or buffer becomes empty.
-            self.change_logs.check()?;
+            self.fs.change_logs.check()?;
             let now_ms = now_ms();
             state.last_number += 1;
             let number = state.last_number;
@@ -169,9 +178,9 @@ impl Fs {
     }
 
     /// Returns the last known size of a file, including its buffered writes.
-    pub(super) fn buffered_size(&self, node: NodeId, gfid: Gfid) -> u64 {
-        let state = self.write_behind.lock();
-        let known = self.inodes.last_attrs(node).map_or(0, |it| it.size);
+    pub(super) fn buffered_size(self, node: NodeId, gfid: Gfid) -> u64 {
+        let state = self.fs.write_buffers.lock();
+        let known = self.fs.inodes.last_attrs(node).map_or(0, |it| it.size);
         let batches = state
             .files
             .get(&gfid)
@@ -183,7 +192,7 @@ impl Fs {
     }
 
     fn buffer_of<'a>(
-        self: &Arc<Self>,
+        self,
         state: &'a mut State,
         session: &Arc<Session>,
         gfid: Gfid,
@@ -194,7 +203,7 @@ impl Fs {
             None => state.files.len() < DIRTY_FILES_MAX,
         };
         let is_overdue = state.files.values().any(|it| it.buffer.is_overdue(now_ms));
-        let order = match self.settings.write_behind {
+        let order = match self.fs.settings.write_behind {
             WriteBehind::Full => BatchOrder::Strict,
             WriteBehind::VolumeDefault | WriteBehind::Never => BatchOrder::Overlapping,
         };
@@ -224,6 +233,7 @@ impl Fs {
                     session: session.clone(),
                     buffer: FileBuffer::new(order),
                     _record: self
+                        .fs
                         .store()
                         .insert(&mortar_proto::mount::Buffered { file: Some(gfid) }),
                 },
@@ -234,13 +244,13 @@ impl Fs {
 
     /// Adds a plain chmod, chown or utimens to the buffered writes of an open file. Returns the
     /// attributes to report, or `None` if the caller must send the change.
-    pub(in crate::fs) fn buffer_attributes(
-        self: &Arc<Self>,
+    pub(in crate::fs) fn add_attributes(
+        self,
         caller: Caller,
         node: NodeId,
         set: SetAttr,
     ) -> FsResult<Option<Attrs>> {
-        let gfid = self.inodes.gfid(node)?;
+        let gfid = self.fs.inodes.gfid(node)?;
         let is_plain = set.size.is_none()
             && !set.drop_capability
             && set
@@ -250,18 +260,18 @@ impl Fs {
                 .into_iter()
                 .flatten()
                 .all(|it| explicit_time(it).is_some());
-        let is_dirty = || self.write_behind.lock().files.contains_key(&gfid);
+        let is_dirty = || self.fs.write_buffers.lock().files.contains_key(&gfid);
         if !is_plain
             || !is_dirty()
-            || self.is_under_service_lock(caller)
-            || self.check_not_replaced(caller).is_err()
-            || !self.buffer(caller, gfid, Change::Attributes(set))?
+            || self.fs.callers.is_under_service_lock(caller)
+            || self.fs.takeover_fence().check_not_replaced(caller).is_err()
+            || !self.add(caller, gfid, Change::Attributes(set))?
         {
             return Ok(None);
         }
         // A batch updates the inode table before it leaves the buffer.
-        let state = self.write_behind.lock();
-        let Some(mut attrs) = self.inodes.last_attrs(node) else {
+        let state = self.fs.write_buffers.lock();
+        let Some(mut attrs) = self.fs.inodes.last_attrs(node) else {
             return Ok(None);
         };
         for batch in state
@@ -284,78 +294,87 @@ impl Fs {
         }
         Ok(Some(attrs))
     }
+}
 
+impl WriteBuffers {
     /// Blocks until the changes buffered for `file` are applied or have failed.
-    pub(in crate::fs) fn flush_writes(&self, caller: Caller, file: Gfid) -> FsResult<()> {
-        self.write_behind
-            .flush(Some(file), |it| it.wait_policy(&caller))
+    pub(in crate::fs) fn flush_file(&self, caller: Caller, file: Gfid) -> FsResult<()> {
+        self.flush(Some(file), |it| it.wait_policy(&caller))
     }
 
     /// Blocks until the changes buffered for the replica set of `session` are applied or have failed.
-    pub(in crate::fs) fn flush_buffers_of(
-        &self,
-        caller: Caller,
-        session: &Session,
-    ) -> FsResult<()> {
-        self.write_behind.flush_where(
+    pub(in crate::fs) fn flush_set(&self, caller: Caller, session: &Session) -> FsResult<()> {
+        self.flush_where(
             |it| it.session.set() == session.set(),
             |it| it.wait_policy(&caller),
         )
     }
 
     /// Blocks until the changes buffered for all files but `file` are applied or have failed.
-    pub(in crate::fs) fn flush_buffers_except(
-        &self,
-        caller: Caller,
-        file: Option<Gfid>,
-    ) -> FsResult<()> {
-        self.write_behind
-            .flush_where(|it| Some(it.gfid) != file, |it| it.wait_policy(&caller))
+    pub(in crate::fs) fn flush_except(&self, caller: Caller, file: Option<Gfid>) -> FsResult<()> {
+        self.flush_where(|it| Some(it.gfid) != file, |it| it.wait_policy(&caller))
     }
+}
 
+/// Flushes the buffers together with the change logs, and reports lost writes.
+#[derive(Clone, Copy)]
+pub struct BufferFlusher<'a> {
+    fs: &'a Fs,
+}
+
+impl Fs {
+    /// Returns the interface that flushes buffered changes.
+    pub fn buffer_flusher(&self) -> BufferFlusher<'_> {
+        BufferFlusher { fs: self }
+    }
+}
+
+impl BufferFlusher<'_> {
     /// Buffers nothing for the time `pause`, because this process is about to end. Flushes all files.
     ///
     /// # Errors
     /// Fails if that takes longer than `timeout`.
-    pub fn drain_buffers(&self, pause: Duration, timeout: Duration) -> FsResult<()> {
-        self.write_behind.lock().suspended_until_ms = now_ms() + pause.as_millis() as u64;
+    pub fn drain(self, pause: Duration, timeout: Duration) -> FsResult<()> {
+        self.fs.write_buffers.lock().suspended_until_ms = now_ms() + pause.as_millis() as u64;
         let deadline = mortar_sys::now() + timeout;
-        self.drain_change_logs(pause, deadline)?;
-        self.write_behind
+        self.fs.change_logs.drain(pause, deadline)?;
+        self.fs
+            .write_buffers
             .flush(None, |_| WaitPolicy::until(deadline))
     }
 
     /// Flushes `file`. Returns whether `op` has succeeded in the same request.
-    pub(in crate::fs) fn flush_and_sync(
-        &self,
-        caller: Caller,
-        file: Gfid,
-        op: Fsync,
-    ) -> FsResult<bool> {
-        self.flush_logs_before(caller, &op::Op::Fsync(op))?;
+    pub(super) fn flush_and_sync(self, caller: Caller, file: Gfid, op: Fsync) -> FsResult<bool> {
+        self.fs
+            .change_logger()
+            .flush_before(caller, &op::Op::Fsync(op))?;
         let sync = self
-            .write_behind
+            .fs
+            .write_buffers
             .lock()
             .files
             .get_mut(&file)
             .and_then(|it| it.buffer.add_sync(op));
-        self.flush_writes(caller, file)?;
-        self.change_logs.check()?;
+        self.fs.write_buffers.flush_file(caller, file)?;
+        self.fs.change_logs.check()?;
         Ok(sync.is_some_and(|it| it.succeeded.get().is_some()))
     }
 
     /// Flushes the buffered changes that must precede `op`.
-    pub(in crate::fs) fn flush_before(&self, caller: Caller, op: &op::Op) -> FsResult<()> {
-        let flush =
-            |file: Option<Gfid>| self.write_behind.flush(file, |it| it.wait_policy(&caller));
-        self.flush_logs_before(caller, op)?;
+    pub(in crate::fs) fn flush_before(self, caller: Caller, op: &op::Op) -> FsResult<()> {
+        let flush = |file: Option<Gfid>| {
+            self.fs
+                .write_buffers
+                .flush(file, |it| it.wait_policy(&caller))
+        };
+        self.fs.change_logger().flush_before(caller, op)?;
         // A file that lacks its data must not get a new name.
         let publish = |files: &[Option<Gfid>]| {
             flush(None)?;
             let handles = files
                 .iter()
                 .flatten()
-                .flat_map(|it| self.handles.files_of(*it));
+                .flat_map(|it| self.fs.handles.files_of(*it));
             handles
                 .filter(|it| it.is_writable)
                 .try_for_each(|it| it.check_writes())

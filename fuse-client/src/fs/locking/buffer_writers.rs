@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use mortar_proto::mount::Holder;
 
+use super::LockChecker;
 use super::lock_fence::has_taken;
 use super::processes::{Status, count_descriptors, is_thread_of, lineage_of, started_after};
-use crate::fs::Fs;
 use crate::fs::file_io::handles::File;
 
 /// A buffer of more processes counts as everybody's.
@@ -38,13 +38,13 @@ impl Writers {
     }
 }
 
-impl Fs {
+impl LockChecker<'_> {
     /// Returns whether one of `writers` may have relied on the lock of `holder`. In doubt, it has.
-    pub(super) fn may_have_relied_on(&self, writers: &Writers, holder: &Holder) -> bool {
+    pub(super) fn may_have_relied_on(self, writers: &Writers, holder: &Holder) -> bool {
         if holder.is_in_service {
             return false;
         }
-        let (Ok(file), Some(processes)) = (self.handles.file(holder.handle), writers.listed())
+        let (Ok(file), Some(processes)) = (self.fs.handles.file(holder.handle), writers.listed())
         else {
             return true;
         };
@@ -53,7 +53,7 @@ impl Fs {
             Status::of(process).is_none_or(|it| it.is_exiting)
                 || started_after(process, Duration::from_millis(writers.last_ms))
         };
-        !self.callers.are_visible()
+        !self.fs.callers.are_visible()
             || mortar_sys::is_planted("lose-all-buffers")
             || processes
                 .iter()

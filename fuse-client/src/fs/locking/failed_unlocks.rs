@@ -10,44 +10,48 @@ use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, op};
 use mortar_sys::{Mutex, MutexGuard};
 
-use crate::fs::{Fs, FsResult};
+use super::{FileLocker, LockRequests};
+use crate::fs::FsResult;
 use mortar_client::records::Kept;
 use mortar_proto::mount::Unlock;
 
 /// Unlock requests to retry, each with its file. There is at most one for each handle that was
 /// open when the requests began to fail, and one for each concurrent rename.
 #[derive(Debug, Default)]
-pub(in crate::fs) struct FailedUnlocks(Mutex<Vec<Kept<Unlock>>>);
+pub(super) struct FailedUnlocks(Mutex<Vec<Kept<Unlock>>>);
 
 impl FailedUnlocks {
-    pub fn push(&self, unlock: Kept<Unlock>) {
-        self.lock().push(unlock);
-    }
-
     fn lock(&self) -> MutexGuard<'_, Vec<Kept<Unlock>>> {
         self.0.lock()
     }
 }
 
-impl Fs {
+impl LockRequests {
+    /// Queues `unlock` for [`FileLocker::retry_unlocks`].
+    pub(in crate::fs) fn queue_unlock(&self, unlock: Kept<Unlock>) {
+        self.failed_unlocks.lock().push(unlock);
+    }
+}
+
+impl FileLocker<'_> {
     /// Records that `unlock` must be sent for `file`, by a successor of this process if necessary.
-    pub(in crate::fs) fn owed_unlock(&self, file: Gfid, unlock: op::Op) -> Kept<Unlock> {
-        self.store().keep(Unlock {
+    pub(in crate::fs) fn owed_unlock(self, file: Gfid, unlock: op::Op) -> Kept<Unlock> {
+        self.fs.store().keep(Unlock {
             file: Some(file),
             op: Some(mortar_proto::data::Op { op: Some(unlock) }),
         })
     }
 
-    pub(in crate::fs) fn unlock_or_queue(&self, caller: Caller, unlock: Kept<Unlock>) {
+    pub(in crate::fs) fn unlock_or_queue(self, caller: Caller, unlock: Kept<Unlock>) {
         if let Err(error) = self.send_unlock(caller, &unlock) {
             tracing::debug!(%error, "cannot release a lock: will retry in the background");
-            self.failed_unlocks.push(unlock);
+            self.fs.lock_requests.queue_unlock(unlock);
         }
     }
 
-    fn send_unlock(&self, caller: Caller, unlock: &Unlock) -> FsResult<()> {
+    fn send_unlock(self, caller: Caller, unlock: &Unlock) -> FsResult<()> {
         let op = unlock.op.clone().and_then(|it| it.op).ok_or(FsError::Io)?;
-        match self.change_op(caller, op, Idempotency::Repeatable) {
+        match self.fs.change_op(caller, op, Idempotency::Repeatable) {
             // ESTALE: the file was deleted, and its locks with it.
             Ok(_) | Err(FsError::Stale) => Ok(()),
             Err(error) => Err(error),
@@ -58,20 +62,29 @@ impl Fs {
     /// each one that succeeds or whose file was deleted. Stops at the first other error and returns
     /// it.
     pub(in crate::fs) fn retry_unlocks(
-        &self,
+        self,
         caller: Caller,
         session: &Arc<Session>,
     ) -> FsResult<()> {
         let failed = Vec::from_iter(
-            self.failed_unlocks
+            self.fs
+                .lock_requests
+                .failed_unlocks
                 .lock()
                 .iter()
                 .map(|it| Unlock::clone(it)),
         );
         for unlock in failed {
-            if Arc::ptr_eq(&self.session_of(unlock.file.unwrap_or_default())?, session) {
+            if Arc::ptr_eq(
+                &self.fs.session_of(unlock.file.unwrap_or_default())?,
+                session,
+            ) {
                 self.send_unlock(caller, &unlock)?;
-                self.failed_unlocks.lock().retain(|it| **it != unlock);
+                self.fs
+                    .lock_requests
+                    .failed_unlocks
+                    .lock()
+                    .retain(|it| **it != unlock);
             }
         }
         Ok(())

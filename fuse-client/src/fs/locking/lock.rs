@@ -5,7 +5,7 @@
 //! that moment belongs to the caller.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use mortar_client::lease::OpenFilter;
@@ -16,6 +16,7 @@ use mortar_proto::data::{
     Caller, GetLock, Lock, LockKind, LockType, ReleaseOwner, SetLock, op, result,
 };
 
+use super::FileLocker;
 use crate::cache::{NodeId, PageCacheState};
 use crate::fs::coherence::invalidations::{Completion, Invalidation};
 use crate::fs::file_io::handles::File;
@@ -99,10 +100,6 @@ pub enum LockWait {
 /// Callback that receives the result of a SETLK. It may run on any thread.
 pub type LockCallback = Box<dyn FnOnce(FsResult<()>) + Send>;
 
-/// The number of callers blocked on locks.
-#[derive(Debug, Default)]
-pub struct Waiters(AtomicUsize);
-
 impl Fs {
     /// Returns a lock that conflicts with the requested one, or a lock of type
     /// [`LockType::LockUnlock`] if there is no conflict (`F_GETLK`). On a conflict, first waits for
@@ -123,29 +120,10 @@ impl Fs {
                 _ => Err(FsError::Io),
             }
         };
-        self.retry_after_releases(
+        self.pending_releases.retry_after_releases(
             find_conflict,
             |outcome| matches!(outcome, Ok(lock) if lock.r#type() != LockType::LockUnlock),
         )
-    }
-
-    /// Runs a lock request. If it is refused, waits for this mount's in-flight FUSE RELEASE
-    /// requests, and retries once if any of them released locks. This is needed because close(2)
-    /// can return before the file's locks are released.
-    fn retry_after_releases<T>(
-        &self,
-        request: impl Fn() -> T,
-        is_refused: impl Fn(&T) -> bool,
-    ) -> T {
-        let unlocked = self.pending_releases.unlock_count();
-        let outcome = request();
-        if is_refused(&outcome) {
-            self.pending_releases.wait();
-            if self.pending_releases.unlock_count() != unlocked {
-                return request();
-            }
-        }
-        outcome
     }
 
     /// Acquires or releases a file lock and passes the result to `reply`. If the lock conflicts and
@@ -164,51 +142,22 @@ impl Fs {
         } else {
             LockAttempt::First
         };
-        let try_lock = || self.try_lock(caller, &request, attempt);
-        let outcome = self.retry_after_releases(try_lock, |outcome| {
-            is_final && matches!(outcome, Err(FsError::Again))
-        });
+        let try_lock = || self.file_locker().try_lock(caller, &request, attempt);
+        let outcome = self
+            .pending_releases
+            .retry_after_releases(try_lock, |outcome| {
+                is_final && matches!(outcome, Err(FsError::Again))
+            });
         match outcome {
-            Err(FsError::Again) if !is_final => self.wait_for_lock(caller, request, wait, reply),
-            outcome => self.complete_lock(&request, outcome, reply),
+            Err(FsError::Again) if !is_final => wait_for_lock(self, caller, request, wait, reply),
+            outcome => complete_lock(self, &request, outcome, reply),
         }
     }
+}
 
-    fn wait_for_lock(
-        self: &Arc<Self>,
-        caller: Caller,
-        request: LockRequest,
-        wait: LockWait,
-        reply: LockCallback,
-    ) {
-        if self.lock_waiters.0.fetch_add(1, Ordering::Relaxed) >= WAITERS_MAX {
-            self.lock_waiters.0.fetch_sub(1, Ordering::Relaxed);
-            return reply(Err(FsError::NoLocks));
-        }
-        let fs = self.clone();
-        // The callback is sent separately from the closure, so that it is not lost if the spawn
-        // fails.
-        let (send, receive) = std::sync::mpsc::sync_channel::<LockCallback>(1);
-        let thread = mortar_sys::spawn_with_stack("lock-waiter", WAITER_STACK_BYTES, move || {
-            let outcome = fs.lock_when_free(caller, &request, &wait);
-            fs.lock_waiters.0.fetch_sub(1, Ordering::Relaxed);
-            if let Ok(reply) = receive.recv() {
-                fs.complete_lock(&request, outcome, reply);
-            }
-        });
-        match thread {
-            Ok(_) => {
-                let _ = send.send(reply);
-            }
-            Err(_) => {
-                self.lock_waiters.0.fetch_sub(1, Ordering::Relaxed);
-                reply(Err(FsError::NoLocks));
-            }
-        }
-    }
-
+impl FileLocker<'_> {
     fn lock_when_free(
-        &self,
+        self,
         caller: Caller,
         request: &LockRequest,
         wait: &LockWait,
@@ -243,14 +192,14 @@ impl Fs {
     /// A lock that may have been granted is recorded locally even after an error, so that closing
     /// the file releases the lock.
     fn try_lock(
-        &self,
+        self,
         caller: Caller,
         request: &LockRequest,
         attempt: LockAttempt,
     ) -> FsResult<LockOutcome> {
-        let file = self.handles.file(request.handle)?;
+        let file = self.fs.handles.file(request.handle)?;
         file.check_locks()?;
-        let session = self.session_of(file.gfid)?;
+        let session = self.fs.session_of(file.gfid)?;
         let opens = session.open_state();
         if request.lock_type == LockType::LockUnlock {
             return self.unlock(caller, request, &file);
@@ -262,10 +211,10 @@ impl Fs {
             process: request.pid,
             requested_ms: mortar_sys::now_ms(),
             is_flock: request.kind == LockKind::LockFlock,
-            is_in_service: self.is_lock_of_service(caller, &file),
+            is_in_service: self.fs.callers.is_lock_of_service(caller, &file),
         };
         let held = HeldLock::new(
-            self.store(),
+            self.fs.store(),
             file.gfid,
             holder,
             request.kind,
@@ -273,7 +222,9 @@ impl Fs {
         );
         let incarnation = session.incarnation_number();
         let ops = vec![set_lock_op(file.gfid, request, attempt)];
-        let outcome = self.send_ops_for_files(&[&file], caller, ops, &[], Idempotency::Repeatable);
+        let outcome =
+            self.fs
+                .send_ops_for_files(&[&file], caller, ops, &[], Idempotency::Repeatable);
         if outcome
             .as_ref()
             .is_err_and(|error| may_have_been_applied(*error))
@@ -283,20 +234,20 @@ impl Fs {
         }
         let mut reply = outcome?;
         let result = reply.take(0)?;
-        let granting_session = self.router.session_with(reply.set)?;
+        let granting_session = self.fs.router.session_with(reply.set)?;
         granting_session
             .open_state()
             .lock_granted(file.gfid, held, reply.incarnation)?;
-        self.handles.discard_prefetched(file.gfid);
+        self.fs.handles.discard_prefetched(file.gfid);
         let data_counter = match object_of(&result, file.gfid) {
             Some(object) => object.data_counter,
             None => {
-                self.inodes.expire(request.node);
+                self.fs.inodes.expire(request.node);
                 0
             }
         };
         Ok(
-            match self.inodes.validate_pages(request.node, data_counter) {
+            match self.fs.inodes.validate_pages(request.node, data_counter) {
                 PageCacheState::Empty | PageCacheState::Current => LockOutcome::PagesValid,
                 PageCacheState::Stale => LockOutcome::PagesStale { data_counter },
             },
@@ -309,8 +260,8 @@ impl Fs {
     /// A whole-file unlock removes the client's records of the owner's locks before sending, and
     /// restores them on failure. Removing them after the reply could erase a lock that another
     /// thread of the owner has acquired meanwhile.
-    fn unlock(&self, caller: Caller, request: &LockRequest, file: &File) -> FsResult<LockOutcome> {
-        let session = self.session_of(file.gfid)?;
+    fn unlock(self, caller: Caller, request: &LockRequest, file: &File) -> FsResult<LockOutcome> {
+        let session = self.fs.session_of(file.gfid)?;
         let opens = session.open_state();
         if !opens.holds_lock(file.gfid, request.owner, request.kind) {
             return Ok(LockOutcome::PagesValid);
@@ -326,7 +277,9 @@ impl Fs {
             false => Vec::new(),
         };
         let ops = vec![set_lock_op(file.gfid, request, LockAttempt::Only)];
-        let reply = self.send_ops_for_files(&[file], caller, ops, &[], Idempotency::Repeatable);
+        let reply = self
+            .fs
+            .send_ops_for_files(&[file], caller, ops, &[], Idempotency::Repeatable);
         let outcome = reply.and_then(|mut reply| reply.take(0));
         if outcome.is_err() {
             opens.restore_locks(file.gfid, taken, incarnation);
@@ -338,36 +291,73 @@ impl Fs {
     ///
     /// The lock must still be in the open table. If it is lost during this wait, only its record there
     /// makes the buffered writes fail.
-    pub(in crate::fs) fn prepare_unlock(&self, caller: Caller, session: &Session) -> FsResult<()> {
-        self.flush_before(caller, &op::Op::ReleaseOwner(ReleaseOwner::default()))?;
+    pub(in crate::fs) fn prepare_unlock(self, caller: Caller, session: &Session) -> FsResult<()> {
+        self.fs
+            .buffer_flusher()
+            .flush_before(caller, &op::Op::ReleaseOwner(ReleaseOwner::default()))?;
         // The unlock itself cancels the abandoned requests of its replica set.
-        let sessions = self.router.sessions();
+        let sessions = self.fs.router.sessions();
         let others = sessions.iter().filter(|it| it.set() != session.set());
         others.for_each(|it| it.cancel_abandoned());
         Ok(())
     }
+}
 
-    /// Completes a lock request by passing `outcome` to the callback. A grant is a cache validation
-    /// point, so stale cached pages of the file are invalidated first.
-    fn complete_lock(
-        self: &Arc<Self>,
-        request: &LockRequest,
-        outcome: FsResult<LockOutcome>,
-        reply: LockCallback,
-    ) {
-        match outcome {
-            Ok(LockOutcome::PagesStale { data_counter }) => {
-                let (fs, node) = (self.clone(), request.node);
-                let then: Completion = Box::new(move || {
-                    fs.record_pages_invalidated(node, data_counter);
-                    reply(Ok(()));
-                });
-                let then = Some(then);
-                self.invalidations.push(Invalidation::Pages { node, then });
-            }
-            Ok(LockOutcome::PagesValid) => reply(Ok(())),
-            Err(error) => reply(Err(error)),
+fn wait_for_lock(
+    fs: &Arc<Fs>,
+    caller: Caller,
+    request: LockRequest,
+    wait: LockWait,
+    reply: LockCallback,
+) {
+    if fs.lock_requests.waiters.fetch_add(1, Ordering::Relaxed) >= WAITERS_MAX {
+        fs.lock_requests.waiters.fetch_sub(1, Ordering::Relaxed);
+        return reply(Err(FsError::NoLocks));
+    }
+    let owned = fs.clone();
+    // The callback is sent separately from the closure, so that it is not lost if the spawn
+    // fails.
+    let (send, receive) = std::sync::mpsc::sync_channel::<LockCallback>(1);
+    let thread = mortar_sys::spawn_with_stack("lock-waiter", WAITER_STACK_BYTES, move || {
+        let fs = owned;
+        let outcome = fs.file_locker().lock_when_free(caller, &request, &wait);
+        fs.lock_requests.waiters.fetch_sub(1, Ordering::Relaxed);
+        if let Ok(reply) = receive.recv() {
+            complete_lock(&fs, &request, outcome, reply);
         }
+    });
+    match thread {
+        Ok(_) => {
+            let _ = send.send(reply);
+        }
+        Err(_) => {
+            fs.lock_requests.waiters.fetch_sub(1, Ordering::Relaxed);
+            reply(Err(FsError::NoLocks));
+        }
+    }
+}
+
+/// Completes a lock request by passing `outcome` to the callback. A grant is a cache validation
+/// point, so stale cached pages of the file are invalidated first.
+fn complete_lock(
+    fs: &Arc<Fs>,
+    request: &LockRequest,
+    outcome: FsResult<LockOutcome>,
+    reply: LockCallback,
+) {
+    match outcome {
+        Ok(LockOutcome::PagesStale { data_counter }) => {
+            let owned = fs.clone();
+            let node = request.node;
+            let then: Completion = Box::new(move || {
+                owned.record_pages_invalidated(node, data_counter);
+                reply(Ok(()));
+            });
+            let then = Some(then);
+            fs.invalidations.push(Invalidation::Pages { node, then });
+        }
+        Ok(LockOutcome::PagesValid) => reply(Ok(())),
+        Err(error) => reply(Err(error)),
     }
 }
 

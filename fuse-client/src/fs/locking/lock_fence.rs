@@ -14,6 +14,7 @@ use mortar_common::FsError;
 use mortar_proto::data::{Caller, ServiceLockRef, op};
 use mortar_proto::mount::Holder;
 
+use super::LockChecker;
 use super::buffer_writers::Writers;
 use super::processes::{count_descriptors, is_thread_of, lineage_of, started_after};
 use crate::fs::file_io::handles::{File, OpenPurpose};
@@ -56,7 +57,9 @@ impl<'a> NeededLocks<'a> {
         match self {
             NeededLocks::OfHandles(files)
             | NeededLocks::OfProcess(files)
-            | NeededLocks::ForPages(files) => files.iter().try_for_each(|it| fs.check_handle(it)),
+            | NeededLocks::ForPages(files) => files
+                .iter()
+                .try_for_each(|it| fs.lock_checker().check_handle(it)),
             NeededLocks::ForBuffer(..) => Ok(()),
         }
     }
@@ -81,15 +84,17 @@ impl Precondition for LockFence<'_> {
         self.needs.check_handles(self.fs)?;
         match self.needs {
             NeededLocks::OfHandles(_) => Ok(()),
-            NeededLocks::ForBuffer(file, since_ms, writers) => {
-                self.fs.check_buffer_locks(file, since_ms, writers)
-            }
-            NeededLocks::ForPages(files) => {
-                mappable(files).try_for_each(|it| self.fs.check_mapping(self.caller, it))
-            }
+            NeededLocks::ForBuffer(file, since_ms, writers) => self
+                .fs
+                .lock_checker()
+                .check_buffer_locks(file, since_ms, writers),
+            NeededLocks::ForPages(files) => mappable(files)
+                .try_for_each(|it| self.fs.lock_checker().check_mapping(self.caller, it)),
             NeededLocks::OfProcess(_) => {
                 self.fs.change_logs.check()?;
-                self.fs.check_process_locks(self.caller, self.caller.pid)
+                self.fs
+                    .lock_checker()
+                    .check_process_locks(self.caller, self.caller.pid)
             }
         }
     }
@@ -101,7 +106,7 @@ impl Precondition for LockFence<'_> {
             NeededLocks::OfHandles(files) => of_handles(files),
             NeededLocks::OfProcess(files) => [
                 of_handles(files),
-                self.fs.origin_of(self.caller).service_locks,
+                self.fs.callers.origin_of(self.caller).service_locks,
             ]
             .concat(),
             NeededLocks::ForPages(files) => of_handles(&Vec::from_iter(mappable(files))),
@@ -120,10 +125,11 @@ impl Precondition for LockFence<'_> {
     }
 }
 
-impl Fs {
+impl LockChecker<'_> {
     /// Fails with EIO if `file` has lost a lock, or a restore or demotion has included it since the open.
-    pub(in crate::fs) fn check_handle(&self, file: &File) -> FsResult<()> {
+    pub(in crate::fs) fn check_handle(self, file: &File) -> FsResult<()> {
         (!self
+            .fs
             .router
             .has_open_ended(file.gfid, file.open_era, file.project))
         .then_some(())
@@ -132,25 +138,27 @@ impl Fs {
     }
 
     fn check_buffer_locks(
-        &self,
+        self,
         file: mortar_common::Gfid,
         since_ms: u64,
         writers: &Writers,
     ) -> FsResult<()> {
-        let has_resumed = self.session_of(file)?.has_resumed_since(since_ms);
+        let has_resumed = self.fs.session_of(file)?.has_resumed_since(since_ms);
         if !has_resumed && mortar_sys::now_ms() < since_ms + RECHECK_AFTER_MS {
             return Ok(());
         }
-        let suspects = self.router.open_table().suspects();
-        let mut holders = self.router.lock_holders_in_doubt();
+        let suspects = self.fs.router.open_table().suspects();
+        let mut holders = self.fs.router.lock_holders_in_doubt();
         if has_resumed {
             holders.extend(suspects.all().into_iter().map(|it| it.holder));
         }
-        let locked = holders.iter().flat_map(|it| self.handles.file(it.handle));
+        let locked = holders
+            .iter()
+            .flat_map(|it| self.fs.handles.file(it.handle));
         for file in locked.filter(|it| it.check_locks().is_ok()) {
             // `confirm_locks` could wait for this very buffer.
             let probe = crate::fs::distribution::homes::probe(Caller::default(), file.gfid);
-            let mut reply = self.session_of(file.gfid)?.call(probe)?;
+            let mut reply = self.fs.session_of(file.gfid)?.call(probe)?;
             // Any reply ends a doubt. But during a silence, the file may have left without its locks.
             if has_resumed {
                 reply.take(0).map_err(|_| FsError::Io)?;
@@ -162,18 +170,18 @@ impl Fs {
     }
 
     /// Fails if the process of `thread` has lost a lock. `caller` waits for the locks that are in doubt.
-    pub(super) fn check_process_locks(&self, caller: Caller, thread: u32) -> FsResult<()> {
+    pub(super) fn check_process_locks(self, caller: Caller, thread: u32) -> FsResult<()> {
         // A lock that is lost meanwhile moves from the first list to the second.
-        for holder in self.router.lock_holders_in_doubt() {
-            if let Ok(file) = self.handles.file(holder.handle)
+        for holder in self.fs.router.lock_holders_in_doubt() {
+            if let Ok(file) = self.fs.handles.file(holder.handle)
                 && (has_taken(thread, &holder) || self.has_inherited(thread, &file))
             {
                 self.confirm_unless_closed(caller, &holder, &file)?;
             }
         }
-        let suspects = self.router.open_table().suspects();
+        let suspects = self.fs.router.open_table().suspects();
         for suspect in suspects.all() {
-            if let Ok(file) = self.handles.file(suspect.holder.handle) {
+            if let Ok(file) = self.fs.handles.file(suspect.holder.handle) {
                 // The search for a descriptor is too slow for an entry that may stay for long.
                 let is_holder = has_taken(thread, &suspect.holder)
                     || file.check_locks().is_err() && self.has_inherited(thread, &file);
@@ -187,11 +195,12 @@ impl Fs {
         Ok(())
     }
 
-    fn confirm_unless_closed(&self, caller: Caller, holder: &Holder, file: &File) -> FsResult<()> {
+    fn confirm_unless_closed(self, caller: Caller, holder: &Holder, file: &File) -> FsResult<()> {
         self.confirm_locks(caller, file).or_else(|error| {
             // close(2) returns before its RELEASE is processed.
-            self.pending_releases.wait();
-            self.handles
+            self.fs.pending_releases.wait();
+            self.fs
+                .handles
                 .file(holder.handle)
                 .map_or(Ok(()), |_| Err(error))
         })
@@ -203,11 +212,11 @@ impl Fs {
     /// `/proc` shows to which file a descriptor refers, but not to which of its handles. So a process counts
     /// as an heir if it has more descriptors of the file than other handles that it has opened itself. It is spared
     /// if its ancestors have opened only other handles. A daemon has no such ancestor any more.
-    fn has_inherited(&self, thread: u32, file: &File) -> bool {
-        if !self.callers.are_visible() {
+    fn has_inherited(self, thread: u32, file: &File) -> bool {
+        if !self.fs.callers.are_visible() {
             return false;
         }
-        let mut others = self.handles.files_of(file.gfid);
+        let mut others = self.fs.handles.files_of(file.gfid);
         others.retain(|it| !std::ptr::eq(&**it, file));
         let lineage = Vec::from_iter(lineage_of(thread));
         let Some((own, ancestors)) = lineage.split_first() else {
@@ -225,16 +234,17 @@ impl Fs {
     /// Fails if a lock taken through `file` is lost. If no loss is known, sends a GETATTR to verify
     /// that the session with the file's replica set is still alive. A lock that this cannot confirm is
     /// not held.
-    fn confirm_locks(&self, caller: Caller, file: &File) -> FsResult<()> {
+    fn confirm_locks(self, caller: Caller, file: &File) -> FsResult<()> {
         let get = op::Op::getattr(file.gfid);
         let mut reply =
-            self.send_ops_for_files(&[file], caller, vec![get], &[], Idempotency::Read)?;
+            self.fs
+                .send_ops_for_files(&[file], caller, vec![get], &[], Idempotency::Read)?;
         match reply.take(0) {
             Ok(_) => {}
             // No replica set has the file, so none has its locks.
             Err(FsError::Stale | FsError::NotFound) => {
-                self.router.open_table().lose_locks_on(file.gfid);
-                self.invalidate_after_lock_loss(&[file.gfid]);
+                self.fs.router.open_table().lose_locks_on(file.gfid);
+                self.fs.invalidate_after_lock_loss(&[file.gfid]);
             }
             Err(_) => return Err(FsError::Io),
         }

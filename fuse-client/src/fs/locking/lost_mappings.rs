@@ -11,19 +11,20 @@ use mortar_common::FsError;
 use mortar_proto::data::Caller;
 use mortar_sys::{Mutex, Signal, is_planted};
 
+use super::LockChecker;
 use super::lock_fence::has_taken;
 use super::processes::is_thread_of;
+use crate::fs::FsResult;
 use crate::fs::coherence::invalidations::{Completion, Invalidation};
 use crate::fs::file_io::handles::{File, OpenPurpose};
-use crate::fs::{Fs, FsResult};
 
 /// How long a close waits for the kernel, which in turn waits for the reads in flight. The files stay
 /// fenced until it is done.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl Fs {
+impl LockChecker<'_> {
     /// Fails with EIO if a page that was dirtied through `file` must not be stored.
-    pub(super) fn check_mapping(&self, caller: Caller, file: &File) -> FsResult<()> {
+    pub(super) fn check_mapping(self, caller: Caller, file: &File) -> FsResult<()> {
         if file.discards.load(Ordering::SeqCst) > 0 {
             return Err(FsError::Io);
         }
@@ -32,8 +33,8 @@ impl Fs {
     }
 
     /// Discards the dirty pages of the holders of the lost locks of `handle`, which `caller` is closing.
-    pub(in crate::fs) fn discard_pages_of_holders(&self, caller: Caller, handle: u64) {
-        let mut suspects = self.router.open_table().suspects().all();
+    pub(in crate::fs) fn discard_pages_of_holders(self, caller: Caller, handle: u64) {
+        let mut suspects = self.fs.router.open_table().suspects().all();
         suspects.retain(|it| it.holder.handle == handle && !is_planted("keep-lost-mappings"));
         let is_holder = |process: u32| {
             suspects.iter().any(|it| {
@@ -41,7 +42,7 @@ impl Fs {
                     || caller.pid != 0 && is_thread_of(caller.pid, process)
             })
         };
-        let mut files = self.handles.all_files();
+        let mut files = self.fs.handles.all_files();
         // A handle that has lost a lock itself stays fenced.
         files.retain(|it| {
             it.purpose == OpenPurpose::ReadWrite
@@ -50,7 +51,7 @@ impl Fs {
         });
         let progress = Arc::new((Mutex::new(files.len()), Signal::default()));
         for file in files {
-            let (node, progress) = (self.inodes.node(file.gfid), Arc::clone(&progress));
+            let (node, progress) = (self.fs.inodes.node(file.gfid), Arc::clone(&progress));
             file.discards.fetch_add(1, Ordering::SeqCst);
             let then: Completion = Box::new(move || {
                 file.discards.fetch_sub(1, Ordering::SeqCst);
@@ -58,7 +59,9 @@ impl Fs {
                 progress.1.notify_all();
             });
             let then = Some(then);
-            self.invalidations.push(Invalidation::Pages { node, then });
+            self.fs
+                .invalidations
+                .push(Invalidation::Pages { node, then });
         }
         let (left, done) = &*progress;
         drop(done.wait_timeout_while(left.lock(), DISCARD_TIMEOUT, |it| *it > 0));

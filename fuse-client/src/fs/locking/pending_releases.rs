@@ -109,6 +109,27 @@ impl PendingReleases {
     }
 }
 
+impl PendingReleases {
+    /// Runs a lock request. If it is refused, waits for this mount's in-flight FUSE RELEASE
+    /// requests, and retries once if any of them released locks. This is needed because close(2)
+    /// can return before the file's locks are released.
+    pub(super) fn retry_after_releases<T>(
+        &self,
+        request: impl Fn() -> T,
+        is_refused: impl Fn(&T) -> bool,
+    ) -> T {
+        let unlocked = self.unlock_count();
+        let outcome = request();
+        if is_refused(&outcome) {
+            self.wait();
+            if self.unlock_count() != unlocked {
+                return request();
+            }
+        }
+        outcome
+    }
+}
+
 impl Drop for ReleaseGuard {
     fn drop(&mut self) {
         self.releases.lock().in_flight.remove(&self.number);

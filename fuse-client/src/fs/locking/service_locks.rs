@@ -10,8 +10,7 @@ use mortar_proto::service_locks::{SUPERVISOR_NAME, ServiceLockFencing};
 use mortar_sys::{HashMap, Mutex, now_ms};
 
 use super::processes::{DEPTH_MAX, Status, is_proc_ours};
-use crate::fs::Fs;
-use crate::fs::file_io::handles::{File, OpenPurpose};
+use crate::fs::file_io::handles::{File, Handles, OpenPurpose};
 
 /// How long a thread id is taken for the same thread. The kernel reuses one only after all others.
 const CACHE_MS: u64 = 1_000;
@@ -99,18 +98,18 @@ impl Callers {
     }
 }
 
-impl Fs {
+impl Callers {
     /// Returns the origin of `caller`. One that `/proc` does not show has no service locks.
     pub(in crate::fs) fn origin_of(&self, caller: Caller) -> Origin {
-        let (callers, thread) = (&self.callers, caller.pid);
+        let thread = caller.pid;
         let unknown = || Origin::of_thread(thread);
-        if thread == 0 || !callers.are_visible() {
+        if thread == 0 || !self.are_visible() {
             return unknown();
         }
-        callers.cached(thread).unwrap_or_else(|| {
-            let found = (0..SEARCHES_MAX).find_map(|_| callers.search(thread));
+        self.cached(thread).unwrap_or_else(|| {
+            let found = (0..SEARCHES_MAX).find_map(|_| self.search(thread));
             found.unwrap_or_else(|| {
-                callers.store(thread, unknown());
+                self.store(thread, unknown());
                 unknown()
             })
         })
@@ -135,19 +134,26 @@ impl Fs {
     }
 
     /// Returns whether a service that `caller` starts under a lock of `pool` would be fenced.
-    pub(in crate::fs) fn fencing_of(&self, caller: Caller, pool: u64) -> ServiceLockFencing {
-        if pool != self.router.pool() {
+    pub(in crate::fs) fn fencing_of(
+        &self,
+        caller: Caller,
+        pool: u64,
+        own_pool: u64,
+    ) -> ServiceLockFencing {
+        if pool != own_pool {
             ServiceLockFencing::Foreign
-        } else if self.callers.are_visible() && Status::of(caller.pid).is_some() {
+        } else if self.are_visible() && Status::of(caller.pid).is_some() {
             ServiceLockFencing::Effective
         } else {
             ServiceLockFencing::Hidden
         }
     }
+}
 
+impl Handles {
     /// Returns whether the kernel may still write back pages that were dirtied under `service_lock`.
     pub(in crate::fs) fn may_have_pages_of(&self, service_lock: ServiceLockRef) -> bool {
-        let files = self.handles.all_files();
+        let files = self.all_files();
         files.iter().any(|it| {
             it.purpose == OpenPurpose::ReadWrite && it.service_locks.contains(&service_lock)
         })

@@ -104,7 +104,10 @@ impl Precondition for UntilTakeover<'_> {
         if let NeededLocks::OfProcess(files) = self.fence.needs
             && !files.iter().any(|it| it.is_writable)
         {
-            self.fence.fs.check_not_replaced(self.fence.caller)?;
+            self.fence
+                .fs
+                .takeover_fence()
+                .check_not_replaced(self.fence.caller)?;
         }
         match self.takeovers {
             Some(before) if before != self.fence.fs.takeovers.count() => Err(FsError::Io),
@@ -126,57 +129,74 @@ impl Precondition for UntilTakeover<'_> {
     }
 }
 
+/// Fences the programs of this mount that another host may have replaced.
+#[derive(Clone, Copy)]
+pub(in crate::fs) struct TakeoverFence<'a> {
+    fs: &'a Fs,
+}
+
 impl Fs {
+    /// Returns the interface that fences programs after a takeover.
+    pub(in crate::fs) fn takeover_fence(&self) -> TakeoverFence<'_> {
+        TakeoverFence { fs: self }
+    }
+}
+
+impl TakeoverFence<'_> {
     /// Fails with EIO if the process of `caller`, or its container, may have run before the last takeover.
     ///
     /// Its system call may have been blocked in a lookup, or in the kernel behind another call. FUSE does not show
     /// that. And a replaced program runs until its orchestrator stops it, which may take any time.
-    pub(in crate::fs) fn check_not_replaced(&self, caller: Caller) -> FsResult<()> {
-        let takeover_ms = self.takeovers.last_ms.load(Ordering::SeqCst);
+    pub(in crate::fs) fn check_not_replaced(self, caller: Caller) -> FsResult<()> {
+        let takeover_ms = self.fs.takeovers.last_ms.load(Ordering::SeqCst);
         if takeover_ms == 0 || mortar_sys::is_planted("fence-only-blocked-requests") {
             return Ok(());
         }
-        let origin = self.origin_of(caller);
+        let origin = self.fs.callers.origin_of(caller);
         let oldest = origin
             .container
-            .map_or(origin.process, |it| self.takeovers.init_of(it));
-        let is_new =
-            self.callers.are_visible() && started_after(oldest, Duration::from_millis(takeover_ms));
+            .map_or(origin.process, |it| self.fs.takeovers.init_of(it));
+        let is_new = self.fs.callers.are_visible()
+            && started_after(oldest, Duration::from_millis(takeover_ms));
         is_new.then_some(()).ok_or(FsError::Io)
     }
 
     /// Fences the new `handle` if its open was blocked during a takeover. Its mapping could overwrite the successor's data.
-    pub(in crate::fs) fn fence_late_open(&self, caller: Caller, handle: u64) {
-        if self.settings.takeover_after.is_some()
-            && let Ok(file) = self.handles.file(handle)
+    pub(in crate::fs) fn fence_late_open(self, caller: Caller, handle: u64) {
+        if self.fs.settings.takeover_after.is_some()
+            && let Ok(file) = self.fs.handles.file(handle)
             && file.is_writable
             && self.check_not_replaced(caller).is_err()
             && !mortar_sys::is_planted("trust-late-opens")
         {
-            let suspects = self.router.open_table().suspects();
+            let suspects = self.fs.router.open_table().suspects();
             suspects.fence_handle(handle, &file.locks_lost);
         }
     }
 
     /// Fences the present writers after an `outage` that is long enough for a takeover,
     /// or whose length is unknown.
-    pub(in crate::fs) fn fence_after_outage(&self, outage: Option<Duration>) {
-        let limit = self.settings.takeover_after;
+    pub(in crate::fs) fn fence_after_outage(self, outage: Option<Duration>) {
+        let limit = self.fs.settings.takeover_after;
         let Some(limit) = limit.filter(|limit| outage.is_none_or(|it| it >= *limit)) else {
             return;
         };
         // A second report of the outage must not return before the first has fenced.
-        let mut record = self.takeovers.record.lock();
-        if !self.takeovers.add(&mut record, limit.min(SAME_OUTAGE_MAX)) {
+        let mut record = self.fs.takeovers.record.lock();
+        if !self
+            .fs
+            .takeovers
+            .add(&mut record, limit.min(SAME_OUTAGE_MAX))
+        {
             return;
         }
-        let suspects = self.router.open_table().suspects();
+        let suspects = self.fs.router.open_table().suspects();
         suspects.record_loss();
-        let mut files = self.handles.all_files();
+        let mut files = self.fs.handles.all_files();
         files.retain(|it| it.is_writable && it.check_locks().is_ok());
         for file in &files {
             suspects.fence_handle(file.record.number(), &file.locks_lost);
-            self.invalidate_after_lock_loss(&[file.gfid]);
+            self.fs.invalidate_after_lock_loss(&[file.gfid]);
         }
         drop(record);
         tracing::warn!(

@@ -45,10 +45,10 @@ impl Fs {
     /// of the mount point, which must not block.
     pub fn getattr(&self, caller: Caller, node: NodeId) -> FsResult<(Attrs, Duration)> {
         if node.is_in_snapshots() {
-            return self.getattr_in_snapshots(caller, node);
+            return self.snapshots().getattr(caller, node);
         }
         let gfid = self.inodes.gfid(node)?;
-        self.flush_writes(caller, gfid)?;
+        self.write_buffers.flush_file(caller, gfid)?;
         let report = |attrs: Attrs, sent_at| {
             self.inodes.record_reported(node, &attrs);
             self.inodes.record_acl_refresh(node, &attrs);
@@ -118,7 +118,9 @@ impl Fs {
         } == change;
         if let (Some(size), Some(file), true) = (change.size, &through, sizes_only)
             && InFlight::replayed_change().is_none()
-            && let Some(unchanged) = self.intercept_rollback_truncate(caller, node, file, size)?
+            && let Some(unchanged) = self
+                .cached_pages()
+                .intercept_rollback_truncate(caller, node, file, size)?
         {
             return Ok(unchanged);
         }
@@ -142,7 +144,7 @@ impl Fs {
             by_name,
             kill_sgid_of: None,
         };
-        if let Some(attrs) = self.buffer_attributes(caller, node, setattr)? {
+        if let Some(attrs) = self.buffer_writer().add_attributes(caller, node, setattr)? {
             return Ok((attrs, Duration::ZERO));
         }
         let files: Vec<&File> = through.iter().map(|file| &**file).collect();
@@ -157,7 +159,7 @@ impl Fs {
             .update_attrs(target_object(&result)?, sent_at)
             .ok_or(FsError::Io)?;
         if let Some(size) = change.size {
-            self.wait_for_raised_size(gfid);
+            self.cached_pages().wait_for_raised_size(gfid);
             self.handles.record_truncate(gfid, size);
             self.inodes
                 .record_write(node, attrs.data_counter, WriteOrigin::Syscall);

@@ -174,7 +174,7 @@ impl Fs {
             ..Default::default()
         };
         let (result, sent_at) = self.place_and_create(caller, || {
-            if let Some(gfid) = self.new_unnamed_gfid(parent_gfid) {
+            if let Some(gfid) = self.placer().new_unnamed_gfid(parent_gfid) {
                 let mut create = create_op(gfid);
                 create.session_there = self.remote_session_id(&caller, &create)?;
                 match self.create_open(caller, create) {
@@ -188,7 +188,10 @@ impl Fs {
                     outcome => return outcome,
                 }
             }
-            self.create_open(caller, create_op(self.colocated_gfid(parent_gfid, b"")))
+            self.create_open(
+                caller,
+                create_op(self.placer().colocated_gfid(parent_gfid, b"")),
+            )
         })?;
         let object = target_object(&result)?;
         let gfid = object.gfid.ok_or(FsError::Io)?;
@@ -240,7 +243,7 @@ impl Fs {
             && !self
                 .retries
                 .with(caller.pid, |it, now| it.take_link_retry_of(node, now));
-        if by_name && self.home_of(gfid) != self.home_of(parent_gfid) {
+        if by_name && self.locator().home_of(gfid) != self.locator().home_of(parent_gfid) {
             // The directory's replica set cannot tell whether the source dentry is stale, so query
             // the file's set.
             let get = GetAttr {
@@ -259,7 +262,7 @@ impl Fs {
             // The kernel allows no other inode without links to get here.
             unnamed,
             by_name,
-            home: SetIndex::to_home(self.router.layout().map(|_| self.home_of(gfid))),
+            home: SetIndex::to_home(self.router.layout().map(|_| self.locator().home_of(gfid))),
         };
         let linked = self.change_op(caller, op::Op::Link(link), Idempotency::NonIdempotent);
         self.record_if_estale(caller, &linked);
@@ -317,7 +320,7 @@ impl Fs {
         }
         loop {
             match attempt() {
-                Err(FsError::SetDown) => self.invalidate_set_space(),
+                Err(FsError::SetDown) => self.placement.invalidate_set_space(),
                 outcome => return outcome,
             }
         }
@@ -363,7 +366,7 @@ impl Fs {
             .router
             .layout()
             .is_some_and(|it| it.moves_directories());
-        if !is_mobile && self.home_of(parent) == self.home_of(gfid) {
+        if !is_mobile && self.locator().home_of(parent) == self.locator().home_of(gfid) {
             return Ok(0);
         }
         let session = self.session_of(gfid)?;
@@ -389,7 +392,7 @@ impl Fs {
         Ok(Create {
             parent: Some(parent),
             name: Bytes::copy_from_slice(name),
-            gfid: Some(self.new_gfid(parent, name, new)),
+            gfid: Some(self.placer().new_gfid(parent, name, new)),
             mode,
             ..Default::default()
         })

@@ -353,14 +353,16 @@ impl Fs {
         let is_wanted = |it: &&Object| {
             needs_attributes
                 || !self.kernel_has_dentry((dir.gfid, name), gfid)
-                    && Attrs::from_object(it).is_some_and(|it| !self.has_stale_pages(gfid, &it.1))
+                    && Attrs::from_object(it)
+                        .is_some_and(|it| !self.cached_pages().are_stale(gfid, &it.1))
         };
         let Some(object) = item.entry.object.as_ref().filter(is_wanted) else {
             return Ok(Some(sink.add(listed)));
         };
         let entry = self.tentative_entry(caller, (dir.gfid, name), object, sent_at)?;
         // Waiting for an append would make the timeouts of the other entries outlast their lease.
-        if self.would_expose_padding(gfid, &entry.attrs) || self.size_during_appends(gfid).is_some()
+        if self.cached_pages().would_expose_padding(gfid, &entry.attrs)
+            || self.cached_pages().size_during_appends(gfid).is_some()
         {
             self.forget(entry.node, 1);
             return Ok(Some(sink.add(listed)));

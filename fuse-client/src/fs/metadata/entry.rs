@@ -39,7 +39,7 @@ impl Fs {
     ) -> FsResult<Entry> {
         let gfid = object.gfid.ok_or(FsError::Io)?;
         // The inode table then has newer attributes than `object`.
-        self.flush_writes(caller, gfid)?;
+        self.write_buffers.flush_file(caller, gfid)?;
         let (node, attrs) = self.inodes.add_lookup(object, sent_at)?;
         let attr_timeout = match self.inodes.has_stale_acls(node, &attrs) {
             // A zero TTL forces a GETATTR, before which the kernel drops its cached ACLs.

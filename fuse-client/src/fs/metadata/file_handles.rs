@@ -54,7 +54,7 @@ impl Fs {
     pub(super) fn lookup_parent(&self, caller: Caller, node: NodeId) -> FsResult<Entry> {
         let directory = self.inodes.gfid(node)?;
         for _ in 0..ATTEMPTS {
-            let home = Some(self.home_of(directory));
+            let home = Some(self.locator().home_of(directory));
             let mut found = self.query_sets(caller, search(What::ParentOf(directory), 0), home)?;
             if let Some(pointer) = found.take_if(|it| it.gfid.is_pointer()) {
                 let query = search(What::ParentOf(pointer.gfid), pointer.link_group);
@@ -80,7 +80,7 @@ impl Fs {
             ..GetAttr::default()
         });
         let call = Call::new(caller, vec![Op { op: Some(get) }], Idempotency::Read);
-        self.flush_logs(caller)?;
+        self.change_logs.flush(caller)?;
         let (mut sets, mut down) = (self.router.sets(), Vec::new());
         sets.sort_by_key(|it| Some(*it) != first);
         for set in sets {
@@ -107,7 +107,9 @@ impl Fs {
         if found.gfid == Gfid::ROOT && self.inodes.gfid(NodeId::ROOT)? != Gfid::ROOT {
             return Err(FsError::Stale);
         }
-        if found.home != 0 && SetIndex::from_home(found.home) != Some(self.home_of(found.gfid)) {
+        if found.home != 0
+            && SetIndex::from_home(found.home) != Some(self.locator().home_of(found.gfid))
+        {
             self.router.cache_home(found.gfid, found.home);
         }
         self.anonymous_entry(caller, found.gfid)

@@ -28,10 +28,10 @@ impl Fs {
     /// arranges to invalidate the dentry at its old location.
     pub fn lookup(&self, caller: Caller, parent: NodeId, name: &[u8]) -> FsResult<Entry> {
         if parent.is_in_snapshots() {
-            return self.lookup_in_snapshots(caller, parent, name);
+            return self.snapshots().lookup(caller, parent, name);
         }
         match self.lookup_live(caller, parent, name) {
-            Err(FsError::NotFound) => self.lookup_snaps_directory(parent, name),
+            Err(FsError::NotFound) => self.snapshots().lookup_snaps_directory(parent, name),
             found => found,
         }
     }
@@ -111,7 +111,10 @@ impl Fs {
             let target = Some((found.gfid, found.home));
             if std::mem::replace(&mut last, target) == target {
                 // The entry still exists, but every set that may store its target has denied that.
-                let placeholder = self.create_placeholder(found).ok_or(FsError::NotFound)?;
+                let placeholder = self
+                    .dangling_pointers()
+                    .create_placeholder(found)
+                    .ok_or(FsError::NotFound)?;
                 return Ok((placeholder, sent_at));
             }
         }
@@ -183,7 +186,7 @@ impl Fs {
         }
         if self.inodes.forget(node, lookups) == ForgetOutcome::Removed {
             self.names.lock().forget(node);
-            self.dangling.forget(node);
+            self.placeholders.forget(node);
         }
     }
 }

@@ -16,6 +16,7 @@ use crate::cache::{NodeId, Place};
 use crate::fs::InFlight;
 use crate::fs::coherence::invalidations::Invalidation;
 use crate::fs::coherence::syscall_retries::Cause;
+use crate::fs::distribution::rename_lock::RenameLockGuard;
 use crate::fs::{Fs, FsResult, target_object};
 use mortar_client::session::Idempotency;
 
@@ -81,7 +82,7 @@ impl Fs {
             RenameMode::RenameWhiteout | RenameMode::RenameWhiteoutNoreplace
         );
         let layout = self.router.layout();
-        let whiteout = leaves_whiteout.then(|| self.colocated_gfid(from_gfid, from.1));
+        let whiteout = leaves_whiteout.then(|| self.placer().colocated_gfid(from_gfid, from.1));
         let mut rename = Rename {
             from_parent: Some(from_gfid),
             from_name: Bytes::copy_from_slice(from.1),
@@ -96,7 +97,7 @@ impl Fs {
             replaces: None,
             skips_root_lock: false,
             lock_owner: 0,
-            to_home: SetIndex::to_home(layout.map(|_| self.home_of(to_gfid))),
+            to_home: SetIndex::to_home(layout.map(|_| self.locator().home_of(to_gfid))),
         };
         let checks_gfid = moved.is_some() || rename.to_gfid.is_some();
         let is_second_try = self.retries.take_estale(caller.pid, Cause::ReplacedName);
@@ -224,7 +225,12 @@ impl Fs {
             let moves = moves.into_iter().map(with_paths);
             let locks = moves_directory
                 .then(|| {
-                    self.lock_and_check_moves(caller, moves.collect::<FsResult<_>>()?, &layout)
+                    RenameLockGuard::lock_and_check(
+                        self,
+                        caller,
+                        moves.collect::<FsResult<_>>()?,
+                        &layout,
+                    )
                 })
                 .transpose()?;
             locks.iter().for_each(|it| it.protect(&mut pinned));
@@ -278,7 +284,7 @@ impl Fs {
 
     /// Returns whether the source and target directories of `rename` are in different replica sets.
     fn is_cross_set_rename(&self, rename: &Rename) -> bool {
-        let home_of = |directory: Option<Gfid>| directory.map(|it| self.home_of(it));
+        let home_of = |directory: Option<Gfid>| directory.map(|it| self.locator().home_of(it));
         home_of(rename.from_parent) != home_of(rename.to_parent)
     }
 
@@ -428,10 +434,11 @@ impl Fs {
         let waiting = session.wait_policy(&caller);
         let go_on = || session.check_wait(&waiting);
         // The release can be combined with the unlink only if both go to the same replica set.
-        let is_remote = parent.is_some_and(|it| self.home_of(it) != self.home_of(gfid));
+        let is_remote =
+            parent.is_some_and(|it| self.locator().home_of(it) != self.locator().home_of(gfid));
         if removal == Removal::RmDir
             || is_remote
-            || parent.is_some_and(|it| self.is_delegated(&session, it))
+            || parent.is_some_and(|it| self.change_logger().is_delegated(&session, it))
             || !opens.take_if_idle(gfid, &go_on)?
         {
             return self.send_removal(caller, op);
@@ -454,7 +461,8 @@ impl Fs {
         };
         if reply.take(0).is_err() {
             // The primary had no record of the open, so the removal was not executed.
-            self.follow_migration(caller, gfid)
+            self.locator()
+                .follow_migration(caller, gfid)
                 .inspect_err(|_| opens.abort_release(&[gfid]))?;
             opens.finish_release(&[gfid]);
             return self.send_removal(caller, op);

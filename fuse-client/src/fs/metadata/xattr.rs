@@ -48,7 +48,7 @@ impl Fs {
         buffer_size: u32,
     ) -> FsResult<XattrReply> {
         if node.is_in_snapshots() {
-            let header = self.snapshot_header(caller, node)?;
+            let header = self.snapshots().header(caller, node)?;
             return fit_to_buffer(
                 header
                     .xattrs
@@ -65,11 +65,15 @@ impl Fs {
             return fit_to_buffer(self.path_info(caller, gfid)?, buffer_size);
         }
         if let Some(service_lock) = ServiceLockRef::from_xattr(name) {
-            let value = self.may_have_pages_of(service_lock).then(Bytes::new);
+            let value = self
+                .handles
+                .may_have_pages_of(service_lock)
+                .then(Bytes::new);
             return fit_to_buffer(value.ok_or(FsError::NoAttribute)?, buffer_size);
         }
         if let Some(pool) = ServiceLockFencing::pool_of_xattr(name) {
-            let value = Bytes::from_static(self.fencing_of(caller, pool).to_value());
+            let fencing = self.callers.fencing_of(caller, pool, self.router.pool());
+            let value = Bytes::from_static(fencing.to_value());
             return fit_to_buffer(value, buffer_size);
         }
         let kind = presence_of(name)?;
@@ -125,7 +129,7 @@ impl Fs {
         buffer_size: u32,
     ) -> FsResult<XattrReply> {
         if node.is_in_snapshots() {
-            let header = self.snapshot_header(caller, node)?;
+            let header = self.snapshots().header(caller, node)?;
             let shown = header
                 .xattrs
                 .iter()

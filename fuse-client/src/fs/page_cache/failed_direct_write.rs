@@ -17,9 +17,10 @@ use mortar_common::FsError;
 use mortar_proto::data::{Caller, op};
 use mortar_sys::Mutex;
 
+use super::CachedPages;
 use crate::cache::{Attrs, NodeId};
 use crate::fs::file_io::handles::File;
-use crate::fs::{Fs, FsResult, PageCacheMode, WriteFlags, target_object};
+use crate::fs::{FsResult, PageCacheMode, WriteFlags, target_object};
 
 /// How long the kernel's truncation is expected. It is issued immediately, but may wait for a free
 /// thread.
@@ -103,11 +104,11 @@ fn truncate_origin(thread: u32) -> TruncateOrigin {
     }
 }
 
-impl Fs {
+impl CachedPages<'_> {
     /// Records the outcome of a direct write, to recognize the kernel's rollback truncation after a
     /// failure. Ignores buffered writes.
     pub(in crate::fs) fn record_write_outcome(
-        &self,
+        self,
         node: NodeId,
         file: &File,
         (offset, len): (u64, usize),
@@ -123,7 +124,11 @@ impl Fs {
                 .record_success(offset.saturating_add(len as u64)),
             Err(_) => {
                 file.record.record_failed_direct_write();
-                let cached_size = self.inodes.last_attrs(node).map_or(0, |attrs| attrs.size);
+                let cached_size = self
+                    .fs
+                    .inodes
+                    .last_attrs(node)
+                    .map_or(0, |attrs| attrs.size);
                 file.failed_write.record_failure(offset.min(cached_size));
             }
         }
@@ -140,7 +145,7 @@ impl Fs {
     /// [`FsError::Interrupted`] if the truncation is rejected because it comes, or may come, from
     /// the kernel.
     pub(in crate::fs) fn intercept_rollback_truncate(
-        &self,
+        self,
         caller: Caller,
         node: NodeId,
         file: &File,
@@ -159,17 +164,21 @@ impl Fs {
             TruncateOrigin::Unknown if !may_be_rollback => return Ok(None),
             TruncateOrigin::Unknown => {}
         }
-        let (result, _, sent_at) = self.read_op(caller, op::Op::getattr(file.gfid))?;
+        let (result, _, sent_at) = self.fs.read_op(caller, op::Op::getattr(file.gfid))?;
         let object = target_object(&result)?;
         if object.size != size {
             return Err(FsError::Interrupted);
         }
         let attrs = self
+            .fs
             .inodes
             .update_attrs(object, sent_at)
             .ok_or(FsError::Io)?;
-        self.inodes.record_reported(node, &attrs);
-        Ok(Some((attrs, self.changed_attr_timeout(file.gfid, sent_at))))
+        self.fs.inodes.record_reported(node, &attrs);
+        Ok(Some((
+            attrs,
+            self.fs.changed_attr_timeout(file.gfid, sent_at),
+        )))
     }
 }
 

@@ -20,18 +20,18 @@ use mortar_common::Gfid;
 use mortar_sys::now_ms;
 
 use super::size_growth::Growth;
+use super::{CachedPages, PageRefresher};
 use crate::cache::{AttrPurpose, Attrs, NodeId};
-use crate::fs::Fs;
 use crate::fs::coherence::invalidations::PageRange;
 use crate::fs::file_io::handles::OpenPurpose;
 
 /// A smaller file has no read-ahead to lose.
 const DIRECT_READ_BYTES_MIN: u64 = 1 << 20;
 
-impl Fs {
+impl CachedPages<'_> {
     /// Returns whether the kernel may lack another mount's change. Without leases, such changes are
     /// unknown. They are assumed once this mount has appended to the file.
-    pub(super) fn is_open_and_disturbed(&self, gfid: Gfid) -> bool {
+    pub(super) fn is_open_and_disturbed(self, gfid: Gfid) -> bool {
         let is_disturbed = |session: Arc<Session>| {
             let undisturbed_size = session.leased().map(|it| it.undisturbed_size(gfid));
             match undisturbed_size {
@@ -42,50 +42,88 @@ impl Fs {
                 Some(Some(size)) => self.size_during_appends(gfid).is_some_and(|it| it < size),
             }
         };
-        self.handles.is_open(gfid) && self.session_of(gfid).is_ok_and(is_disturbed)
+        self.fs.handles.is_open(gfid) && self.fs.session_of(gfid).is_ok_and(is_disturbed)
     }
 
-    fn has_local_writer(&self, gfid: Gfid) -> bool {
-        self.handles.files_of(gfid).iter().any(|it| it.is_writable)
+    fn has_local_writer(self, gfid: Gfid) -> bool {
+        self.fs
+            .handles
+            .files_of(gfid)
+            .iter()
+            .any(|it| it.is_writable)
     }
 
     /// Returns whether an open handle may read pages that another mount has outdated by `attrs`.
-    pub(in crate::fs) fn has_stale_pages(&self, gfid: Gfid, attrs: &Attrs) -> bool {
-        let is_unleased = || self.handles.is_open(gfid) && !self.uses_leases(gfid);
+    pub(in crate::fs) fn are_stale(self, gfid: Gfid, attrs: &Attrs) -> bool {
+        let is_unleased = || self.fs.handles.is_open(gfid) && !self.fs.uses_leases(gfid);
         (self.is_open_and_disturbed(gfid) || is_unleased())
             && self
+                .fs
                 .inodes
-                .has_other_pages(self.inodes.node(gfid), attrs.data_counter)
+                .has_other_pages(self.fs.inodes.node(gfid), attrs.data_counter)
     }
 
     /// Returns whether `attrs` may raise the kernel's size above the padding of a cached page. A listing
     /// cannot wait until that page is dropped, so it must leave them out.
-    pub(in crate::fs) fn would_expose_padding(&self, gfid: Gfid, attrs: &Attrs) -> bool {
-        let may_be_mapped = || !self.uses_leases(gfid) && self.can_be_dirtied(gfid);
-        self.inodes.settled_size(self.inodes.node(gfid)) < attrs.size
+    pub(in crate::fs) fn would_expose_padding(self, gfid: Gfid, attrs: &Attrs) -> bool {
+        let may_be_mapped = || !self.fs.uses_leases(gfid) && self.can_be_dirtied(gfid);
+        self.fs.inodes.settled_size(self.fs.inodes.node(gfid)) < attrs.size
             && (self.is_open_and_disturbed(gfid) || may_be_mapped())
     }
 
-    /// Returns whether [`Fs::refresh_pages`] must precede the reply that reports `attrs`.
-    pub fn must_refresh_pages(&self, node: NodeId, attrs: &Attrs, purpose: AttrPurpose) -> bool {
-        self.inodes.gfid(node).is_ok_and(|gfid| {
+    /// Returns whether [`PageRefresher::refresh`] must precede the reply that reports `attrs`.
+    pub(crate) fn must_refresh(self, node: NodeId, attrs: &Attrs, purpose: AttrPurpose) -> bool {
+        self.fs.inodes.gfid(node).is_ok_and(|gfid| {
             (self.is_open_and_disturbed(gfid) || self.would_expose_padding(gfid, attrs))
-                && self.inodes.needs_refresh(node, attrs)
-                || self.has_stale_pages(gfid, attrs)
-                    && self.inodes.begin_unnoticed_refresh(node, purpose)
+                && self.fs.inodes.needs_refresh(node, attrs)
+                || self.are_stale(gfid, attrs)
+                    && self.fs.inodes.begin_unnoticed_refresh(node, purpose)
         })
     }
 
+    /// Records that the kernel can map files that are open for direct I/O.
+    pub fn allow_direct_reads(self) {
+        self.fs
+            .page_cache_support
+            .can_map_direct_files
+            .store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether a new reader should bypass the page cache, because another mount is writing.
+    /// Each read would otherwise discard the read-ahead.
+    pub(in crate::fs) fn should_read_directly(
+        self,
+        session: &Session,
+        gfid: Gfid,
+        attrs: &Attrs,
+        flags: i32,
+    ) -> bool {
+        flags & libc::O_ACCMODE == libc::O_RDONLY
+            && OpenPurpose::from_flags(flags) != OpenPurpose::Execution
+            && attrs.size >= DIRECT_READ_BYTES_MIN
+            && self
+                .fs
+                .page_cache_support
+                .can_map_direct_files
+                .load(Ordering::Relaxed)
+            && !self.has_local_writer(gfid)
+            && session
+                .leased()
+                .is_some_and(|it| it.attributes(gfid, DirTimes::Exact, now_ms()).is_none())
+    }
+}
+
+impl PageRefresher<'_> {
     /// Drops the kernel's pages of `node`, which is at version `data_counter`, and raises its size to
     /// `size`. Then calls `then`.
-    pub fn refresh_pages(
-        self: &Arc<Self>,
+    pub(crate) fn refresh(
+        self,
         node: NodeId,
         data_counter: u64,
         size: Option<u64>,
         then: impl FnOnce() + Send + 'static,
     ) {
-        let fs = self.clone();
+        let fs = self.fs.clone();
         let then = Box::new(move || {
             if let Ok(gfid) = fs.inodes.gfid(node) {
                 fs.session_of(gfid).iter().for_each(|it| {
@@ -98,33 +136,9 @@ impl Fs {
         });
         let growth = Growth {
             pages: PageRange::ALL,
-            from: self.inodes.settled_size(node),
+            from: self.fs.inodes.settled_size(node),
             to: size.unwrap_or(0),
         };
         self.grow(node, growth, then);
-    }
-
-    /// Records that the kernel can map files that are open for direct I/O.
-    pub fn allow_direct_reads(&self) {
-        self.can_map_direct_files.store(true, Ordering::Relaxed);
-    }
-
-    /// Returns whether a new reader should bypass the page cache, because another mount is writing.
-    /// Each read would otherwise discard the read-ahead.
-    pub(in crate::fs) fn should_read_directly(
-        &self,
-        session: &Session,
-        gfid: Gfid,
-        attrs: &Attrs,
-        flags: i32,
-    ) -> bool {
-        flags & libc::O_ACCMODE == libc::O_RDONLY
-            && OpenPurpose::from_flags(flags) != OpenPurpose::Execution
-            && attrs.size >= DIRECT_READ_BYTES_MIN
-            && self.can_map_direct_files.load(Ordering::Relaxed)
-            && !self.has_local_writer(gfid)
-            && session
-                .leased()
-                .is_some_and(|it| it.attributes(gfid, DirTimes::Exact, now_ms()).is_none())
     }
 }

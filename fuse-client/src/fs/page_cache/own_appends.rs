@@ -13,9 +13,9 @@ use std::sync::Arc;
 
 use mortar_common::Gfid;
 
+use super::CachedPages;
 use super::eof_zero_ranges::EofZeroRanges;
 use crate::cache::{Attrs, NodeId};
-use crate::fs::Fs;
 use crate::fs::file_io::handles::File;
 
 /// An append in flight. It must live until the size is raised.
@@ -40,31 +40,31 @@ impl Drop for RunningAppend {
     }
 }
 
-impl Fs {
+impl CachedPages<'_> {
     /// Returns the padding state of `gfid`, if the file is open and the kernel may have pages of it.
-    pub(super) fn zeros_of_cached_file(&self, gfid: Gfid) -> Option<Arc<EofZeroRanges>> {
-        let file = self.handles.files_of(gfid).pop()?;
-        let may_have_pages = self.inodes.may_have_pages(self.inodes.node(gfid));
+    pub(super) fn zeros_of_cached_file(self, gfid: Gfid) -> Option<Arc<EofZeroRanges>> {
+        let file = self.fs.handles.files_of(gfid).pop()?;
+        let may_have_pages = self.fs.inodes.may_have_pages(self.fs.inodes.node(gfid));
         may_have_pages.then(|| file.eof_zeros.clone())
     }
 
     /// Returns whether each read(2) of `gfid` must begin with a GETATTR, which identifies its thread.
-    pub(in crate::fs) fn must_see_readers(&self, gfid: Gfid) -> bool {
+    pub(in crate::fs) fn must_see_readers(self, gfid: Gfid) -> bool {
         self.zeros_of_cached_file(gfid)
             .is_some_and(|it| it.last_page.has_appends())
     }
 
     /// Returns the size that the kernel certainly has, if appends are in flight and it may have pages.
-    pub(in crate::fs) fn size_during_appends(&self, gfid: Gfid) -> Option<u64> {
+    pub(in crate::fs) fn size_during_appends(self, gfid: Gfid) -> Option<u64> {
         let zeros = self.zeros_of_cached_file(gfid)?;
         let size = zeros.last_page.size_before_appends()?;
-        Some(size.max(self.inodes.settled_size(self.inodes.node(gfid))))
+        Some(size.max(self.fs.inodes.settled_size(self.fs.inodes.node(gfid))))
     }
 
     /// Removes the appends in flight from the size in `attrs`, which the kernel is about to get. If
-    /// another mount may have extended the file too, [`Fs::refresh_pages`] is needed instead.
-    pub fn hide_running_appends(&self, node: NodeId, attrs: &mut Attrs) {
-        let Ok(gfid) = self.inodes.gfid(node) else {
+    /// another mount may have extended the file too, `PageRefresher::refresh` is needed instead.
+    pub(crate) fn hide_running_appends(self, node: NodeId, attrs: &mut Attrs) {
+        let Ok(gfid) = self.fs.inodes.gfid(node) else {
             return;
         };
         let is_growing = |it: &Arc<EofZeroRanges>| it.last_page.size_before_appends().is_some();
@@ -79,9 +79,9 @@ impl Fs {
     }
 
     /// Records that a reply to `thread` gives the kernel the size of `node`.
-    pub fn record_size_query(&self, thread: u32, node: NodeId) {
-        if let Ok(gfid) = self.inodes.gfid(node) {
-            self.handles.record_size_query(gfid, thread);
+    pub(crate) fn record_size_query(self, thread: u32, node: NodeId) {
+        if let Ok(gfid) = self.fs.inodes.gfid(node) {
+            self.fs.handles.record_size_query(gfid, thread);
         }
     }
 }

@@ -10,15 +10,14 @@
 //! they turn into zeros. The kernel checks the size again when it sends the page, so those zeros can
 //! even reach the bricks.
 
-use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
 use mortar_common::Gfid;
 
 use super::eof_zero_ranges::{EofZeroRanges, eof_padding};
+use super::{CachedPages, PageRefresher};
 use crate::cache::NodeId;
-use crate::fs::Fs;
 use crate::fs::coherence::invalidations::{Completion, Invalidation, PageRange};
 use crate::fs::file_io::handles::{File, OpenPurpose};
 
@@ -40,21 +39,15 @@ pub struct Growth {
     pub to: u64,
 }
 
-impl Fs {
+impl PageRefresher<'_> {
     /// Drops the pages of `node` and raises its size in the background. Then calls `then`.
-    pub fn grow(self: &Arc<Self>, node: NodeId, growth: Growth, then: Completion) {
+    pub(crate) fn grow(self, node: NodeId, growth: Growth, then: Completion) {
         self.try_to_grow(node, growth, REPEATS_MAX, then);
     }
 
     /// Must precede the reply to a buffered write that has grown `file` from the size `from` to `to`.
     /// The kernel has put the new bytes into the cached last page, where a writeback may have zeroed them.
-    pub(in crate::fs) fn grow_buffered(
-        self: &Arc<Self>,
-        node: NodeId,
-        file: &File,
-        from: u64,
-        to: u64,
-    ) {
+    pub(in crate::fs) fn grow_buffered(self, node: NodeId, file: &File, from: u64, to: u64) {
         let zeros = &file.eof_zeros;
         if to <= from || eof_padding(from).is_empty() {
             return;
@@ -68,87 +61,102 @@ impl Fs {
         let then = Box::new(move || done.send(()).unwrap_or_default());
         self.grow(node, Growth { pages, from, to }, then);
         while finished.recv_timeout(BUFFERED_WRITE_POLL_INTERVAL).is_err()
-            && !(zeros.last_page.is_raising_size() && self.is_raise_blocked())
+            && !(zeros.last_page.is_raising_size() && self.fs.cached_pages().is_raise_blocked())
             && began.elapsed() < BUFFERED_WRITE_WAIT_MAX
         {}
         // READs of the page wait for this write.
         zeros.forget_padded_page();
     }
 
-    fn try_to_grow(self: &Arc<Self>, node: NodeId, growth: Growth, repeats: u32, then: Completion) {
-        let Ok(gfid) = self.inodes.gfid(node) else {
+    fn try_to_grow(self, node: NodeId, growth: Growth, repeats: u32, then: Completion) {
+        let Ok(gfid) = self.fs.inodes.gfid(node) else {
             return then();
         };
         let reads = self
+            .fs
+            .cached_pages()
             .zeros_of_cached_file(gfid)
             .map(|it| it.last_page.reads());
-        let fs = self.clone();
+        let fs = self.fs.clone();
         self.drop_pages(node, growth, move || {
-            let zeros = fs.zeros_of_cached_file(gfid);
+            let zeros = fs.cached_pages().zeros_of_cached_file(gfid);
             let grows = growth.to > fs.inodes.settled_size(node);
-            let Some(zeros) = zeros.clone().filter(|_| grows && fs.can_be_dirtied(gfid)) else {
-                fs.raise_size(node, zeros.as_deref(), growth.to);
+            let Some(zeros) = zeros
+                .clone()
+                .filter(|_| grows && fs.cached_pages().can_be_dirtied(gfid))
+            else {
+                fs.page_refresher()
+                    .raise_size(node, zeros.as_deref(), growth.to);
                 return then();
             };
             if let Some(gate) = zeros.last_page.close_gate(reads.unwrap_or(0)) {
-                fs.raise_size(node, Some(&zeros), growth.to);
+                fs.page_refresher()
+                    .raise_size(node, Some(&zeros), growth.to);
                 drop(gate);
                 return then();
             }
             if repeats > 0 {
-                return fs.try_to_grow(node, growth, repeats - 1, then);
+                return fs
+                    .page_refresher()
+                    .try_to_grow(node, growth, repeats - 1, then);
             }
             // A reader can see zeros for a moment, but they are not stored.
             zeros.begin_growth(growth.from);
-            fs.raise_size(node, Some(&zeros), growth.to);
-            fs.drop_pages(node, growth, move || {
+            fs.page_refresher()
+                .raise_size(node, Some(&zeros), growth.to);
+            fs.page_refresher().drop_pages(node, growth, move || {
                 zeros.end_growth(growth.from);
                 then();
             });
         });
     }
 
-    fn drop_pages(&self, node: NodeId, growth: Growth, then: impl FnOnce() + Send + 'static) {
+    fn drop_pages(self, node: NodeId, growth: Growth, then: impl FnOnce() + Send + 'static) {
         let (range, then) = (growth.pages, Box::new(then));
-        self.invalidations
+        self.fs
+            .invalidations
             .push(Invalidation::Range { node, range, then });
     }
 
-    fn raise_size(&self, node: NodeId, zeros: Option<&EofZeroRanges>, size: u64) {
+    fn raise_size(self, node: NodeId, zeros: Option<&EofZeroRanges>, size: u64) {
         let raise = || {
             // The file may have been truncated meanwhile.
             let size = self
+                .fs
                 .inodes
                 .last_attrs(node)
                 .map_or(size, |it| it.size.min(size));
-            if let (Some(recalls), Some(last)) = (self.recalls.get(), size.checked_sub(1)) {
-                recalls.notifier.extend_to(node, last);
-                self.inodes.record_size_raised(node, size);
+            if let (Some(notifier), Some(last)) = (self.fs.recalls.notifier(), size.checked_sub(1))
+            {
+                notifier.extend_to(node, last);
+                self.fs.inodes.record_size_raised(node, size);
             }
         };
         let Some(zeros) = zeros else {
             return raise();
         };
-        if size > self.inodes.settled_size(node) {
+        if size > self.fs.inodes.settled_size(node) {
             zeros.last_page.wait_for_readers();
         }
         zeros.last_page.while_raising_size(size, raise);
     }
+}
 
+impl CachedPages<'_> {
     /// Returns whether an application may have a writable shared mapping of `gfid`.
-    pub(in crate::fs) fn can_be_dirtied(&self, gfid: Gfid) -> bool {
-        let files = self.handles.files_of(gfid);
+    pub(in crate::fs) fn can_be_dirtied(self, gfid: Gfid) -> bool {
+        let files = self.fs.handles.files_of(gfid);
         files.iter().any(|it| it.purpose == OpenPurpose::ReadWrite)
     }
 
     /// Returns whether the size notification in progress has taken effect, and only waits for a page.
-    pub(in crate::fs) fn is_raise_blocked(&self) -> bool {
-        let recalls = self.recalls.get();
-        recalls.is_some_and(|it| it.notifier.is_extension_blocked())
+    pub(in crate::fs) fn is_raise_blocked(self) -> bool {
+        let notifier = self.fs.recalls.notifier();
+        notifier.is_some_and(|it| it.is_extension_blocked())
     }
 
     /// Must precede the reply to a truncation, once the new size is cached.
-    pub(in crate::fs) fn wait_for_raised_size(&self, gfid: Gfid) {
+    pub(in crate::fs) fn wait_for_raised_size(self, gfid: Gfid) {
         if let Some(zeros) = self.zeros_of_cached_file(gfid) {
             zeros.last_page.wait_for_raised_size();
         }

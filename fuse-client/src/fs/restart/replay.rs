@@ -130,7 +130,7 @@ impl InFlight {
         let locks = std::mem::take(&mut *replay.rename_locks.lock());
         locks
             .into_iter()
-            .for_each(|it| fs.unlock_or_queue(Caller::default(), it));
+            .for_each(|it| fs.file_locker().unlock_or_queue(Caller::default(), it));
         if outcome.as_ref().is_ok_and(CallReply::is_refusal) {
             replay.range.lock().take();
             return Ok(Progress::Fresh);
@@ -182,7 +182,11 @@ impl Replay {
                     .extend(unlocks.extract_if(.., |it| owner_of(it) == Some(rename.lock_owner)));
             }
         }
-        opens.inspect(|it| fs.router.open_table().inherit_handle(*it, fs.home_of(*it)));
+        opens.inspect(|it| {
+            fs.router
+                .open_table()
+                .inherit_handle(*it, fs.locator().home_of(*it))
+        });
         Replay {
             fs: fs.clone(),
             call,
@@ -268,7 +272,7 @@ impl Drop for Replay {
         self.rename_locks
             .lock()
             .drain(..)
-            .for_each(|it| self.fs.failed_unlocks.push(it));
+            .for_each(|it| self.fs.lock_requests.queue_unlock(it));
     }
 }
 
@@ -294,7 +298,7 @@ impl Fs {
         }
         unlocks
             .into_iter()
-            .for_each(|it| self.failed_unlocks.push(it));
+            .for_each(|it| self.lock_requests.queue_unlock(it));
         requests
     }
 
@@ -307,8 +311,8 @@ impl Fs {
             replay.outcome.lock().take()
         })?;
         Some(outcome.and_then(|mut reply| {
-            self.needs_resend_after_migration(caller, &mut reply)?;
-            self.record_unsynced(&reply);
+            self.locator().needs_resend(caller, &mut reply)?;
+            self.loss_tracker().record_unsynced(&reply);
             self.record_objects(&reply);
             Ok(reply)
         }))

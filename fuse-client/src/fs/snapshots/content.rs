@@ -6,24 +6,25 @@ use mortar_proto::data::result::Ok as Answer;
 use mortar_proto::data::snapshot_read::What;
 use mortar_proto::data::{Caller, Extent, Seek, Whence};
 
+use super::SnapshotReader;
 use crate::cache::NodeId;
-use crate::fs::{Fs, FsResult};
+use crate::fs::FsResult;
 
-impl Fs {
+impl SnapshotReader<'_> {
     pub(super) fn ask_about(
-        &self,
+        self,
         caller: Caller,
         node: NodeId,
         what: What,
     ) -> FsResult<(Answer, Bytes)> {
-        let (inode, cached) = self.snapshot_inodes.get(node)?;
-        self.ask_snapshot(caller, &inode, cached.home, what)
+        let (inode, cached) = self.fs.snapshot_inodes.get(node)?;
+        self.ask(caller, &inode, cached.home, what)
             .map(|it| (it.0, it.1))
     }
 
     /// Reads from a file in a snapshot.
-    pub fn read_in_snapshots(
-        &self,
+    pub(crate) fn read(
+        self,
         caller: Caller,
         node: NodeId,
         offset: u64,
@@ -42,8 +43,8 @@ impl Fs {
     }
 
     /// Finds the next hole or data of a file in a snapshot.
-    pub fn seek_in_snapshots(
-        &self,
+    pub(crate) fn seek(
+        self,
         caller: Caller,
         node: NodeId,
         offset: i64,

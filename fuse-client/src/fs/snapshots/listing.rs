@@ -15,10 +15,11 @@ use mortar_proto::mount::SnapshotInode;
 use mortar_proto::registry::FolderId;
 use prost::Message;
 
+use super::SnapshotReader;
 use super::privileges::is_guarded_device;
 use super::{Cached, TIMEOUT, child_of, read_of, root_of};
 use crate::cache::NodeId;
-use crate::fs::{AddOutcome, DirSink, Fs, FsResult, ListedEntry, ListingDetail};
+use crate::fs::{AddOutcome, DirSink, FsResult, ListedEntry, ListingDetail};
 
 /// A cookie has the top bits of a name's hash, and this many bits to number the names that share them.
 const INDEX_BITS: u32 = 4;
@@ -36,19 +37,19 @@ struct Listed {
     cached: Cached,
 }
 
-impl Fs {
+impl SnapshotReader<'_> {
     /// Fills `sink` with the entries of `.snaps`, or of a directory in it, that follow the cookie `offset`.
-    pub fn readdir_in_snapshots(
-        &self,
+    pub(crate) fn readdir(
+        self,
         caller: Caller,
         node: NodeId,
         offset: u64,
         detail: ListingDetail,
         sink: &mut dyn DirSink,
     ) -> FsResult<()> {
-        let mut entries = self.list_in_snapshots(caller, node, offset)?;
+        let mut entries = self.list(caller, node, offset)?;
         entries.retain(|it| it.cookie > offset);
-        let directory = self.snapshot_inodes.get(node)?.0;
+        let directory = self.fs.snapshot_inodes.get(node)?.0;
         if detail == ListingDetail::Attributes && !super::secondary::is_root(&directory) {
             entries.truncate(HEADERS_MAX);
             self.check_shown(&directory)
@@ -67,7 +68,7 @@ impl Fs {
                 .header
                 .as_ref()
                 .is_some_and(|it| !is_guarded_device(&inode, it))
-                .then(|| self.count_snapshot_lookup(caller, inode, cached, TIMEOUT));
+                .then(|| self.count_lookup(caller, inode, cached, TIMEOUT));
             let plus = counted.and_then(Result::ok).map(|it| (it.node, it.attrs));
             if sink.add(ListedEntry {
                 name: &name,
@@ -79,20 +80,15 @@ impl Fs {
             }) == AddOutcome::Full
             {
                 plus.iter()
-                    .for_each(|it| self.snapshot_inodes.forget(it.0, 1));
+                    .for_each(|it| self.fs.snapshot_inodes.forget(it.0, 1));
                 break;
             }
         }
         Ok(())
     }
 
-    fn list_in_snapshots(
-        &self,
-        caller: Caller,
-        node: NodeId,
-        offset: u64,
-    ) -> FsResult<Vec<Listed>> {
-        let (directory, Cached { home, .. }) = self.snapshot_inodes.get(node)?;
+    fn list(self, caller: Caller, node: NodeId, offset: u64) -> FsResult<Vec<Listed>> {
+        let (directory, Cached { home, .. }) = self.fs.snapshot_inodes.get(node)?;
         let plain = |cookie, name: &str, inode| Listed {
             cookie,
             name: name.to_owned().into(),
@@ -148,12 +144,12 @@ impl Fs {
     }
 
     /// Sends one request to each replica set. The kernel looks up the entries that get no header.
-    fn fetch_headers(&self, caller: Caller, folder: FolderId, entries: &mut [Listed]) {
+    fn fetch_headers(self, caller: Caller, folder: FolderId, entries: &mut [Listed]) {
         let mut by_set = BTreeMap::<_, Vec<_>>::new();
         entries
             .iter_mut()
             .for_each(|it| by_set.entry(it.cached.home).or_default().push(it));
-        for set in self.router.sets() {
+        for set in self.fs.router.sets() {
             let Some(group) = by_set.remove(&Some(set)) else {
                 continue;
             };
@@ -166,6 +162,7 @@ impl Fs {
                 Idempotency::Read,
             );
             let Ok(Some(reply)) = self
+                .fs
                 .router
                 .session_with(set)
                 .and_then(|it| it.call_unless_down(&call))

@@ -8,11 +8,12 @@ use mortar_common::FsError;
 use mortar_proto::data::{Caller, HealObjectStep, Object};
 use mortar_proto::mount::SnapshotInode;
 
+use super::SnapshotReader;
 use super::secondary;
 use crate::cache::NodeId;
+use crate::fs::FsResult;
 use crate::fs::credentials::{in_group, with_ids};
 use crate::fs::file_io::handles::OpenPurpose;
-use crate::fs::{Fs, FsResult};
 
 const CAPABILITY: &[u8] = b"security.capability";
 const ACL: &[u8] = b"system.posix_acl_access";
@@ -59,18 +60,13 @@ pub(super) fn check_lookup(caller: Caller, header: &HealObjectStep) -> FsResult<
     }
 }
 
-impl Fs {
+impl SnapshotReader<'_> {
     /// Checks an open of `node` for reading. Fails with EACCES if it is for an execution that would give
     /// `caller`, unless that is root, another user, another group or capabilities.
-    pub fn check_open_in_snapshots(
-        &self,
-        caller: Caller,
-        node: NodeId,
-        flags: i32,
-    ) -> FsResult<()> {
-        let header = self.snapshot_header(caller, node)?;
+    pub(crate) fn check_open(self, caller: Caller, node: NodeId, flags: i32) -> FsResult<()> {
+        let header = self.header(caller, node)?;
         if OpenPurpose::from_flags(flags) != OpenPurpose::Execution
-            || !is_frozen(&self.snapshot_inodes.get(node)?.0)
+            || !is_frozen(&self.fs.snapshot_inodes.get(node)?.0)
         {
             return Ok(());
         }

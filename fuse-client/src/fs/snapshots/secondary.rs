@@ -12,9 +12,10 @@ use mortar_proto::data::snapshot_read::What;
 use mortar_proto::mount::SnapshotInode;
 use mortar_proto::registry::{FolderId, Snapshot};
 
+use super::SnapshotReader;
 use super::{Cached, TIMEOUT, child_of, read_of, root_of, search};
 use crate::cache::NodeId;
-use crate::fs::{Fs, FsResult};
+use crate::fs::FsResult;
 
 /// The anchor of all inodes in rounds. It is the node ID of no live directory.
 pub(super) const ANCHOR: u64 = 5;
@@ -47,10 +48,10 @@ pub fn resolve_in_round(router: &Router, round: FolderId, path: &[Vec<u8>]) -> F
     })
 }
 
-impl Fs {
+impl SnapshotReader<'_> {
     /// Returns the mounted directory in the newest round, if the volume is a secondary.
-    pub(super) fn round_root(&self) -> Option<NodeId> {
-        let FolderId { number, id } = self.router.shown_round()?;
+    pub(super) fn round_root(self) -> Option<NodeId> {
+        let FolderId { number, id } = self.fs.router.shown_round()?;
         let above = SnapshotInode {
             node: NodeId::ROOT.0,
             anchor: ANCHOR,
@@ -58,15 +59,15 @@ impl Fs {
             id,
             ..SnapshotInode::default()
         };
-        let (root, shown) = (child_of(&above, self.root()), self.router.snapshots());
-        let mut all = self.snapshot_inodes.0.lock();
+        let (root, shown) = (child_of(&above, self.fs.root()), self.fs.router.snapshots());
+        let mut all = self.fs.snapshot_inodes.known.lock();
         if !all.contains_key(&NodeId(root.node)) {
             // The kernel does not know these inodes, so it never forgets them.
             all.retain(|_, (old, _)| !is_root(old) || shown.iter().any(|it| it.id == old.id));
             all.insert(
                 NodeId(root.node),
                 (
-                    self.store().keep(SnapshotInode { lookups: 1, ..root }),
+                    self.fs.store().keep(SnapshotInode { lookups: 1, ..root }),
                     Cached::default(),
                 ),
             );
@@ -76,7 +77,7 @@ impl Fs {
 
     /// Returns the snapshots that contain the directory of `snaps`. The live directory may be in the middle of a round.
     pub(super) fn snapshots_on_secondary(
-        &self,
+        self,
         caller: Caller,
         snaps: &SnapshotInode,
     ) -> Vec<Snapshot> {
@@ -86,7 +87,8 @@ impl Fs {
                     .load_header(caller, &root_of(snaps, it), &mut Cached::default())
                     .is_ok()
         };
-        self.router
+        self.fs
+            .router
             .snapshots()
             .iter()
             .filter(|it| it.round.is_none() && has_it(it))

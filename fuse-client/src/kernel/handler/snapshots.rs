@@ -29,14 +29,16 @@ impl Handler {
             | Operation::FsyncDir { handle, .. }
                 if request.node == NodeId::ROOT =>
             {
-                self.fs.opened_root(handle)
+                self.fs.snapshots().opened_root(handle)
             }
-            _ => self.fs.mounted_node(request.node),
+            _ => self.fs.snapshots().mounted_node(request.node),
         }
     }
 
     pub(super) fn serve_snapshots(&self, request: Request<'_>, mut response: impl Responder) {
-        let (fs, Request { caller, node, op }) = (&self.fs, request);
+        let Request { caller, node, op } = request;
+        let fs = &self.fs;
+        let snapshots = fs.snapshots();
         let reply = match op {
             Operation::Lookup { name } => or_error(fs.lookup(caller, node, name), Reply::Entry),
             Operation::GetAttr { .. }
@@ -46,13 +48,13 @@ impl Handler {
             | Operation::Ioctl
             | Operation::Unsupported => self.other_op(caller, node, &op),
             Operation::StatFs => self.other_op(caller, NodeId::ROOT, &op),
-            Operation::ReadLink => or_error(fs.snapshot_header(caller, node), |it| {
+            Operation::ReadLink => or_error(snapshots.header(caller, node), |it| {
                 Reply::Data(it.target.clone())
             }),
             Operation::Open(how)
                 if how.flags & (libc::O_ACCMODE | libc::O_TRUNC) == libc::O_RDONLY =>
             {
-                or_error(fs.check_open_in_snapshots(caller, node, how.flags), |()| {
+                or_error(snapshots.check_open(caller, node, how.flags), |()| {
                     Reply::Opened {
                         handle: HANDLE,
                         pages: PageCacheMode::Keep,
@@ -61,14 +63,13 @@ impl Handler {
             }
             Operation::OpenDir => Reply::DirOpened { handle: node.0 },
             Operation::Read { offset, len, .. } => {
-                or_error(fs.read_in_snapshots(caller, node, offset, len), Reply::Data)
+                or_error(snapshots.read(caller, node, offset, len), Reply::Data)
             }
-            Operation::Seek { offset, whence, .. } => or_error(
-                fs.seek_in_snapshots(caller, node, offset, whence),
-                Reply::Offset,
-            ),
+            Operation::Seek { offset, whence, .. } => {
+                or_error(snapshots.seek(caller, node, offset, whence), Reply::Offset)
+            }
             Operation::ReadDir { offset, detail, .. } => or_error(
-                fs.readdir_in_snapshots(caller, node, offset, detail, response.dir_buffer()),
+                snapshots.readdir(caller, node, offset, detail, response.dir_buffer()),
                 |()| Reply::Listing,
             ),
             // There is no writer to exclude.

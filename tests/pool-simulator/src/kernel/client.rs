@@ -115,8 +115,8 @@ impl Connection {
                 sleep(Duration::from_micros(50));
             }
         });
-        fs.allow_direct_reads();
-        fs.start_recalls(self.clone()).unwrap();
+        fs.cached_pages().allow_direct_reads();
+        fs.recalls().start(self.clone()).unwrap();
         for queue in [fs.invalidations(), fs.dentry_invalidations()] {
             let (queue, kernel) = (queue.clone(), self.clone());
             std::thread::spawn(move || queue.serve(&*kernel, drop));
@@ -254,7 +254,8 @@ impl Mount {
     /// Flushes the buffered writes, as a planned restart does first.
     pub fn drain_buffers(&self) -> bool {
         let (_, fs) = self.client().state().worker.clone().unwrap();
-        fs.drain_buffers(Duration::from_secs(60), Duration::from_secs(5))
+        fs.buffer_flusher()
+            .drain(Duration::from_secs(60), Duration::from_secs(5))
             .is_ok()
     }
 

@@ -1,7 +1,6 @@
 //! The threads that send buffered changes. They do not depend on the writing process, which may be
 //! killed after its write(2) has returned.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use mortar_client::session::Idempotency;
@@ -10,10 +9,11 @@ use mortar_proto::data::{Caller, Update, op};
 use mortar_sys::{MutexGuard, now_ms};
 
 use super::buffer::{Batch, IN_FLIGHT_MAX};
+use super::{BufferFlusher, BufferWriter};
 use super::{DIRTY_FILES_MAX, State};
+use crate::fs::FsResult;
 use crate::fs::coherence::invalidations::Invalidation;
 use crate::fs::locking::lock_fence::NeededLocks;
-use crate::fs::{Fs, FsResult};
 
 /// Enough for all batches, so that an unavailable replica set does not delay the others.
 const THREADS_MAX: usize = DIRTY_FILES_MAX * IN_FLIGHT_MAX;
@@ -22,20 +22,20 @@ const IDLE_MS: u64 = 5_000;
 /// Until then it looks for due batches at least this often. So a new batch need not wake it.
 const TICK_MS: u64 = 10;
 
-impl Fs {
+impl<'a> BufferWriter<'a> {
     /// Spawns a thread unless one is idle. Returns whether any is running.
-    pub(super) fn ensure_flusher(self: &Arc<Self>, state: &mut State) -> bool {
+    pub(super) fn ensure_flusher(self, state: &mut State) -> bool {
         if state.idle_threads == 0 && state.threads < THREADS_MAX {
-            let fs = self.clone();
-            if mortar_sys::spawn("flusher", move || fs.run_flusher()).is_ok() {
+            let fs = self.fs.clone();
+            if mortar_sys::spawn("flusher", move || fs.buffer_writer().run_flusher()).is_ok() {
                 (state.threads, state.idle_threads) = (state.threads + 1, 1);
             }
         }
         state.threads > 0
     }
 
-    fn run_flusher(self: &Arc<Self>) {
-        let (mut state, mut worked_ms) = (self.write_behind.lock(), now_ms());
+    fn run_flusher(self) {
+        let (mut state, mut worked_ms) = (self.fs.write_buffers.lock(), now_ms());
         while !state.files.is_empty() || now_ms() < worked_ms + IDLE_MS {
             let now_ms = now_ms();
             let due = state
@@ -51,7 +51,8 @@ impl Fs {
                     .filter_map(|it| it.buffer.due_ms())
                     .fold(now_ms + TICK_MS, u64::min);
                 state = self
-                    .write_behind
+                    .fs
+                    .write_buffers
                     .due
                     .wait_timeout(state, Duration::from_millis(next_ms - now_ms));
             }
@@ -59,8 +60,8 @@ impl Fs {
         (state.threads, state.idle_threads) = (state.threads - 1, state.idle_threads - 1);
     }
 
-    fn send_batch<'a>(
-        self: &'a Arc<Self>,
+    fn send_batch(
+        self,
         mut state: MutexGuard<'a, State>,
         file: Gfid,
         batch: Batch,
@@ -68,28 +69,28 @@ impl Fs {
         state.idle_threads -= 1;
         self.ensure_flusher(&mut state);
         drop(state);
-        self.write_behind.taken.notify_all();
+        self.fs.write_buffers.taken.notify_all();
         let number = batch.number;
         let outcome = self
             .send_update(file, batch)
-            .inspect_err(|error| self.report_lost_writes(file, *error));
-        let mut state = self.write_behind.lock();
+            .inspect_err(|error| self.fs.buffer_flusher().report_lost_writes(file, *error));
+        let mut state = self.fs.write_buffers.lock();
         state.idle_threads += 1;
         if let Some(dirty) = state.files.get_mut(&file) {
             dirty.buffer.finish(number);
             if outcome.is_err() {
                 dirty.buffer.discard_open();
-                self.write_behind.taken.notify_all();
+                self.fs.write_buffers.taken.notify_all();
             }
             if dirty.buffer.batches().next().is_none() {
                 state.files.remove(&file);
             }
         }
-        self.write_behind.finished.notify_all();
+        self.fs.write_buffers.finished.notify_all();
         state
     }
 
-    fn send_update(&self, file: Gfid, batch: Batch) -> FsResult<()> {
+    fn send_update(self, file: Gfid, batch: Batch) -> FsResult<()> {
         let update = op::Op::Update(Update {
             gfid: Some(file),
             extents: batch.extents,
@@ -101,28 +102,38 @@ impl Fs {
         );
         let mut ops = vec![update];
         ops.extend(batch.sync.as_ref().map(|it| op::Op::Fsync(it.op)));
-        let mut reply =
-            self.send_ops_under_locks(needs, caller, ops, &batch.data, Idempotency::Overwrites)?;
+        let mut reply = self.fs.send_ops_under_locks(
+            needs,
+            caller,
+            ops,
+            &batch.data,
+            Idempotency::Overwrites,
+        )?;
         if let Some(sync) = batch.sync.filter(|_| reply.take(1).is_ok()) {
             sync.succeeded.get_or_init(|| ());
         }
         reply.take(0).map(drop)
     }
+}
 
-    pub(in crate::fs) fn report_lost_writes(&self, file: Gfid, error: FsError) {
+impl BufferFlusher<'_> {
+    pub(in crate::fs) fn report_lost_writes(self, file: Gfid, error: FsError) {
         tracing::warn!(
             inode = file.ino(), %error,
             "buffered writes are lost, and the file's descriptors now fail: the disk is full, or this \
              client has crashed, was unresponsive or lost its session"
         );
-        self.fail_after_lost_writes(file);
-        self.unsynced.record_dropped(file, self.home_of(file));
-        for handle in self.handles.files_of(file) {
+        self.fs.change_logger().fail_after_lost_writes(file);
+        self.fs
+            .unsynced
+            .record_dropped(file, self.fs.locator().home_of(file));
+        for handle in self.fs.handles.files_of(file) {
             handle.record.record_lost_writes(error);
         }
-        let node = self.inodes.node(file);
-        self.inodes.mark_pages_stale(node);
-        self.invalidations
+        let node = self.fs.inodes.node(file);
+        self.fs.inodes.mark_pages_stale(node);
+        self.fs
+            .invalidations
             .push(Invalidation::Pages { node, then: None });
     }
 }

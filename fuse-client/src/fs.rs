@@ -4,6 +4,10 @@
 //! Each method takes the arguments of a FUSE request and returns the result. Objects in a server
 //! reply are entered into the inode table before the method returns, so the kernel never receives
 //! attributes older than those it has.
+//!
+//! [`Fs`] itself has the FUSE operations, and sends the requests. Each other feature keeps its
+//! state in a type whose fields are private to its module. If it also needs the rest of the file
+//! system, its methods are on a handle that borrows `Fs`, such as the result of `Fs::locator`.
 
 mod callbacks;
 mod change_log;
@@ -123,7 +127,8 @@ pub struct Fs {
     change_logs: change_log::ChangeLogs,
     small_files: file_io::small_files::SmallFiles,
     invalidations: Arc<InvalidationQueue>,
-    /// A queue of their own, because a lookup that holds a directory's lock may wait for `invalidations`.
+    /// Dentries have their own queue, because a lookup that holds a directory's lock may wait for
+    /// `invalidations`.
     dentry_invalidations: Arc<InvalidationQueue>,
     page_cache_support: page_cache::PageCacheSupport,
     predecessor: restart::Predecessor,
@@ -252,7 +257,8 @@ impl Fs {
 
     /// Starts the background work of each present and future session.
     fn serve_sessions(self: &Arc<Self>) -> Result<(), String> {
-        let (weak, releases) = (Arc::downgrade(self), self.pending_releases.clone());
+        let weak = Arc::downgrade(self);
+        let releases = self.pending_releases.clone();
         let started = self.router.on_each_session(move |session| {
             Fs::watch_losses(&weak, session);
             let releases = releases.clone();

@@ -223,7 +223,8 @@ fn run_with_invalidator(
     mut pruner: Pruner,
     run: impl FnOnce() -> io::Result<()>,
 ) -> io::Result<()> {
-    let (kernel, dentries) = (Arc::new(kernel), fs.dentry_invalidations().clone());
+    let kernel = Arc::new(kernel);
+    let dentries = fs.dentry_invalidations().clone();
     let notifier = kernel.clone();
     mortar_sys::spawn("dentries", move || dentries.serve(&*notifier, drop))?;
     let notes = fs.invalidations().clone();

@@ -1,7 +1,8 @@
 //! Records in memory that outlives this process. A successor rebuilds its tables from them.
 //!
-//! A record is written before its effect can exist, and erased after that effect is gone. The process
-//! may die at any instruction. So a record's tag is stored last, and there is no index or lock to repair.
+//! A record is written before its effect can exist, and erased after that effect is gone. The
+//! process may die at any instruction. So a record's tag is stored last, and there is no index or
+//! lock to repair.
 //!
 //! The memory consists of chunks, each with slots of one size. The first chunk lists the others.
 
@@ -16,7 +17,8 @@ const CHUNK_WORDS: usize = 1 << 17;
 /// The size of the smallest slot. Each further size class doubles it.
 const UNIT_WORDS: usize = 4;
 const CLASSES: usize = (CHUNK_WORDS / UNIT_WORDS).ilog2() as usize + 1;
-/// The low byte of a slot's first word is its kind. A slot of this kind has no message, but four raw words.
+/// The low byte of a slot's first word is its kind. A slot of this kind has no message, but four
+/// raw words.
 const RAW: u8 = 1;
 /// The tag of a message also has its length, and during an update the slot that it replaces.
 const LEN_SHIFT: u32 = 8;
@@ -193,7 +195,8 @@ impl Store {
         })
     }
 
-    /// Creates or updates a compact record. Its first word has 56 bits. An update is atomic only for each word.
+    /// Creates or updates a compact record. Its first word has 56 bits. An update is atomic only
+    /// for each word.
     pub fn set_raw(self, slot: &mut Slot, mut values: [u64; UNIT_WORDS]) {
         let Some(arena) = self.0 else { return };
         let Some(at) = slot.existing().or_else(|| arena.allocate(UNIT_WORDS)) else {
@@ -247,8 +250,12 @@ impl Arena {
         (entry % CLASSES, entry / CLASSES)
     }
 
+    /// Returns a free slot of at least `words` words, or `None` if the shared memory has no room
+    /// for it.
     fn allocate(&self, words: usize) -> Option<Slot> {
         let slot = self.take_slot(words.div_ceil(UNIT_WORDS).next_power_of_two().ilog2() as usize);
+        // The first word marks the records as incomplete, so that no successor loads them. If this
+        // client process crashes, the mount then ends. Only a new mount clears the mark.
         if slot.is_none() && self.words[0].swap(1, Release) == 0 {
             tracing::error!("{Incomplete}: it will not survive a crash until it is mounted again");
         }
@@ -266,7 +273,8 @@ impl Arena {
         if let Some(slot) = slots.free.get_mut(class)?.pop() {
             return Some(slot);
         }
-        let (mut chunk, mut used) = (slots.newest[class], self.chunk(slots.newest[class]).1);
+        let mut chunk = slots.newest[class];
+        let mut used = self.chunk(slots.newest[class]).1;
         if chunk == 0 || (used * UNIT_WORDS) << class == CHUNK_WORDS {
             (chunk, used) = (slots.chunks + 1, 0);
             self.words.get((chunk + 1) * CHUNK_WORDS - 1)?;
@@ -278,11 +286,9 @@ impl Arena {
 
     /// Writes a message that supersedes the one in `old`.
     fn begin_update<T: Stored>(&self, old: Slot, value: &T) -> Option<Slot> {
-        let (len, mut stack, heap) = (
-            value.encoded_len(),
-            [0; STACK_BYTES],
-            std::cell::OnceCell::new(),
-        );
+        let len = value.encoded_len();
+        let mut stack = [0; STACK_BYTES];
+        let heap = std::cell::OnceCell::new();
         let bytes = match value.encode(&mut &mut stack[..]) {
             Ok(()) => &stack[..len.next_multiple_of(8)],
             Err(_too_long) => heap.get_or_init(|| [&value.encode_to_vec()[..], &[0; 7]].concat()),

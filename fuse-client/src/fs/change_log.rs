@@ -1,7 +1,10 @@
-//! `write-behind=full`: a mount answers changes in delegated directories itself, and sends them in batches.
+//! `write-behind=full`: a mount answers changes in delegated directories itself, and sends them in
+//! batches.
 //!
-//! Each session has one log and one batch in flight, so its replica set always has a prefix. The primary's side
-//! is `brickd/replica/src/primary/leases/delegations.rs`.
+//! Each session has one log and one batch in flight, so its replica set always has a prefix. The
+//! primary's side is `brickd/replica/src/primary/leases/delegations.rs`.
+//!
+//! [`ChangeLogs`] holds the state. Requests pass through [`ChangeLogger`].
 //!
 //! | rule | the failure that it prevents |
 //! |---|---|
@@ -48,7 +51,8 @@ const ATTEMPTS_MAX: usize = 6;
 #[derive(Debug, Default)]
 pub(super) struct ChangeLogs {
     by_set: Mutex<BTreeMap<SetIndex, Arc<ChangeLog>>>,
-    /// Set when an entry or a buffered write is lost. Its record passes that on to the successors of this process.
+    /// Set when an entry or a buffered write is lost. Its record passes that on to the successors
+    /// of this process.
     loss: OnceLock<Record>,
     /// Nothing is logged before this time.
     suspended_until_ms: AtomicU64,
@@ -134,9 +138,15 @@ impl ChangeLog {
             .call(Call::new(caller, vec![op.into()], Idempotency::Repeatable))
             .map(|mut it| it.take(0));
         if matches!(reply, Ok(Err(FsError::NotSupported))) {
-            self.warned.call_once(|| tracing::warn!("write-behind=full has no effect: turn on the volume option performance.write-behind, and upgrade all peers"));
+            self.warned.call_once(|| {
+                tracing::warn!(
+                    "write-behind=full has no effect: turn on the volume option \
+                     performance.write-behind, and upgrade all peers"
+                )
+            });
         }
-        let (mut state, mut cache) = (self.state.lock(), self.session.lease_cache());
+        let mut state = self.state.lock();
+        let mut cache = self.session.lease_cache();
         match &reply {
             Ok(Ok(data::Result {
                 ok: Some(result::Ok::Terms(terms)),
@@ -174,6 +184,7 @@ impl Fs {
 }
 
 impl ChangeLogger<'_> {
+    /// Returns the log of `session`, or `None` without `write-behind=full`.
     fn log_of(self, session: &Session) -> Option<Arc<ChangeLog>> {
         (self.fs.settings.write_behind == WriteBehind::Full).then(|| {
             self.fs
@@ -185,6 +196,7 @@ impl ChangeLogger<'_> {
         })?
     }
 
+    /// Returns whether `session` holds the delegation of `directory`.
     pub(super) fn is_delegated(self, session: &Session, directory: Gfid) -> bool {
         self.log_of(session).is_some()
             && session
@@ -194,7 +206,8 @@ impl ChangeLogger<'_> {
                 .contains(&LeaseKey::write(directory))
     }
 
-    /// Logs `call` and returns its predicted reply, or else passes it to `send` when the log allows that.
+    /// Logs `call` and returns its predicted reply, or else passes it to `send` when the log allows
+    /// that.
     pub(super) fn log_or_send<'a>(
         self,
         session: &Session,
@@ -214,7 +227,8 @@ impl ChangeLogger<'_> {
         }
         self.fs.write_buffers.flush_set(call.caller, session)?;
         if let [data::Op { op: Some(op) }] = &call.ops[..]
-            // A primary may refuse the change of a service, which would lose the log of all programs.
+            // A primary may refuse the change of a service, which would lose the log of all
+            // programs.
             && call.precondition.is_none_or(|it| it.service_locks().is_empty())
         {
             for _ in 0..ATTEMPTS_MAX {
@@ -241,16 +255,20 @@ impl ChangeLogger<'_> {
         })
     }
 
+    /// Adds `op`, the only operation of `call`, to `log` without blocking. Returns its predicted
+    /// result.
     fn try_log(self, log: &ChangeLog, op: &Op, call: &Call<'_>) -> Result<data::Result, Obstacle> {
         let session = &log.session;
-        let is_remote = matches!(op, Op::Create(it) if it.gfid.is_none_or(|it| self.fs.locator().home_of(it) != session.set()));
+        let is_elsewhere = |gfid| self.fs.locator().home_of(gfid) != session.set();
+        let is_remote = matches!(op, Op::Create(it) if it.gfid.is_none_or(is_elsewhere));
         let writer = self.fs.callers.origin_of(call.caller).process;
         let State {
             entries,
             delegations,
             busy,
         } = &mut *log.state.lock();
-        let (mut cache, now_ms) = (session.leased().ok_or(Obstacle::Final)?, now_ms());
+        let mut cache = session.leased().ok_or(Obstacle::Final)?;
+        let now_ms = now_ms();
         let is_suspended = now_ms
             < self
                 .fs

@@ -1,4 +1,7 @@
 //! Support for volumes of several replica sets.
+//!
+//! [`Locator`] finds existing objects (`homes.rs`) and follows their migrations
+//! (`migrated_files.rs`). [`placement::Placer`] chooses the set of a new object.
 
 pub(super) mod dangling_pointers;
 pub(super) mod homes;

@@ -1,4 +1,7 @@
 //! File locks, their release on close, and fencing after the loss of a file lock or a service lock.
+//!
+//! [`FileLocker`] sends the lock requests. [`LockChecker`] fences the holders of lost locks, and
+//! [`takeovers::TakeoverFence`] the programs that another host may have replaced.
 
 pub(super) mod buffer_writers;
 mod failed_unlocks;

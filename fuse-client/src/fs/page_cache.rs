@@ -1,4 +1,7 @@
 //! Protects file data from the kernel's writeback and truncation of stale cached state.
+//!
+//! [`CachedPages`] tells whether the kernel's pages and size of a file are outdated, and
+//! [`PageRefresher`] updates them. The state of each open file is in its handles.
 
 mod direct_mapping;
 pub(super) mod eof_zero_ranges;

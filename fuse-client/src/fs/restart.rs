@@ -35,7 +35,8 @@ impl Predecessor {
     }
 }
 
-/// An inherited mount that has sent nothing yet. Dropping it leaves the records for the next attempt.
+/// An inherited mount that has sent nothing yet. Dropping it leaves the records for the next
+/// attempt.
 pub struct Succession {
     /// Its file system.
     pub fs: Arc<Fs>,
@@ -44,8 +45,9 @@ pub struct Succession {
 }
 
 impl Succession {
-    /// Waits until the lease of the predecessor, which was dead at `died_ms`, has ended. Then continues
-    /// its sessions, and returns the unanswered requests by id. The caller must serve each again.
+    /// Waits until the lease of the predecessor, which was dead at `died_ms`, has ended. Then
+    /// continues its sessions, and returns the unanswered requests by id. The caller must serve
+    /// each again.
     ///
     /// # Errors
     /// Fails if a thread cannot be spawned.
@@ -65,7 +67,8 @@ impl Succession {
 }
 
 impl Fs {
-    /// Loads the mount of the directory `root`. The kernel awaits replies to the requests `unanswered`.
+    /// Loads the mount of the directory `root`. The kernel awaits replies to the requests
+    /// `unanswered`.
     pub(crate) fn inherit(
         router: Arc<Router>,
         settings: Settings,
@@ -100,8 +103,11 @@ impl Fs {
     }
 
     fn inherit_handles(&self, unanswered: &[u64]) {
-        let (store, table, mut files) = (self.store(), self.router.open_table(), Vec::new());
-        // A handle has the id of the request that opens it. The replay of that request makes it again.
+        let store = self.store();
+        let table = self.router.open_table();
+        let mut files = Vec::new();
+        // A handle has the id of the request that opens it. The replay of that request makes it
+        // again.
         for handle in store
             .inherit::<mount::Handle>()
             .filter(|it| !unanswered.contains(&it.number))
@@ -132,7 +138,8 @@ impl Fs {
             .for_each(|it| self.invalidate_after_lock_loss(&[it.gfid]));
     }
 
-    /// Fetches the attributes of `node` if only a predecessor has had them. A change of its data relies on them.
+    /// Fetches the attributes of `node` if only a predecessor has had them. A change of its data
+    /// relies on them.
     pub fn load_inherited_attrs(&self, caller: Caller, node: NodeId) {
         if self.predecessor.exists()
             && let Some(gfid) = self.inodes.inherited_gfid(node)

@@ -1,7 +1,17 @@
-//! The read-only file system below `.snaps`. It needs no opens, locks or leases, because nothing in it changes.
+//! The read-only file system of a volume's snapshots. It needs no opens, locks or leases, because
+//! nothing in it changes.
 //!
-//! A node ID mixes in the snapshot, or `cp .snaps/S/f f` would see one file. It also mixes in the directory
-//! that contains `.snaps`, because the kernel allows a directory only one name.
+//! Users reach a snapshot in three ways: through the hidden directory `.snaps` in any live
+//! directory, by mounting the snapshot, or by mounting a secondary of geo-replication
+//! (`secondary.rs`). [`SnapshotInodes`] holds the state, and [`SnapshotReader`] serves the
+//! requests.
+//!
+//! The node ID of an inode is a hash of its gfid, its snapshot and its *anchor*, which is the
+//! directory that contains `.snaps`. Without the snapshot, `cp .snaps/S/f f` would see one file.
+//! Without the anchor, a directory could have two names, which the kernel does not allow.
+//!
+//! An inode whose snapshot `number` is 0 is a `.snaps` directory itself. The *header* of an object
+//! is its attributes, xattrs and symlink target.
 
 mod content;
 mod listing;
@@ -30,13 +40,16 @@ pub(super) use self::secondary::resolve_in_round;
 use super::{Entry, Fs, FsResult, target_object};
 use crate::cache::{Attrs, NodeId};
 
+/// The name of the hidden directory that lists the snapshots.
 const DIRECTORY: &[u8] = b".snaps";
-/// How long the kernel caches what is in a snapshot. It then notices a deletion.
+/// How long the kernel caches dentries and attributes in a snapshot. After that, it notices if the
+/// snapshot has been deleted.
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// How often all replica sets are asked for an object, which may migrate meanwhile.
+/// Maximum number of times that all replica sets are asked for an object. One search can miss an
+/// object that migrates meanwhile.
 const SEARCHES_MAX: usize = 3;
 
-/// The inodes in `.snaps` that the kernel knows.
+/// The inodes in snapshots that the kernel knows. Their records survive a restart of the client.
 #[derive(Debug)]
 pub(super) struct SnapshotInodes {
     known: Mutex<HashMap<NodeId, (Kept<SnapshotInode>, Cached)>>,
@@ -44,13 +57,16 @@ pub(super) struct SnapshotInodes {
     mounted_root: OnceLock<NodeId>,
 }
 
+/// What this process has learned about an inode from the bricks.
 #[derive(Clone, Debug, Default)]
 struct Cached {
     header: Option<Arc<HealObjectStep>>,
+    /// The replica set that is asked first for the object.
     home: Option<SetIndex>,
 }
 
 impl SnapshotInodes {
+    /// Loads the inodes that an earlier client process has recorded in `store`.
     pub fn inherit(store: Store) -> Self {
         let known = store
             .inherit::<SnapshotInode>()
@@ -61,6 +77,7 @@ impl SnapshotInodes {
         }
     }
 
+    /// Subtracts `lookups` from the lookup count of `node`, and removes the inode at zero.
     pub fn forget(&self, node: NodeId, lookups: u64) {
         let mut all = self.known.lock();
         if all.get_mut(&node).is_some_and(|it| {
@@ -73,6 +90,7 @@ impl SnapshotInodes {
         }
     }
 
+    /// Returns the inode `node` and what is cached of it. Fails with ESTALE if it is unknown.
     fn get(&self, node: NodeId) -> FsResult<(SnapshotInode, Cached)> {
         self.known
             .lock()
@@ -105,7 +123,8 @@ fn child_of(parent: &SnapshotInode, gfid: Option<Gfid>) -> SnapshotInode {
     }
 }
 
-/// Returns the inode of `snapshot` in the directory `snaps`.
+/// Returns the inode of the entry for `snapshot` in the `.snaps` directory `snaps`. That entry
+/// shows the directory which contains `snaps`, as it was in the snapshot.
 fn root_of(snaps: &SnapshotInode, snapshot: &Snapshot) -> SnapshotInode {
     child_of(
         &SnapshotInode {
@@ -117,6 +136,7 @@ fn root_of(snaps: &SnapshotInode, snapshot: &Snapshot) -> SnapshotInode {
     )
 }
 
+/// Returns the attributes in `header`, with the inode number `ino`.
 fn attrs_of(header: &HealObjectStep, ino: u64) -> FsResult<Attrs> {
     Ok(Attrs {
         ino,
@@ -143,9 +163,11 @@ impl Fs {
 }
 
 impl SnapshotReader<'_> {
-    /// Returns the directory `path` of the snapshot `name`. Its inode stays for the life of the mount.
+    /// Looks up the directory `path` in the snapshot `name`, and returns its inode. The lookup
+    /// count is never released, so the inode stays for the life of the mount.
     pub(crate) fn pin(self, name: &[u8], path: &[Vec<u8>]) -> FsResult<NodeId> {
-        let (all, caller) = (self.fs.router.snapshots(), Caller::default());
+        let all = self.fs.router.snapshots();
+        let caller = Caller::default();
         let snapshot = all
             .iter()
             .find(|it| it.name.as_bytes() == name)
@@ -169,35 +191,29 @@ impl SnapshotReader<'_> {
         self.fs.snapshot_inodes.mounted_root.get_or_init(|| node);
     }
 
-    /// Returns the inode that the kernel means by `node`. A mount of a snapshot or of a secondary has no live ones.
+    /// Returns the inode that the kernel means by `node`. That is `node` itself, except for the
+    /// root of a mounted snapshot or of a secondary of geo-replication, which is a directory in a
+    /// snapshot.
     pub(crate) fn mounted_node(self, node: NodeId) -> NodeId {
-        (node == NodeId::ROOT)
-            .then(|| {
-                self.fs
-                    .snapshot_inodes
-                    .mounted_root
-                    .get()
-                    .copied()
-                    .or_else(|| self.round_root())
-            })
-            .flatten()
-            .unwrap_or(node)
+        if node != NodeId::ROOT {
+            return node;
+        }
+        let mounted = self.fs.snapshot_inodes.mounted_root.get().copied();
+        mounted.or_else(|| self.round_root()).unwrap_or(node)
     }
 
-    /// Returns the root that was opened as `handle`. In snapshots, the handle of a directory is its node ID.
+    /// Returns the inode that the mount's root directory was when it was opened as `handle`. On a
+    /// secondary, a newer round may have become the root since. The handle of a directory in a
+    /// snapshot is its node ID.
     pub(crate) fn opened_root(self, handle: u64) -> NodeId {
         let opened = Some(NodeId(handle))
             .filter(|it| it.is_in_snapshots() && self.fs.handles.dir(handle).is_err());
-        self.fs
-            .snapshot_inodes
-            .mounted_root
-            .get()
-            .copied()
-            .or(opened)
-            .unwrap_or(NodeId::ROOT)
+        let mounted = self.fs.snapshot_inodes.mounted_root.get().copied();
+        mounted.or(opened).unwrap_or(NodeId::ROOT)
     }
 
-    /// Completes the lookup of a `name` that `parent`, a directory outside `.snaps`, lacks.
+    /// Returns the entry of `.snaps` in `parent`, after a lookup of `name` there has found nothing.
+    /// Fails with ENOENT for any other name, or if the volume shows no snapshots.
     pub(super) fn lookup_snaps_directory(self, parent: NodeId, name: &[u8]) -> FsResult<Entry> {
         if name != DIRECTORY || !self.fs.router.shows_snapshots() {
             return Err(FsError::NotFound);
@@ -207,20 +223,19 @@ impl SnapshotReader<'_> {
             anchor: parent.0,
             ..SnapshotInode::default()
         };
+        let gfid = match parent.is_in_snapshots() {
+            true => self.fs.snapshot_inodes.get(parent)?.0.gfid,
+            false => Some(self.fs.inodes.gfid(parent)?),
+        };
         self.entry(
             Caller::default(),
-            child_of(
-                &live,
-                match parent.is_in_snapshots() {
-                    true => self.fs.snapshot_inodes.get(parent)?.0.gfid,
-                    false => Some(self.fs.inodes.gfid(parent)?),
-                },
-            ),
+            child_of(&live, gfid),
             None,
             Duration::ZERO,
         )
     }
 
+    /// Looks up `name` in `parent`, which is a `.snaps` directory or a directory in a snapshot.
     pub(super) fn lookup(self, caller: Caller, parent: NodeId, name: &[u8]) -> FsResult<Entry> {
         let (directory, Cached { home, .. }) = self.fs.snapshot_inodes.get(parent)?;
         match name {
@@ -237,7 +252,7 @@ impl SnapshotReader<'_> {
                 if self.fs.snapshot_inodes.get(NodeId(root.node)).is_err() {
                     named(&self.snapshots_of(caller, &directory)?)?;
                 }
-                // The name may soon be that of another snapshot.
+                // The dentry is not cached, because another snapshot may soon take the name.
                 self.entry(
                     caller,
                     root,
@@ -275,6 +290,8 @@ impl SnapshotReader<'_> {
         }
     }
 
+    /// Returns the attributes of `node`, and how long the kernel may cache them. The root of a
+    /// secondary keeps one inode number through all rounds.
     pub(super) fn getattr(self, caller: Caller, node: NodeId) -> FsResult<(Attrs, Duration)> {
         let inode = self.fs.snapshot_inodes.get(node)?.0;
         let ino = inode
@@ -294,7 +311,8 @@ impl SnapshotReader<'_> {
             .inspect(|_| self.fs.snapshot_inodes.update(node.0, |it| *it = cached))
     }
 
-    /// Returns the snapshots that may contain the directory of `snaps`.
+    /// Returns the snapshots to list in the `.snaps` directory `snaps`: those that may contain its
+    /// parent directory. The snapshots that geo-replication takes for its rounds are hidden.
     fn snapshots_of(self, caller: Caller, snaps: &SnapshotInode) -> FsResult<Vec<Snapshot>> {
         if self.fs.router.shown_round().is_some() {
             return Ok(self.snapshots_on_secondary(caller, snaps));
@@ -313,7 +331,8 @@ impl SnapshotReader<'_> {
             .iter()
             .filter(|it| it.round.is_none() && live.born < it.folder().number)
         {
-            // The directory may have changed its quota since. Only its history knows.
+            // The directory may have been under another quota when the snapshot was taken. Only a
+            // read of the snapshot can tell.
             let may_be_retagged = || {
                 live.project != 0
                     && !self.fs.router.snapshots().iter().any(|it| {
@@ -337,7 +356,8 @@ impl SnapshotReader<'_> {
         Ok(found)
     }
 
-    /// Counts a lookup of `inode`, which is probably in the replica set `home`.
+    /// Returns the entry of `inode` for the kernel, and increments its lookup count. If the inode
+    /// is new, the replica set `home` is asked first.
     fn entry(
         self,
         caller: Caller,
@@ -354,6 +374,9 @@ impl SnapshotReader<'_> {
         )
     }
 
+    /// Like [`Self::entry`], for a caller that already has what is `cached` of `inode`. Fails with
+    /// EACCES for a device that `caller` must not open, and with EIO if another object has the same
+    /// node ID.
     fn count_lookup(
         self,
         caller: Caller,
@@ -398,6 +421,8 @@ impl SnapshotReader<'_> {
         })
     }
 
+    /// Returns the header of `inode`, and fetches it into `cached` if it is missing there. The
+    /// header of a `.snaps` directory is made up, with the time of the newest snapshot.
     fn load_header(
         self,
         caller: Caller,
@@ -441,7 +466,8 @@ impl SnapshotReader<'_> {
             .clone())
     }
 
-    /// Returns the folder of the snapshot of `inode`. Fails with ESTALE if that has been deleted or deactivated.
+    /// Returns the id of the folder in which the bricks store the snapshot of `inode`. Fails with
+    /// ESTALE if the snapshot has been deleted or deactivated.
     fn check_shown(self, inode: &SnapshotInode) -> FsResult<FolderId> {
         self.fs
             .router
@@ -452,6 +478,9 @@ impl SnapshotReader<'_> {
             .ok_or(FsError::Stale)
     }
 
+    /// Reads `what` of `inode` from its snapshot, and asks the replica set `home` first. Returns
+    /// the answer, its payload and the set that gave it. Fails with ESTALE if the snapshot is no
+    /// longer shown.
     fn ask(
         self,
         caller: Caller,
@@ -475,6 +504,7 @@ impl SnapshotReader<'_> {
     }
 }
 
+/// Builds the request for `what` of the object `gfid` in the snapshot with the given folder.
 fn read_of(FolderId { number, id }: FolderId, gfid: Option<Gfid>, what: What) -> SnapshotRead {
     SnapshotRead {
         number,
@@ -484,8 +514,10 @@ fn read_of(FolderId { number, id }: FolderId, gfid: Option<Gfid>, what: What) ->
     }
 }
 
-/// Sends `read` to the replica set that has the history of its object, trying `home` first. An object that no
-/// set has is EIO, never absent: a set may have lost it.
+/// Sends `read` to each replica set in turn, starting with `home`, until one has the object in that
+/// snapshot. Returns the answer, its payload and that set.
+///
+/// Fails with EIO, never with ENOENT, if no set has the object: a set may have lost it.
 fn search(
     router: &Router,
     caller: Caller,

@@ -21,7 +21,8 @@ const UNBUFFERED_FOR: Duration = Duration::from_secs(60);
 /// Minimum interval between the starts of two keepers.
 const RESPAWN_INTERVAL: Duration = Duration::from_millis(200);
 const WATCH_INTERVAL: Duration = Duration::from_secs(5);
-/// How often a retirement is postponed because the kernel is retrying a system call, and by how much.
+/// How often a retirement is postponed because the kernel is retrying a system call, and by how
+/// much.
 const POSTPONEMENTS_MAX: u32 = 20;
 const POSTPONEMENT: Duration = Duration::from_millis(30);
 
@@ -54,7 +55,8 @@ pub fn start_first(serving: &Loop, memory: &'static Memory, launch: Launch) -> i
 
 /// Serves the mount of a dead worker, unless the keeper has moved on to a later generation.
 pub(super) fn succeed(estate: Estate, generation: u32) -> io::Result<()> {
-    let (estate, vacant) = (Arc::new(estate), u64::from(generation) << 32);
+    let estate = Arc::new(estate);
+    let vacant = u64::from(generation) << 32;
     let memory = estate.memory;
     if memory
         .header()
@@ -82,7 +84,8 @@ fn start_keeper(estate: &Estate) -> io::Result<Child> {
 
 fn watch_keeper(estate: Arc<Estate>, mut child: Option<Child>) -> io::Result<()> {
     let watch = move || {
-        let (mut started, mut pause) = (mortar_sys::now(), Duration::ZERO);
+        let mut started = mortar_sys::now();
+        let mut pause = Duration::ZERO;
         loop {
             // Any exit is handled alike.
             let _ = child.take().map(|mut it| it.wait());
@@ -112,10 +115,8 @@ fn watch_keeper(estate: Arc<Estate>, mut child: Option<Child>) -> io::Result<()>
 }
 
 pub fn obey_orders(serving: &Loop, memory: &'static Memory) -> io::Result<()> {
-    let (fs, reader) = (
-        serving.fs.clone(),
-        serving.reader_role().ok_or(io::ErrorKind::Unsupported)?,
-    );
+    let fs = serving.fs.clone();
+    let reader = serving.reader_role().ok_or(io::ErrorKind::Unsupported)?;
     let mut signals = signal_hook::iterator::Signals::new([libc::SIGUSR1])?;
     mortar_sys::spawn("orders", move || {
         signals.forever().for_each(|_| obey(&fs, &reader, memory))

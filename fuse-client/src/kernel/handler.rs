@@ -51,7 +51,9 @@ pub trait RequestHandler: Send + Sync + 'static {
 /// request, with EIO. Also increments the request counter from which the `cpu-latency` option
 /// detects that the mount is busy.
 pub fn serve_guarded(dest: &impl RequestHandler, request: Request<'_>, response: impl Responder) {
-    let (name, node, pid) = (request.op.name(), request.node, request.caller.pid);
+    let name = request.op.name();
+    let node = request.node;
+    let pid = request.caller.pid;
     cpu_latency::count_request();
     catch_panic(name, node, pid, || dest.serve(request, response));
 }
@@ -60,7 +62,8 @@ thread_local! {
     static IS_CATCHING: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
 }
 
-/// Makes a panic outside a request handler abort the process, before unwinding can erase its records.
+/// Makes a panic outside a request handler abort the process, before unwinding can erase its
+/// records.
 pub fn abort_on_other_panics() {
     let log = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -309,7 +312,8 @@ impl Handler {
 
 impl RequestHandler for Handler {
     fn serve(&self, request: Request<'_>, response: impl Responder) {
-        let (kind, began) = (request.op.kind(), mortar_sys::now());
+        let kind = request.op.kind();
+        let began = mortar_sys::now();
         let in_flight = response.in_flight();
         let response = ReplyFilter {
             ids: self.ids,
@@ -317,7 +321,8 @@ impl RequestHandler for Handler {
             width: self.inode_width,
         };
         let response = StaleFilter::new(response, self.fs.retries(), &request);
-        let (mut acl, mut request) = (Vec::new(), request);
+        let mut acl = Vec::new();
+        let mut request = request;
         request.node = self.node_of(&request);
         let translated = self
             .ids
@@ -427,7 +432,8 @@ impl Handler {
                 to_offset,
                 len,
             } => {
-                let (from, target) = ((handle, offset), (dest, to_handle, to_offset));
+                let from = (handle, offset);
+                let target = (dest, to_handle, to_offset);
                 let outcome = self.fs.copy_range(caller, from, target, len);
                 let outcome = self.sync_range_change(caller, dest, outcome);
                 match outcome.as_ref().and_then(|it| it.result.as_ref()) {
@@ -528,8 +534,8 @@ impl DirSink for CountingSink<'_> {
     }
 }
 
-/// Deducts the time since `ready_at` from the timeouts in `reply`. The kernel counts them from its arrival,
-/// and must not cache beyond the lease.
+/// Deducts the time since `ready_at` from the timeouts in `reply`. The kernel counts them from its
+/// arrival, and must not cache beyond the lease.
 fn aged(mut reply: Reply, ready_at: Instant) -> Reply {
     let delay = ready_at.elapsed();
     let shorten = |timeout: &mut Duration| *timeout = timeout.saturating_sub(delay);

@@ -28,7 +28,8 @@ pub fn connect(options: &MountOptions, store: Store) -> Result<Arc<Fs>, String> 
     {
         return connect_to_snapshot(options, (snapshot, volume, path), store);
     }
-    let (name, view) = (&options.volume, watch(options, &options.volume, store)?);
+    let name = &options.volume;
+    let view = watch(options, &options.volume, store)?;
     match wait_for_pool(&view, options.mount_timeout)? {
         Volume::Absent => {
             return Err(format!(
@@ -53,10 +54,8 @@ pub fn connect(options: &MountOptions, store: Store) -> Result<Arc<Fs>, String> 
         mount_point: options.mount_point.to_string_lossy().into_owned(),
         mount: mortar_common::ids::random_id(),
     };
-    let (settings, info) = (
-        settings(options, &view),
-        mount_info(options, own.clone(), Lineage::default(), store),
-    );
+    let settings = settings(options, &view);
+    let info = mount_info(options, own.clone(), Lineage::default(), store);
     let router = Router::open(view, info)
         .map_err(|problem| format!("no brick of the volume '{name}' is available: {problem}"))?;
     let fs = Fs::new(router.clone(), settings, &options.subdir).inspect_err(|_| router.close())?;
@@ -98,8 +97,8 @@ fn connect_to_snapshot(
     Ok(fs)
 }
 
-/// Loads the file system that a dead process has left in `store`, without the pool's help. `restarts` has
-/// the counts to report. The kernel awaits replies to the requests `unanswered`.
+/// Loads the file system that a dead process has left in `store`, without the pool's help.
+/// `restarts` has the counts to report. The kernel awaits replies to the requests `unanswered`.
 pub fn inherit(
     options: &MountOptions,
     store: Store,
@@ -118,14 +117,12 @@ pub fn inherit(
         snapshot.as_ref().map_or(&options.volume, |it| &it.volume),
         store,
     )?;
-    let (settings, info) = (
-        settings(options, &view),
-        mount_info(
-            options,
-            identity.name.clone().unwrap_or_default(),
-            restarts,
-            store,
-        ),
+    let settings = settings(options, &view);
+    let info = mount_info(
+        options,
+        identity.name.clone().unwrap_or_default(),
+        restarts,
+        store,
     );
     let succession = Fs::inherit(
         Arc::new(Router::new(view, info)),

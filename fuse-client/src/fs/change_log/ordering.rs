@@ -72,6 +72,7 @@ fn last_entry_for(op: &Op, overlay: &Overlay) -> Option<u64> {
 }
 
 impl ChangeLog {
+    /// Passes `call` to `send` once the entries that must precede it are acknowledged.
     pub(super) fn send_in_order<'a>(
         &self,
         call: Call<'a>,
@@ -111,7 +112,8 @@ impl ChangeLog {
         }
         let objects = Vec::from_iter(ops().flat_map(objects_of));
         self.state.lock().busy.extend(&objects);
-        // Two mounts would wait for each other's buffered writes. The log was empty when those were accepted.
+        // Two mounts would wait for each other's buffered writes. The log was empty when those were
+        // accepted.
         let awaited = match call.idempotency == Idempotency::Repeatable || is_flush(&call) {
             true => own_entries(&self.session.lease_cache().overlay),
             false => ALL,
@@ -150,7 +152,9 @@ impl ChangeLog {
 }
 
 impl ChangeLogger<'_> {
-    /// Waits for the logs of other sets if `op` may publish their changes, and for all logs if it promises them.
+    /// Waits for the logs that must precede `op`. An unlock or an fsync waits for all logs. A link,
+    /// rename or removal may publish earlier changes, so it waits for the logs of the other replica
+    /// sets.
     pub(in crate::fs) fn flush_before(self, caller: Caller, op: &Op) -> FsResult<()> {
         if self.fs.settings.write_behind != WriteBehind::Full {
             return Ok(());

@@ -1,4 +1,5 @@
-//! The thread that sends the batches of one log and returns its delegations, and what follows a loss.
+//! The thread that sends the batches of one log and returns its delegations, and what follows a
+//! loss.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Once, Weak};
@@ -26,7 +27,8 @@ const IDLE_TICK_MS: u64 = 1_000;
 /// The pause after a return has failed.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// The changes have been acknowledged, so no I/O timeout applies.
+/// Returns a wait policy without an I/O timeout, for changes that the mount has already
+/// acknowledged.
 fn patiently() -> WaitPolicy {
     WaitPolicy::of(&Caller::default(), None)
 }
@@ -36,8 +38,9 @@ impl ChangeLog {
         while !self.session.is_closing()
             && let Some(loss) = fs.upgrade().map(|it| it.change_logs.check())
         {
-            let (mut state, mut cache, now_ms) =
-                (self.state.lock(), self.session.lease_cache(), now_ms());
+            let mut state = self.state.lock();
+            let mut cache = self.session.lease_cache();
+            let now_ms = now_ms();
             let State {
                 entries,
                 delegations,
@@ -77,7 +80,8 @@ impl ChangeLog {
             Idempotency::Repeatable,
         );
         let outcome = self.session.call_with_policy(call, &patiently());
-        let (mut state, mut cache) = (self.state.lock(), self.session.lease_cache());
+        let mut state = self.state.lock();
+        let mut cache = self.session.lease_cache();
         state.delegations.record_return(op, &cache.overlay);
         self.progress.notify_all();
         if outcome.is_err() {
@@ -97,6 +101,8 @@ impl ChangeLog {
 }
 
 impl ChangeLogger<'_> {
+    /// Creates the log of `session` and starts its thread. Does nothing without
+    /// `write-behind=full`.
     pub(in crate::fs) fn start(fs: &Arc<Fs>, session: &Arc<Session>) -> std::io::Result<()> {
         if fs.settings.write_behind != WriteBehind::Full {
             return Ok(());
@@ -123,8 +129,12 @@ impl ChangeLogger<'_> {
         Ok(())
     }
 
+    /// Sends `batch` and removes it from `log`. If that fails, discards the whole log and records
+    /// the loss.
     fn send_entries(self, log: &ChangeLog, batch: Batch) {
-        let (session, caller, last) = (&log.session, Caller::default(), batch.ops.len() - 1);
+        let session = &log.session;
+        let caller = Caller::default();
+        let last = batch.ops.len() - 1;
         let fence = LockFence {
             fs: self.fs,
             caller,
@@ -174,8 +184,8 @@ impl ChangeLogger<'_> {
         log.progress.notify_all();
     }
 
-    /// With `write-behind=full`, fails the mount because buffered writes to `file` are lost. Its user relies
-    /// on one fsync for all files, and later changes would leave no prefix.
+    /// With `write-behind=full`, fails the mount because buffered writes to `file` are lost. Its
+    /// user relies on one fsync for all files, and later changes would leave no prefix.
     pub(in crate::fs) fn fail_after_lost_writes(self, file: Gfid) {
         if self.fs.settings.write_behind == WriteBehind::Full && self.fs.change_logs.check().is_ok()
         {
@@ -188,6 +198,8 @@ impl ChangeLogger<'_> {
         }
     }
 
+    /// Makes all further changes fail, and logs the path of `first`, the oldest change that may be
+    /// lost.
     fn record_lost_changes(self, first: &Backlog, cause: &str) {
         self.fs
             .change_logs
@@ -211,6 +223,7 @@ impl ChangeLogger<'_> {
         );
     }
 
+    /// Records the loss of the entries that an earlier client process has left unsent.
     pub(in crate::fs) fn inherit_losses(self) {
         self.fs.store().inherit::<Backlog>().for_each(|it| {
             self.record_lost_changes(&it, "an earlier client process has not sent them")
@@ -235,7 +248,8 @@ impl ChangeLogger<'_> {
 }
 
 impl ChangeLogs {
-    /// Logs nothing for the time `pause`. Waits until `deadline` for the logs to drain and the delegations to return.
+    /// Logs nothing for the time `pause`. Waits until `deadline` for the logs to drain and the
+    /// delegations to return.
     pub(in crate::fs) fn drain(&self, pause: Duration, deadline: Instant) -> FsResult<()> {
         self.suspended_until_ms
             .store(now_ms() + pause.as_millis() as u64, Ordering::SeqCst);

@@ -19,7 +19,8 @@ use crate::fs::{Fs, FsResult};
 pub(in crate::fs) struct LockedName(Arc<Session>, LeaseKey);
 
 impl LockedName {
-    /// Records that the kernel removes the dentry from this name. Returns it if its timeout is running.
+    /// Records that the kernel removes the dentry from this name. Returns it if its timeout is
+    /// running.
     pub fn take_dentry(&self) -> Option<KernelDentry> {
         self.0.lease_cache().kernel.take_dentry(self.1, now_ms())
     }
@@ -32,7 +33,8 @@ impl Drop for LockedName {
 }
 
 impl Fs {
-    /// Returns the timeout for `attrs`, which were current at `sent_at`. The inode must be in the table.
+    /// Returns the timeout for `attrs`, which were current at `sent_at`. The inode must be in the
+    /// table.
     pub(in crate::fs) fn attr_timeout(
         &self,
         gfid: Gfid,
@@ -60,8 +62,8 @@ impl Fs {
         })
     }
 
-    /// Returns the timeout for attributes in the reply to SETATTR or LINK. The kernel applies those even
-    /// if an invalidation has overtaken them.
+    /// Returns the timeout for attributes in the reply to SETATTR or LINK. The kernel applies those
+    /// even if an invalidation has overtaken them.
     pub(in crate::fs) fn changed_attr_timeout(&self, gfid: Gfid, sent_at: Instant) -> Duration {
         match self.uses_leases(gfid) || self.cached_pages().must_see_readers(gfid) {
             true => Duration::ZERO,
@@ -97,7 +99,8 @@ impl Fs {
         (parent, name): (Gfid, &[u8]),
         gfid: Gfid,
     ) -> bool {
-        let (key, soon_ms) = (LeaseKey::name(parent, name), now_ms() + TERM_MS / 5);
+        let key = LeaseKey::name(parent, name);
+        let soon_ms = now_ms() + TERM_MS / 5;
         self.session_of(parent)
             .is_ok_and(|it| it.lease_cache().kernel.has_dentry(key, soon_ms))
             && self.inodes.gfid(self.inodes.node(gfid)).is_ok()
@@ -109,8 +112,8 @@ impl Fs {
         Ok(locked)
     }
 
-    /// Puts the dentry `old`, which the kernel is about to rename, under the key of its new name. If
-    /// that key is not granted, blocks until the dentry has expired.
+    /// Puts the dentry `old`, which the kernel is about to rename, under the key of its new name.
+    /// If that key is not granted, blocks until the dentry has expired.
     pub(in crate::fs) fn rename_leased_dentry(
         &self,
         caller: Caller,

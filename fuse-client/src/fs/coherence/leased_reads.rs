@@ -19,13 +19,15 @@ const PREFETCH_BYTES: u32 = 64 << 10;
 impl Fs {
     /// Returns the attributes of `gfid` if they are cached under a lease of the replica set `set`.
     pub(in crate::fs) fn leased_object(&self, set: SetIndex, gfid: Gfid) -> Option<Object> {
-        let (session, now_ms) = (self.router.session_with(set).ok()?, now_ms());
+        let session = self.router.session_with(set).ok()?;
+        let now_ms = now_ms();
         let mut cache = session.leased()?;
         let object = *cache.attributes(gfid, DirTimes::Recent, now_ms)?;
         (!cache.claim_renewal(now_ms)).then_some(object)
     }
 
-    /// Returns an inode's attributes if they can be used without a request, and when they were current.
+    /// Returns an inode's attributes if they can be used without a request, and when they were
+    /// current.
     pub(in crate::fs) fn cached_attrs(&self, node: NodeId, gfid: Gfid) -> Option<(Attrs, Instant)> {
         let set = self.locator().home_of(gfid);
         if self.router.session_with(set).ok()?.leased().is_none() {
@@ -40,7 +42,8 @@ impl Fs {
         ))
     }
 
-    /// Answers `lookup` without a request for the name, if possible. May fetch the directory's listing.
+    /// Answers `lookup` without a request for the name, if possible. May fetch the directory's
+    /// listing.
     pub(in crate::fs) fn leased_lookup(
         &self,
         caller: Caller,
@@ -54,7 +57,8 @@ impl Fs {
             SetIndex::from_home(target.home).unwrap_or_else(|| self.locator().home_of(target.gfid));
         let asked_at = mortar_sys::now();
         let Some(object) = self.leased_object(set, target.gfid) else {
-            // A new lookup costs no more for a local object, and locates one that may have migrated.
+            // A new lookup costs no more for a local object, and locates one that may have
+            // migrated.
             let is_remote = |_: &_| set != self.locator().home_of(parent);
             self.router
                 .layout()
@@ -75,7 +79,8 @@ impl Fs {
     fn leased_name(&self, caller: Caller, parent: Gfid, name: &[u8]) -> Option<Option<Target>> {
         let session = self.session_of(parent).ok()?;
         let (after_hash, after_name) = {
-            let (mut cache, now_ms) = (session.leased()?, now_ms());
+            let mut cache = session.leased()?;
+            let now_ms = now_ms();
             if let Some(known) = cache.lookup(parent, name, now_ms) {
                 return (!cache.claim_renewal(now_ms)).then_some(known);
             }
@@ -97,7 +102,8 @@ impl Fs {
 /// Answers `ops`, which read the version and pages of a directory, if its listing is cached.
 pub(in crate::fs) fn leased_listing(session: &Session, ops: &[op::Op]) -> Option<CallReply> {
     let mut reply = CallReply::from_cache(Vec::new());
-    let (mut cache, now_ms) = (session.leased()?, now_ms());
+    let mut cache = session.leased()?;
+    let now_ms = now_ms();
     for op in ops {
         let directory =
             *cache.attributes(mortar_proto::routing_target(op)?, DirTimes::Exact, now_ms)?;

@@ -1,5 +1,5 @@
-//! Removes recalled items from the kernel's cache. This bypasses the invalidation queue, in which an
-//! acknowledgement could wait behind the writeback of pages.
+//! Removes recalled items from the kernel's cache. This bypasses the invalidation queue, in which
+//! an acknowledgement could wait behind the writeback of pages.
 
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, OnceLock};
@@ -17,11 +17,13 @@ const RETRY_INTERVAL: Duration = Duration::from_micros(200);
 
 /// The notifications that a recall needs.
 pub trait RecallNotifier: std::fmt::Debug + Send + Sync {
-    /// Invalidates an inode's attributes without blocking. Returns whether the kernel has the inode.
+    /// Invalidates an inode's attributes without blocking. Returns whether the kernel has the
+    /// inode.
     fn recall_attributes(&self, node: NodeId) -> bool;
     /// Invalidates a dentry. Blocks while its directory is locked.
     fn recall_dentry(&self, parent: NodeId, name: &[u8]);
-    /// Raises the size of an inode to include the byte at `offset`. Blocks while its page is locked.
+    /// Raises the size of an inode to include the byte at `offset`. Blocks while its page is
+    /// locked.
     fn extend_to(&self, node: NodeId, offset: u64);
     /// Returns whether a call of `extend_to` is blocked. It has then raised the size.
     fn is_extension_blocked(&self) -> bool;

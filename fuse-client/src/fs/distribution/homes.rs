@@ -1,7 +1,8 @@
 //! Tracks the replica set that stores each object.
 //!
-//! A location in a reply is only a hint. It routes the requests for a closed object. An open file stays
-//! bound to the set that has its opens and locks, until [`Locator::change_home`] moves it with all its state.
+//! A location in a reply is only a hint. It routes the requests for a closed object. An open file
+//! stays bound to the set that has its opens and locks, until [`Locator::change_home`] moves it
+//! with all its state.
 
 use std::time::Instant;
 
@@ -41,7 +42,8 @@ impl Locator<'_> {
         bound.unwrap_or_else(|| self.reported_home(gfid))
     }
 
-    /// Returns the location of `gfid` that replies have reported, or else the one that the layout assigns.
+    /// Returns the location of `gfid` that replies have reported, or else the one that the layout
+    /// assigns.
     fn reported_home(self, gfid: Gfid) -> SetIndex {
         if gfid == Gfid::ROOT {
             return self.fs.router.home_of(gfid);
@@ -51,8 +53,8 @@ impl Locator<'_> {
         home.unwrap_or_else(|| self.fs.router.home_of(gfid))
     }
 
-    /// Follows an open file that a reply has reported in another replica set. The former set would say
-    /// so too, but it may be down.
+    /// Follows an open file that a reply has reported in another replica set. The former set would
+    /// say so too, but it may be down.
     pub(in crate::fs) fn follow_reported_home(self, caller: Caller, gfid: Gfid) -> FsResult<()> {
         let Some(from) = self.fs.router.open_table().home(gfid) else {
             return Ok(());
@@ -127,8 +129,9 @@ impl Locator<'_> {
         })
     }
 
-    /// Records that `gfid` has migrated out of the replica set `from`, and moves this mount's state of it.
-    /// If the new set has not taken over an open file's state, the locks are lost and the file is reopened.
+    /// Records that `gfid` has migrated out of the replica set `from`, and moves this mount's state
+    /// of it. If the new set has not taken over an open file's state, the locks are lost and the
+    /// file is reopened.
     pub(super) fn change_home(
         self,
         caller: Caller,
@@ -136,14 +139,10 @@ impl Locator<'_> {
         from: SetIndex,
         found: &Located,
     ) -> FsResult<()> {
-        let (old, new) = (
-            self.fs.router.session_with(from)?,
-            self.fs.router.session_with(found.set)?,
-        );
-        let (table, home) = (
-            self.fs.router.open_table(),
-            SetIndex::to_home(Some(found.set)),
-        );
+        let old = self.fs.router.session_with(from)?;
+        let new = self.fs.router.session_with(found.set)?;
+        let table = self.fs.router.open_table();
+        let home = SetIndex::to_home(Some(found.set));
         if found.open == OpenAtTarget::No {
             // Other threads use the new set before the file is reopened there.
             table.record_reopen(gfid, mortar_common::ProjectId(found.object.project));
@@ -194,8 +193,8 @@ impl Locator<'_> {
     }
 }
 
-/// Returns the request that asks a replica set whether it stores `gfid`, and whether this mount has it
-/// open there. In the other order, a file that arrives in between would seem to lack its opens.
+/// Returns the request that asks a replica set whether it stores `gfid`, and whether this mount has
+/// it open there. In the other order, a file that arrives in between would seem to lack its opens.
 pub(in crate::fs) fn probe(caller: Caller, gfid: Gfid) -> Call<'static> {
     let ops = [false, true].map(|held| Op {
         op: Some(op::Op::Getattr(GetAttr {

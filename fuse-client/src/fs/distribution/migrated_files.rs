@@ -23,7 +23,8 @@ use crate::fs::{FsResult, MIGRATIONS_FOLLOWED_MAX};
 enum Search {
     /// Waits for the sets that are down, because an object that is not found counts as removed.
     AllSets,
-    /// For a request by path. ESTALE makes the kernel look up the name again, and that lookup waits.
+    /// For a request by path. ESTALE makes the kernel look up the name again, and that lookup
+    /// waits.
     SetsThatAreUp,
     Never,
 }
@@ -101,8 +102,8 @@ impl Locator<'_> {
         }
     }
 
-    /// Locates the objects of `op`, an operation on directory entries that the set `queried` has refused
-    /// with ESTALE. Updates `op`, and returns whether one of them has migrated.
+    /// Locates the objects of `op`, an operation on directory entries that the set `queried` has
+    /// refused with ESTALE. Updates `op`, and returns whether one of them has migrated.
     ///
     /// Fails with `SetDown` for a create, whose caller must place the new object again.
     fn follow_directories(
@@ -196,9 +197,9 @@ impl Locator<'_> {
         Ok(Some(found.object))
     }
 
-    /// Looks for an object that the set `expected` has refused without naming a new home, and records
-    /// its location if another set has it. A bind mount or an open descriptor has no path that the
-    /// kernel could look up again.
+    /// Looks for an object that the set `expected` has refused without naming a new home, and
+    /// records its location if another set has it. A bind mount or an open descriptor has no path
+    /// that the kernel could look up again.
     fn search_sets(
         self,
         caller: Caller,
@@ -213,14 +214,17 @@ impl Locator<'_> {
             return Ok(());
         }
         let call = probe(caller, gfid);
-        let (mut listed, mut sets, mut down) = (Vec::new(), Vec::new(), Vec::new());
+        let mut listed = Vec::new();
+        let mut sets = Vec::new();
+        let mut down = Vec::new();
         let mut hints = 0..MIGRATIONS_FOLLOWED_MAX;
         loop {
             // A set that is removed during the search leaves no hint of where its objects went.
             let current = self.fs.router.sets();
             if listed != current {
                 sets = Vec::from_iter(current.iter().copied().filter(|set| *set != expected));
-                // The expected set also refuses a file that it still has, if the kernel's dentry is stale.
+                // The expected set also refuses a file that it still has, if the kernel's dentry is
+                // stale.
                 sets.push(expected);
                 (listed, down) = (current, Vec::new());
             }

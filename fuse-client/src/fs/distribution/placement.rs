@@ -35,6 +35,7 @@ struct SetSpaceState {
 }
 
 impl PlacementState {
+    /// Counts `bytes` that this mount writes or allocates, which outdate the cached free space.
     pub fn count_written(&self, bytes: u64) {
         self.written.fetch_add(bytes, Ordering::Relaxed);
     }
@@ -86,8 +87,8 @@ impl Placer<'_> {
         self.fs.placement.gfids.generate_in(&layout, slot)
     }
 
-    /// Like [`Placer::new_gfid`], for a file without a name. Returns `None` if the file must stay in the
-    /// replica set of `parent`, because there is no other, or a peer runs an older release.
+    /// Like [`Placer::new_gfid`], for a file without a name. Returns `None` if the file must stay
+    /// in the replica set of `parent`, because there is no other, or a peer runs an older release.
     pub(in crate::fs) fn new_unnamed_gfid(self, parent: Gfid) -> Option<Gfid> {
         self.fs.router.layout()?;
         let hints = self
@@ -156,6 +157,8 @@ impl Placer<'_> {
         }
     }
 
+    /// Returns the free space of the replica sets that accept new objects. Queries them if the
+    /// cached figures are outdated.
     fn space_of_sets(self, layout: &Layout) -> Arc<SetSelector> {
         let mut sets = self.fs.router.sets();
         sets.retain(|set| layout.accepts_objects(*set));

@@ -81,7 +81,9 @@ impl<'a> RenameLockGuard<'a> {
 
     /// Waits for the lock on `target` until a signal interrupts the caller.
     fn acquire(&mut self, target: LockTarget, mode: LockMode) -> FsResult<()> {
-        let (fs, caller, directory) = (self.fs, self.caller, target.range().0);
+        let fs = self.fs;
+        let caller = self.caller;
+        let directory = target.range().0;
         let how = match mode {
             LockMode::Shared => LockType::LockRead,
             LockMode::Exclusive => LockType::LockWrite,
@@ -106,6 +108,7 @@ impl<'a> RenameLockGuard<'a> {
         Ok(())
     }
 
+    /// Verifies that each directory in `path` still has its cached parent and name.
     fn verify_ancestors(&self, path: &[Ancestor]) -> FsResult<()> {
         // Consecutive ancestors in one replica set are verified in one request.
         let same_set = |one: &Ancestor, other: &Ancestor| {
@@ -162,8 +165,8 @@ impl<'a> RenameLockGuard<'a> {
 }
 
 impl Fs {
-    /// Returns `dir` and its cached ancestors, bottom up, without the mount's root. Fails with ELOOP
-    /// after 4096 levels.
+    /// Returns `dir` and its cached ancestors, bottom up, without the mount's root. Fails with
+    /// ELOOP after 4096 levels.
     pub(in crate::fs) fn cached_ancestors(&self, mut dir: NodeId) -> FsResult<Vec<Ancestor>> {
         let mut path = Vec::new();
         while path.len() < ANCESTORS_MAX {

@@ -1,7 +1,8 @@
 //! Remembers the objects that this mount has changed and not synced, and in which replica sets.
 //!
-//! A handle notices only the losses of its replica set while it is open. This table outlives handles and
-//! migrations, so that fsync through any descriptor reports a loss that nobody has been told of.
+//! A handle notices only the losses of its replica set while it is open. This table outlives
+//! handles and migrations, so that fsync through any descriptor reports a loss that nobody has been
+//! told of.
 
 use mortar_proto::data::Caller;
 use std::time::Instant;
@@ -20,7 +21,8 @@ use mortar_client::records::{Record, Store};
 use mortar_client::session::LossCount;
 use mortar_proto::mount;
 
-/// Maximum number of objects in each of two generations. When the younger is full, the older is forgotten.
+/// Maximum number of objects in each of two generations. When the younger is full, the older is
+/// forgotten.
 const GENERATION_MAX: usize = 57_000;
 /// With more partners, a span no longer follows them.
 const PARTNERS_MAX: usize = 16;
@@ -46,8 +48,9 @@ struct Span {
     losses_before: Option<u64>,
     last_replied: Instant,
     record: Record,
-    /// If the span stands only for new directory entries whose two halves are in different sets: the halves in this
-    /// set. Those are the objects in a directory, or the directories of an object.
+    /// If the span stands only for new directory entries whose two halves are in different sets:
+    /// the halves in this set. Those are the objects in a directory, or the directories of an
+    /// object.
     partners: Option<Vec<Gfid>>,
 }
 
@@ -86,13 +89,11 @@ impl Generations {
 
 impl UnsyncedChanges {
     pub fn new(store: Store) -> Self {
-        let (mut table, last_replied) = (
-            Generations {
-                store,
-                ..Generations::default()
-            },
-            mortar_sys::now(),
-        );
+        let mut table = Generations {
+            store,
+            ..Generations::default()
+        };
+        let last_replied = mortar_sys::now();
         for mut it in store.inherit::<mount::Unsynced>() {
             table.put(
                 (it.inode, SetIndex(it.set)),
@@ -109,7 +110,9 @@ impl UnsyncedChanges {
 
     /// Records a change of `gfid` in `set`, or else that its `partner` is new there.
     fn record(&self, gfid: Gfid, set: SetIndex, losses_before: Option<u64>, partner: Option<Gfid>) {
-        let (mut table, key, last_replied) = (self.lock(), (gfid.ino(), set), mortar_sys::now());
+        let mut table = self.lock();
+        let key = (gfid.ino(), set);
+        let last_replied = mortar_sys::now();
         let mut span = table.take(key).unwrap_or_else(|| Span {
             losses_before: Some(u64::MAX),
             last_replied,
@@ -141,7 +144,8 @@ impl UnsyncedChanges {
 
     /// Records that `gfid` no longer depends on its `partner` in `set`.
     fn forget_partner(&self, gfid: Gfid, set: SetIndex, partner: Gfid) {
-        let (mut table, key) = (self.lock(), (gfid.ino(), set));
+        let mut table = self.lock();
+        let key = (gfid.ino(), set);
         let Some(mut span) = table.take(key) else {
             return;
         };
@@ -171,19 +175,23 @@ impl UnsyncedChanges {
         self.lock().get(gfid, set).is_some()
     }
 
-    /// Returns whether the set of `session` may have lost changes to `gfid`, and the mount would not know yet.
+    /// Returns whether the set of `session` may have lost changes to `gfid`, and the mount would
+    /// not know yet.
     fn may_miss_loss(&self, gfid: Gfid, session: &Session) -> bool {
-        let (known_until, set) = (session.losses_known_until(), session.loss_count().set);
+        let known_until = session.losses_known_until();
+        let set = session.loss_count().set;
         self.lock()
             .get(gfid, set)
             .is_some_and(|it| known_until < Some(it.last_replied + pointer::SYNCED_AFTER))
     }
 
-    /// Forgets the changes to `gfid` that the set of `session` acknowledged before `synced_from`, when a
-    /// successful fsync began. First calls `report` if the set may have lost some of them.
+    /// Forgets the changes to `gfid` that the set of `session` acknowledged before `synced_from`,
+    /// when a successful fsync began. First calls `report` if the set may have lost some of them.
     fn settle(&self, gfid: Gfid, session: &Session, synced_from: Instant, report: impl FnOnce()) {
-        let (losses, has_vanished) = (session.loss_count(), session.has_vanished());
-        let (mut table, key) = (self.lock(), (gfid.ino(), losses.set));
+        let losses = session.loss_count();
+        let has_vanished = session.has_vanished();
+        let mut table = self.lock();
+        let key = (gfid.ino(), losses.set);
         let Some(mut span) = table.take(key) else {
             return;
         };
@@ -196,11 +204,12 @@ impl UnsyncedChanges {
         }
     }
 
-    /// Forgets the changes to `gfid` in the set of `session`, which a migration has just made durable in
-    /// another set. Keeps them if they may have been lost before.
+    /// Forgets the changes to `gfid` in the set of `session`, which a migration has just made
+    /// durable in another set. Keeps them if they may have been lost before.
     pub fn record_transfer(&self, gfid: Gfid, session: &Session) {
         let losses = session.loss_count();
-        let (mut table, key) = (self.lock(), (gfid.ino(), losses.set));
+        let mut table = self.lock();
+        let key = (gfid.ino(), losses.set);
         if let Some(span) = table.take(key).filter(|it| it.is_hit_by(losses)) {
             table.put(key, span);
         }
@@ -263,10 +272,8 @@ impl LossTracker<'_> {
         };
         // A new entry and its object are lost with each other.
         let join = |directory, object| {
-            let (near, far) = (
-                self.fs.locator().home_of(directory),
-                self.fs.locator().home_of(object),
-            );
+            let near = self.fs.locator().home_of(directory);
+            let far = self.fs.locator().home_of(object);
             if near != far {
                 record(directory, far, Some(object));
                 record(object, near, Some(directory));
@@ -294,12 +301,11 @@ impl LossTracker<'_> {
         }
     }
 
-    /// Records that `object` has left `directory`. Returns whether it may have been new there, and in another set.
+    /// Records that `object` has left `directory`. Returns whether it may have been new there, and
+    /// in another set.
     fn separate(self, directory: Gfid, object: Gfid) -> bool {
-        let (near, far) = (
-            self.fs.locator().home_of(directory),
-            self.fs.locator().home_of(object),
-        );
+        let near = self.fs.locator().home_of(directory);
+        let far = self.fs.locator().home_of(object);
         let is_new = near != far
             && self.fs.unsynced.contains(directory, far)
             && self
@@ -314,8 +320,8 @@ impl LossTracker<'_> {
         is_new
     }
 
-    /// Fails with EIO if the handle of `tracker` has a loss to report. A sync of its object `gfid`, which
-    /// started at `began`, has just succeeded.
+    /// Fails with EIO if the handle with the record `tracker` has a loss to report. Call it after a
+    /// successful sync of its object `gfid`, which started at `began`.
     pub(super) fn check_handle(
         self,
         caller: Caller,
@@ -330,8 +336,8 @@ impl LossTracker<'_> {
         tracker.check(home.loss_count())
     }
 
-    /// Forgets the unsynced changes of `gfid` from before `began`. If some may have been lost, notifies its
-    /// handles and calls `on_loss`.
+    /// Forgets the unsynced changes of `gfid` from before `began`. If some may have been lost,
+    /// notifies its handles and calls `on_loss`.
     pub(super) fn settle(
         self,
         caller: Caller,
@@ -373,6 +379,7 @@ impl LossTracker<'_> {
         Ok(())
     }
 
+    /// Returns whether the replica set of `gfid` confirms that it exists and is not a directory.
     fn is_existing_file(self, caller: Caller, gfid: Gfid) -> bool {
         let found = self
             .fs
@@ -399,9 +406,11 @@ mod tests {
 
     #[test]
     fn the_table_is_bounded_and_keeps_the_objects_that_are_still_changing() {
-        let (table, set) = (UnsyncedChanges::default(), SetIndex(0));
+        let table = UnsyncedChanges::default();
+        let set = SetIndex(0);
         let gfid = |lo| Gfid { hi: 1, lo };
-        let (busy, idle) = (gfid(1 << 40), gfid(2 << 40));
+        let busy = gfid(1 << 40);
+        let idle = gfid(2 << 40);
         table.record(idle, set, Some(0), None);
         for lo in 10..10 + 2 * GENERATION_MAX as u64 {
             table.record(gfid(lo), set, Some(0), None);

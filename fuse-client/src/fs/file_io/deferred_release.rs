@@ -18,10 +18,11 @@ const RELEASE_OPS_MAX: usize = 256;
 const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Spawns the thread that tells the primary, in batches, which files this mount has closed. The
-/// thread also retries failed unlocks, registers local opens, and reclaims opens after a failover. It
-/// exits when `session` ends.
+/// thread also retries failed unlocks, registers local opens, and reclaims opens after a failover.
+/// It exits when `session` ends.
 pub fn spawn_release_thread(fs: &Weak<Fs>, session: &Arc<Session>) -> std::io::Result<()> {
-    let (fs, session) = (fs.clone(), Arc::downgrade(session));
+    let fs = fs.clone();
+    let session = Arc::downgrade(session);
     mortar_sys::spawn("closer", move || release_loop(&fs, &session))?;
     Ok(())
 }
@@ -83,8 +84,9 @@ struct Outcome {
     unsure: Vec<Gfid>,
 }
 
-/// Releases `gfids` through `send`, which returns the errno of each release that was executed. A request
-/// stops at a file that the primary does not know. `follow` finds out whether that file has migrated.
+/// Releases `gfids` through `send`, which returns the errno of each release that was executed. A
+/// request stops at a file that the primary does not know. `follow` finds out whether that file has
+/// migrated.
 fn release_all(
     mut gfids: &[Gfid],
     send: impl Fn(&[Gfid]) -> Result<Vec<i32>, FsError>,

@@ -1,8 +1,8 @@
 //! FSYNC, FSYNCDIR, and the syncs that the mount options `sync` and `dirsync` imply.
 //!
-//! A successful sync covers only the data that the bricks still have. So each is followed by a check for
-//! losses. As on a local disk, a loss is reported once to every handle that was open when it was noticed,
-//! or else to the next handle that syncs the object.
+//! A successful sync covers only the data that the bricks still have. So each is followed by a
+//! check for losses. As on a local disk, a loss is reported once to every handle that was open when
+//! it was noticed, or else to the next handle that syncs the object.
 
 use std::time::Instant;
 
@@ -59,15 +59,16 @@ impl Fs {
     /// Flushes an open directory to stable storage on every in-sync replica. Fails once with EIO if
     /// unsynced changes may have been lost.
     pub fn fsync_dir(&self, caller: Caller, handle: u64, data_only: bool) -> FsResult<()> {
-        let (dir, began) = (self.handles.dir(handle)?, mortar_sys::now());
+        let dir = self.handles.dir(handle)?;
+        let began = mortar_sys::now();
         let fsync = op::Op::Fsync(fsync_op(dir.gfid, data_only));
         self.change_op(caller, fsync, Idempotency::Repeatable)?;
         self.loss_tracker()
             .check_handle(caller, dir.gfid, &dir.record, began)
     }
 
-    /// Syncs `nodes` without a handle, for a request that began at `since`. Fails once with EIO if the unsynced
-    /// changes of any may have been lost.
+    /// Syncs `nodes` without a handle, for a request that began at `since`. Fails once with EIO if
+    /// the unsynced changes of any may have been lost.
     pub fn sync_nodes(&self, caller: Caller, nodes: &[NodeId], since: Instant) -> FsResult<()> {
         let mut outcome = Synced::Whole;
         // A loss does not end the loop. A later request would report it again for the other nodes.
@@ -99,7 +100,8 @@ impl Fs {
         InFlight::replayed_change().is_some()
     }
 
-    /// Makes the kernel look up `name` in `parent` again. It has changed, although its request fails.
+    /// Makes the kernel look up `name` in `parent` again. It has changed, although its request
+    /// fails.
     pub fn distrust_dentry(&self, (parent, name): (NodeId, &[u8])) {
         self.queue_dentry_invalidation((parent, name));
     }
@@ -109,7 +111,8 @@ impl Fs {
         let attrs = self.inodes.last_attrs(self.inodes.node(gfid));
         let is_special =
             attrs.is_some_and(|it| !matches!(it.file_type(), libc::S_IFREG | libc::S_IFDIR));
-        let (fsync, began) = (op::Op::Fsync(fsync_op(gfid, is_special)), mortar_sys::now());
+        let fsync = op::Op::Fsync(fsync_op(gfid, is_special));
+        let began = mortar_sys::now();
         let mut is_lost = match self.change_op(caller, fsync, Idempotency::Repeatable) {
             // An older primary syncs only files and directories.
             Ok(_) | Err(FsError::Invalid) => false,

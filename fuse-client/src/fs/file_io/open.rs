@@ -415,9 +415,11 @@ impl Fs {
         outcome
     }
 
-    /// Completes the changes that the locks of `handle` protect, while the fence can still find the handle.
+    /// Completes the changes that the locks of `handle` protect, while the fence can still find the
+    /// handle.
     ///
-    /// The release ends the locks in any case, and no application waits for it. So `io-timeout` does not apply.
+    /// The release ends the locks in any case, and no application waits for it. So `io-timeout`
+    /// does not apply.
     fn prepare_release(&self, caller: Caller, handle: u64) -> FsResult<()> {
         let file = self.handles.file(handle)?;
         let session = self.session_of(file.gfid)?;

@@ -163,7 +163,8 @@ impl Fs {
         let is_sent = InFlight::replayed_change().is_some();
         let len = server_side_copy_len(to.2, len, if is_sent { 0 } else { to_size })
             .ok_or(FsError::NotSupported)?;
-        let (from_file, to_file) = (self.handles.file(from.0)?, self.handles.file(to.1)?);
+        let from_file = self.handles.file(from.0)?;
+        let to_file = self.handles.file(to.1)?;
         if !is_sent
             && self.locator().home_of(from_file.gfid) != self.locator().home_of(to_file.gfid)
         {

@@ -71,8 +71,8 @@ pub struct WriteOutcome {
     pub append: Option<RunningAppend>,
 }
 
-/// The pages that the kernel may have read during a direct write. The kernel itself invalidates nothing
-/// when an asynchronous write completes.
+/// The pages that the kernel may have read during a direct write. The kernel itself invalidates
+/// nothing when an asynchronous write completes.
 #[derive(Debug)]
 pub enum StalePages {
     /// There are none.
@@ -121,7 +121,8 @@ impl Fs {
         Ok(ReadOutcome { bytes, refresh })
     }
 
-    /// Returns the data. Unless it was prefetched, also the file's attributes and when they were requested.
+    /// Returns the data. Unless it was prefetched, also the file's attributes and when they were
+    /// requested.
     fn read_from_handle(
         &self,
         caller: Caller,
@@ -175,7 +176,8 @@ impl Fs {
                 Idempotency::Read,
             )?,
         };
-        let (result, payload) = (reply.take(0)?, reply.payload);
+        let result = reply.take(0)?;
+        let payload = reply.payload;
         let source = result.objects.first().map(|it| (*it, reply.sent_at));
         match result.ok {
             Some(result::Ok::PayloadLen(got)) if got <= len && got as usize <= payload.len() => {
@@ -451,8 +453,8 @@ impl Fs {
         }
         match result.ok {
             Some(result::Ok::Offset(chosen)) if chosen != offset => {
-                // The data was written at a different offset than the kernel assumes, so the kernel's
-                // size will not include it.
+                // The data was written at a different offset than the kernel assumes, so the
+                // kernel's size will not include it.
                 if let Ok(session) = self.session_of(file.gfid) {
                     session.lease_cache().disturb(file.gfid);
                 }

@@ -113,7 +113,8 @@ impl Fs {
 impl SmallFileReader<'_> {
     /// Answers `read` from an earlier batch. Drops the data once its end is read.
     pub(super) fn take_read_ahead(self, read: &Read) -> Option<Bytes> {
-        let (file, session) = (read.gfid?, self.fs.session_of(read.gfid?).ok()?);
+        let file = read.gfid?;
+        let session = self.fs.session_of(read.gfid?).ok()?;
         let mut state = self.fs.small_files.0.lock();
         let content = state.files.get(&file)?;
         let current = session
@@ -135,7 +136,8 @@ impl SmallFileReader<'_> {
         bytes
     }
 
-    /// Sends `read` together with reads of other small files. Returns `None` if there are none, or `read` has failed.
+    /// Sends `read` together with reads of other small files. Returns `None` if there are none, or
+    /// `read` has failed.
     pub(super) fn read_with_neighbours(
         self,
         caller: Caller,
@@ -187,10 +189,13 @@ impl SmallFileReader<'_> {
         Ok(Some(reply))
     }
 
+    /// Returns the files to read together with `read`, and reserves room for them in the cache.
     fn choose_batch(self, read: &Read) -> Option<Vec<(Gfid, Version)>> {
         let file = read.gfid.filter(|_| read.offset == 0)?;
-        let (session, now_ms) = (self.fs.session_of(file).ok()?, now_ms());
-        let (mut state, cache) = (self.fs.small_files.0.lock(), session.leased()?);
+        let session = self.fs.session_of(file).ok()?;
+        let now_ms = now_ms();
+        let mut state = self.fs.small_files.0.lock();
+        let cache = session.leased()?;
         let version_of = |it| Version::of_small(session.set(), cache.unchanged(it, now_ms)?);
         let mut bytes = version_of(file)?.size.max(read.len.into());
         let is_missing = |(gfid, version): &(Gfid, Version)| {

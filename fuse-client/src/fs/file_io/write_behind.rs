@@ -1,13 +1,16 @@
 //! Buffers changes to the files for which this mount has a write lease.
 //!
+//! [`WriteBuffers`] holds the state. [`BufferWriter`] adds changes, and [`BufferFlusher`] waits for
+//! them.
+//!
 //! | what flushes | the failure that it prevents |
 //! |---|---|
 //! | close and fsync, which also report errors | A container exits, and its output is lost. |
 //! | any other use of the file, including stat | The mtime changes after git has noted it. |
 //! | unlock, rename, link and removal, for all files | A file is published, and its data never comes. |
 //!
-//! With `write-behind=full`, a crash must leave a prefix of each replica set's changes. So a set then has one
-//! buffered file with one batch in flight, and only while its change log is empty.
+//! With `write-behind=full`, a crash must leave a prefix of each replica set's changes. So a set
+//! then has one buffered file with one batch in flight, and only while its change log is empty.
 
 mod buffer;
 mod flusher;
@@ -77,7 +80,8 @@ impl WriteBuffers {
         self.state.lock()
     }
 
-    /// Blocks until the changes buffered so far for `file`, or for all files, are applied or have failed.
+    /// Blocks until the changes buffered so far for `file`, or for all files, are applied or have
+    /// failed.
     pub fn flush(
         &self,
         file: Option<Gfid>,
@@ -91,7 +95,8 @@ impl WriteBuffers {
         is_selected: impl Fn(&DirtyFile) -> bool,
         waiting: impl Fn(&Session) -> WaitPolicy,
     ) -> FsResult<()> {
-        let (mut state, mut policy) = (self.lock(), None);
+        let mut state = self.lock();
+        let mut policy = None;
         if state.files.is_empty() {
             return Ok(());
         }
@@ -149,7 +154,8 @@ impl BufferWriter<'_> {
             needs: NeededLocks::OfProcess(&[]),
         }
         .check()?;
-        let (session, buffers) = (self.fs.session_of(gfid)?, &self.fs.write_buffers);
+        let session = self.fs.session_of(gfid)?;
+        let buffers = &self.fs.write_buffers;
         if self.fs.change_logger().has_unsent_entries(&session) {
             return Ok(false);
         }
@@ -191,6 +197,8 @@ impl BufferWriter<'_> {
             .fold(known, |size, it| size.max(it.offset + it.len))
     }
 
+    /// Returns the buffer of `gfid`, which may be new, or `None` if its changes cannot be buffered
+    /// now.
     fn buffer_of<'a>(
         self,
         state: &'a mut State,
@@ -302,7 +310,8 @@ impl WriteBuffers {
         self.flush(Some(file), |it| it.wait_policy(&caller))
     }
 
-    /// Blocks until the changes buffered for the replica set of `session` are applied or have failed.
+    /// Blocks until the changes buffered for the replica set of `session` are applied or have
+    /// failed.
     pub(in crate::fs) fn flush_set(&self, caller: Caller, session: &Session) -> FsResult<()> {
         self.flush_where(
             |it| it.session.set() == session.set(),
@@ -330,7 +339,8 @@ impl Fs {
 }
 
 impl BufferFlusher<'_> {
-    /// Buffers nothing for the time `pause`, because this process is about to end. Flushes all files.
+    /// Buffers nothing for the time `pause`, because this process is about to end. Flushes all
+    /// files.
     ///
     /// # Errors
     /// Fails if that takes longer than `timeout`.

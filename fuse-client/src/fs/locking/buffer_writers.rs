@@ -1,5 +1,5 @@
-//! Tells whether buffered changes may have been made under a lock that is lost. Those of other programs
-//! on the mount are still sent.
+//! Tells whether buffered changes may have been made under a lock that is lost. Those of other
+//! programs on the mount are still sent.
 
 use std::time::Duration;
 
@@ -61,8 +61,8 @@ impl LockChecker<'_> {
     }
 }
 
-/// Returns whether `process` may hold the lock of `holder` on `file`, or may have held it until it closed
-/// its descriptor.
+/// Returns whether `process` may hold the lock of `holder` on `file`, or may have held it until it
+/// closed its descriptor.
 fn may_share(process: u32, holder: &Holder, file: &File) -> bool {
     let is_user = |it: u32| {
         has_taken(it, holder) || file.opener.is_none_or(|opener| is_thread_of(opener, it))

@@ -34,7 +34,8 @@ impl LockRequests {
 }
 
 impl FileLocker<'_> {
-    /// Records that `unlock` must be sent for `file`, by a successor of this process if necessary.
+    /// Returns a record that `unlock` must be sent for `file`. If this process dies, its successor
+    /// sends it.
     pub(in crate::fs) fn owed_unlock(self, file: Gfid, unlock: op::Op) -> Kept<Unlock> {
         self.fs.store().keep(Unlock {
             file: Some(file),
@@ -42,6 +43,7 @@ impl FileLocker<'_> {
         })
     }
 
+    /// Sends `unlock`, and queues it for a retry if that fails.
     pub(in crate::fs) fn unlock_or_queue(self, caller: Caller, unlock: Kept<Unlock>) {
         if let Err(error) = self.send_unlock(caller, &unlock) {
             tracing::debug!(%error, "cannot release a lock: will retry in the background");

@@ -156,6 +156,7 @@ impl Fs {
 }
 
 impl FileLocker<'_> {
+    /// Repeats `request` until it no longer conflicts, or `wait` is interrupted.
     fn lock_when_free(
         self,
         caller: Caller,
@@ -186,8 +187,8 @@ impl FileLocker<'_> {
     }
 
     /// Sends one lock or unlock request to the primary. Fails with EAGAIN if a conflicting lock is
-    /// still held after the wait of `attempt`. If the lock is granted, the result says whether the file's cached
-    /// pages are stale.
+    /// still held after the wait of `attempt`. If the lock is granted, the result says whether the
+    /// file's cached pages are stale.
     ///
     /// A lock that may have been granted is recorded locally even after an error, so that closing
     /// the file releases the lock.
@@ -289,8 +290,8 @@ impl FileLocker<'_> {
 
     /// Completes or cancels the changes that must not follow an unlock in `session`.
     ///
-    /// The lock must still be in the open table. If it is lost during this wait, only its record there
-    /// makes the buffered writes fail.
+    /// The lock must still be in the open table. If it is lost during this wait, only its record
+    /// there makes the buffered writes fail.
     pub(in crate::fs) fn prepare_unlock(self, caller: Caller, session: &Session) -> FsResult<()> {
         self.fs
             .buffer_flusher()
@@ -303,6 +304,8 @@ impl FileLocker<'_> {
     }
 }
 
+/// Starts a thread that waits for the lock and then calls `reply`. Replies ENOLCK if there are too
+/// many such threads.
 fn wait_for_lock(
     fs: &Arc<Fs>,
     caller: Caller,

@@ -1,11 +1,13 @@
 //! Fences a process that has lost a lock: its changes fail with EIO until it closes the descriptor.
 //!
-//! A lock often protects more than its own file. SQLite, for example, writes and unlinks its journal under the
-//! database's lock. After an eviction that journal may belong to another client's transaction.
+//! A lock often protects more than its own file. SQLite, for example, writes and unlinks its
+//! journal under the database's lock. After an eviction that journal may belong to another client's
+//! transaction.
 //!
-//! The fence is a [`Precondition`] of the request, so it is checked again before a late retry. The lock may be in
-//! another replica set than the change, and that set cannot tell the mount of an eviction during a partition. So
-//! a holder's changes also wait while the session of its lock is in doubt. Otherwise the check is two atomic loads.
+//! The fence is a [`Precondition`] of the request, so it is checked again before a late retry. The
+//! lock may be in another replica set than the change, and that set cannot tell the mount of an
+//! eviction during a partition. So a holder's changes also wait while the session of its lock is in
+//! doubt. Otherwise the check is two atomic loads.
 
 use std::time::Duration;
 
@@ -34,8 +36,8 @@ pub(in crate::fs) enum NeededLocks<'a> {
     /// For the writeback of a file with these handles: their locks, and those of every process that
     /// may have mapped the file. The kernel does not tell which one has dirtied a page.
     ForPages(&'a [&'a File]),
-    /// For writes to this file that were buffered at this time by these processes. If they are late, they
-    /// wait for all locks of the mount, and need those that the processes may have held.
+    /// For writes to this file that were buffered at this time by these processes. If they are
+    /// late, they wait for all locks of the mount, and need those that the processes may have held.
     ForBuffer(mortar_common::Gfid, u64, &'a Writers),
 }
 
@@ -126,7 +128,8 @@ impl Precondition for LockFence<'_> {
 }
 
 impl LockChecker<'_> {
-    /// Fails with EIO if `file` has lost a lock, or a restore or demotion has included it since the open.
+    /// Fails with EIO if `file` has lost a lock, or a restore or demotion has included it since the
+    /// open.
     pub(in crate::fs) fn check_handle(self, file: &File) -> FsResult<()> {
         (!self
             .fs
@@ -137,6 +140,8 @@ impl LockChecker<'_> {
         .and(file.check_locks())
     }
 
+    /// Fails with EIO if `writers`, which have buffered changes to `file` since `since_ms`, may
+    /// have relied on a lock that is lost.
     fn check_buffer_locks(
         self,
         file: mortar_common::Gfid,
@@ -159,7 +164,8 @@ impl LockChecker<'_> {
             // `confirm_locks` could wait for this very buffer.
             let probe = crate::fs::distribution::homes::probe(Caller::default(), file.gfid);
             let mut reply = self.fs.session_of(file.gfid)?.call(probe)?;
-            // Any reply ends a doubt. But during a silence, the file may have left without its locks.
+            // Any reply ends a doubt. But during a silence, the file may have left without its
+            // locks.
             if has_resumed {
                 reply.take(0).map_err(|_| FsError::Io)?;
             }
@@ -169,7 +175,8 @@ impl LockChecker<'_> {
             .ok_or(FsError::Io)
     }
 
-    /// Fails if the process of `thread` has lost a lock. `caller` waits for the locks that are in doubt.
+    /// Fails if the process of `thread` has lost a lock. `caller` waits for the locks that are in
+    /// doubt.
     pub(super) fn check_process_locks(self, caller: Caller, thread: u32) -> FsResult<()> {
         // A lock that is lost meanwhile moves from the first list to the second.
         for holder in self.fs.router.lock_holders_in_doubt() {
@@ -195,6 +202,7 @@ impl LockChecker<'_> {
         Ok(())
     }
 
+    /// Like [`Self::confirm_locks`], but succeeds if the handle of `holder` has been closed.
     fn confirm_unless_closed(self, caller: Caller, holder: &Holder, file: &File) -> FsResult<()> {
         self.confirm_locks(caller, file).or_else(|error| {
             // close(2) returns before its RELEASE is processed.
@@ -206,12 +214,14 @@ impl LockChecker<'_> {
         })
     }
 
-    /// Returns whether `thread` shares the descriptor of the lock of `holder` on `file`, as a command under
-    /// flock(1) does. That holds for POSIX locks too, because the kernel sends an OFD lock as one of those.
+    /// Returns whether `thread` shares the descriptor of the locked `file`, as a command under
+    /// flock(1) does. That holds for POSIX locks too, because the kernel sends an OFD lock as one
+    /// of those.
     ///
-    /// `/proc` shows to which file a descriptor refers, but not to which of its handles. So a process counts
-    /// as an heir if it has more descriptors of the file than other handles that it has opened itself. It is spared
-    /// if its ancestors have opened only other handles. A daemon has no such ancestor any more.
+    /// `/proc` shows to which file a descriptor refers, but not to which of its handles. So a
+    /// process counts as an heir if it has more descriptors of the file than other handles that it
+    /// has opened itself. It is spared if its ancestors have opened only other handles. A daemon
+    /// has no such ancestor any more.
     fn has_inherited(self, thread: u32, file: &File) -> bool {
         if !self.fs.callers.are_visible() {
             return false;
@@ -232,8 +242,8 @@ impl LockChecker<'_> {
     }
 
     /// Fails if a lock taken through `file` is lost. If no loss is known, sends a GETATTR to verify
-    /// that the session with the file's replica set is still alive. A lock that this cannot confirm is
-    /// not held.
+    /// that the session with the file's replica set is still alive. A lock that this cannot confirm
+    /// is not held.
     fn confirm_locks(self, caller: Caller, file: &File) -> FsResult<()> {
         let get = op::Op::getattr(file.gfid);
         let mut reply =

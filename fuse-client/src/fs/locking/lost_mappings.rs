@@ -1,7 +1,8 @@
 //! Fences the mapped pages of a process that has lost a file lock, in all files that it has open.
 //!
-//! The fence of a process ends when it closes the descriptor of the lock, but its dirty pages can stay in
-//! the kernel for much longer. So that close first makes the kernel write them back, and refuses them.
+//! The fence of a process ends when it closes the descriptor of the lock, but its dirty pages can
+//! stay in the kernel for much longer. So that close first makes the kernel write them back, and
+//! refuses them.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,8 +19,8 @@ use crate::fs::FsResult;
 use crate::fs::coherence::invalidations::{Completion, Invalidation};
 use crate::fs::file_io::handles::{File, OpenPurpose};
 
-/// How long a close waits for the kernel, which in turn waits for the reads in flight. The files stay
-/// fenced until it is done.
+/// How long a close waits for the kernel, which in turn waits for the reads in flight. The files
+/// stay fenced until it is done.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl LockChecker<'_> {
@@ -32,7 +33,8 @@ impl LockChecker<'_> {
             .map_or(Ok(()), |it| self.check_process_locks(caller, it))
     }
 
-    /// Discards the dirty pages of the holders of the lost locks of `handle`, which `caller` is closing.
+    /// Discards the dirty pages of the holders of the lost locks of `handle`, which `caller` is
+    /// closing.
     pub(in crate::fs) fn discard_pages_of_holders(self, caller: Caller, handle: u64) {
         let mut suspects = self.fs.router.open_table().suspects().all();
         suspects.retain(|it| it.holder.handle == handle && !is_planted("keep-lost-mappings"));
@@ -51,7 +53,8 @@ impl LockChecker<'_> {
         });
         let progress = Arc::new((Mutex::new(files.len()), Signal::default()));
         for file in files {
-            let (node, progress) = (self.fs.inodes.node(file.gfid), Arc::clone(&progress));
+            let node = self.fs.inodes.node(file.gfid);
+            let progress = Arc::clone(&progress);
             file.discards.fetch_add(1, Ordering::SeqCst);
             let then: Completion = Box::new(move || {
                 file.discards.fetch_sub(1, Ordering::SeqCst);

@@ -1,7 +1,7 @@
 //! Finds the service locks under which a caller runs. See `proto/src/service_locks.rs`.
 //!
-//! The supervisor of `mortar lock` stays an ancestor of every process of its command. That also holds across
-//! mount namespaces and nested PID namespaces, and needs no message to the mount.
+//! The supervisor of `mortar lock` stays an ancestor of every process of its command. That also
+//! holds across mount namespaces and nested PID namespaces, and needs no message to the mount.
 
 use std::sync::OnceLock;
 
@@ -16,7 +16,8 @@ use crate::fs::file_io::handles::{File, Handles, OpenPurpose};
 const CACHE_MS: u64 = 1_000;
 /// The cache is emptied at this size.
 const CACHED_MAX: usize = 4_096;
-/// How often a search starts again because an ancestor has exited. Its children then have a new parent.
+/// How often a search starts again because an ancestor has exited. Its children then have a new
+/// parent.
 const SEARCHES_MAX: usize = 4;
 
 /// The process of a caller, and its service locks.
@@ -38,7 +39,8 @@ impl Origin {
     }
 }
 
-/// The origins of the recent callers and of their ancestors, by thread, each with the time of its search.
+/// The origins of the recent callers and of their ancestors, by thread, each with the time of its
+/// search.
 #[derive(Debug, Default)]
 pub(in crate::fs) struct Callers {
     cache: Mutex<HashMap<u32, (Origin, u64)>>,
@@ -52,13 +54,15 @@ impl Callers {
     }
 
     fn cached(&self, thread: u32) -> Option<Origin> {
-        let (now_ms, cache) = (now_ms(), self.cache.lock());
+        let now_ms = now_ms();
+        let cache = self.cache.lock();
         let (origin, found_ms) = cache.get(&thread)?;
         (now_ms < found_ms + CACHE_MS).then(|| origin.clone())
     }
 
     fn store(&self, thread: u32, origin: Origin) {
-        let (now_ms, mut cache) = (now_ms(), self.cache.lock());
+        let now_ms = now_ms();
+        let mut cache = self.cache.lock();
         if cache.len() >= CACHED_MAX {
             cache.clear();
         }
@@ -115,14 +119,14 @@ impl Callers {
         })
     }
 
-    /// Returns whether a primary may refuse a change of `caller` because a service lock has ended. Such a
-    /// change must not be acknowledged before it is sent.
+    /// Returns whether a primary may refuse a change of `caller` because a service lock has ended.
+    /// Such a change must not be acknowledged before it is sent.
     pub(in crate::fs) fn is_under_service_lock(&self, caller: Caller) -> bool {
         !self.origin_of(caller).service_locks.is_empty()
     }
 
-    /// Returns whether all holders of a lock that `caller` takes through `file` run under a service lock.
-    /// A descriptor that was opened outside the service may be shared with other programs.
+    /// Returns whether all holders of a lock that `caller` takes through `file` run under a service
+    /// lock. A descriptor that was opened outside the service may be shared with other programs.
     pub(super) fn is_lock_of_service(&self, caller: Caller, file: &File) -> bool {
         let is_opened_in_service = || match file.is_writable {
             true => !file.service_locks.is_empty(),
@@ -133,7 +137,8 @@ impl Callers {
         self.is_under_service_lock(caller) && is_opened_in_service()
     }
 
-    /// Returns whether a service that `caller` starts under a lock of `pool` would be fenced.
+    /// Returns whether a service that `caller` starts under a lock of `pool` would be fenced by
+    /// this mount, whose volume is in `own_pool`.
     pub(in crate::fs) fn fencing_of(
         &self,
         caller: Caller,
@@ -151,7 +156,8 @@ impl Callers {
 }
 
 impl Handles {
-    /// Returns whether the kernel may still write back pages that were dirtied under `service_lock`.
+    /// Returns whether the kernel may still write back pages that were dirtied under
+    /// `service_lock`.
     pub(in crate::fs) fn may_have_pages_of(&self, service_lock: ServiceLockRef) -> bool {
         let files = self.all_files();
         files.iter().any(|it| {

@@ -1,8 +1,10 @@
-//! Fences a mount whose programs an orchestrator replaces without any lock, as Kubernetes does with the pod
-//! of a ReadWriteOnce claim. The mount assumes such a takeover after an outage of `x-mortar.takeover-after`.
+//! Fences a mount whose programs an orchestrator replaces without any lock, as Kubernetes does with
+//! the pod of a ReadWriteOnce claim. The mount assumes such a takeover after an outage of
+//! `x-mortar.takeover-after`.
 //!
-//! A session reports its outage before it sends a change, and the primaries refuse the changes that were sent
-//! earlier. So the mount can fail the blocked calls, the buffers and the writable handles before any of them arrives.
+//! A session reports its outage before it sends a change, and the primaries refuse the changes that
+//! were sent earlier. So the mount can fail the blocked calls, the buffers and the writable handles
+//! before any of them arrives.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -18,7 +20,8 @@ use super::lock_fence::{LockFence, NeededLocks};
 use super::processes::{init_of_namespace, started_after};
 use crate::fs::{Fs, FsResult};
 
-/// Each session of a mount reports an outage on its own. A report that comes this much later counts as a new outage.
+/// Each session of a mount reports an outage on its own. A report that comes this much later counts
+/// as a new outage.
 const SAME_OUTAGE_MAX: Duration = Duration::from_secs(10);
 
 /// The takeovers that a mount has assumed.
@@ -50,9 +53,11 @@ impl Takeovers {
         self.count.load(Ordering::SeqCst)
     }
 
-    /// Records a takeover. Returns `false` if the last one was assumed less than `same_outage` ago, and stays the last.
+    /// Records a takeover. Returns `false` if the last one was assumed less than `same_outage` ago,
+    /// and stays the last.
     fn add(&self, record: &mut Record, same_outage: Duration) -> bool {
-        let (assumed_ms, last_ms) = (mortar_sys::now_ms(), self.last_ms.load(Ordering::SeqCst));
+        let assumed_ms = mortar_sys::now_ms();
+        let last_ms = self.last_ms.load(Ordering::SeqCst);
         if last_ms != 0 && Duration::from_millis(assumed_ms.saturating_sub(last_ms)) < same_outage {
             return false;
         }
@@ -62,7 +67,8 @@ impl Takeovers {
         true
     }
 
-    /// Returns the first process of the container of `process`. That need not be its ancestor, as after `kubectl exec`.
+    /// Returns the first process of the container of `process`. That need not be its ancestor, as
+    /// after `kubectl exec`.
     fn init_of(&self, process: u32) -> u32 {
         let cached = *self.last_init.lock();
         let init = match cached {
@@ -143,10 +149,12 @@ impl Fs {
 }
 
 impl TakeoverFence<'_> {
-    /// Fails with EIO if the process of `caller`, or its container, may have run before the last takeover.
+    /// Fails with EIO if the process of `caller`, or its container, may have run before the last
+    /// takeover.
     ///
-    /// Its system call may have been blocked in a lookup, or in the kernel behind another call. FUSE does not show
-    /// that. And a replaced program runs until its orchestrator stops it, which may take any time.
+    /// Its system call may have been blocked in a lookup, or in the kernel behind another call.
+    /// FUSE does not show that. And a replaced program runs until its orchestrator stops it, which
+    /// may take any time.
     pub(in crate::fs) fn check_not_replaced(self, caller: Caller) -> FsResult<()> {
         let takeover_ms = self.fs.takeovers.last_ms.load(Ordering::SeqCst);
         if takeover_ms == 0 || mortar_sys::is_planted("fence-only-blocked-requests") {
@@ -161,7 +169,8 @@ impl TakeoverFence<'_> {
         is_new.then_some(()).ok_or(FsError::Io)
     }
 
-    /// Fences the new `handle` if its open was blocked during a takeover. Its mapping could overwrite the successor's data.
+    /// Fences the new `handle` if its open was blocked during a takeover. Its mapping could
+    /// overwrite the successor's data.
     pub(in crate::fs) fn fence_late_open(self, caller: Caller, handle: u64) {
         if self.fs.settings.takeover_after.is_some()
             && let Ok(file) = self.fs.handles.file(handle)

@@ -55,7 +55,8 @@ impl Fs {
                 exclusive: true,
                 ..self.new_create_op(parent_gfid, name, new.mode)?
             };
-            // Only through a session does the mount learn that the other set has lost the new object.
+            // Only through a session does the mount learn that the other set has lost the new
+            // object.
             if new.mode & libc::S_IFMT != libc::S_IFDIR {
                 self.remote_session_id(&caller, &create)?;
             }
@@ -178,7 +179,8 @@ impl Fs {
                 let mut create = create_op(gfid);
                 create.session_there = self.remote_session_id(&caller, &create)?;
                 match self.create_open(caller, create) {
-                    // A peer of an older release has joined since the directory's attributes were read.
+                    // A peer of an older release has joined since the directory's attributes were
+                    // read.
                     Err(FsError::NotSupported) => {}
                     Err(FsError::SetDown) => {
                         // Only the reply of the file's set may be missing.
@@ -300,8 +302,8 @@ impl Fs {
     }
 
     /// Runs `attempt`, which picks a replica set and creates an object in it. While it fails
-    /// because that set is down or the directory has migrated, discards the cached free space of the sets and retries, so that
-    /// another set can be picked. The retries are not limited.
+    /// because that set is down or the directory has migrated, discards the cached free space of
+    /// the sets and retries, so that another set can be picked. The retries are not limited.
     fn place_and_create(
         &self,
         caller: Caller,
@@ -327,7 +329,8 @@ impl Fs {
     }
 
     fn create_open(&self, caller: Caller, create: Create) -> FsResult<(data::Result, Instant)> {
-        let (created, is_remote) = (create.gfid, create.session_there != 0);
+        let created = create.gfid;
+        let is_remote = create.session_there != 0;
         let outcome = self.change_op(caller, op::Op::Create(create), Idempotency::NonIdempotent);
         // After an eviction from the directory's replica set, the file's own set may keep the open.
         if let Err(error) = outcome
@@ -354,13 +357,11 @@ impl Fs {
     }
 
     /// Returns the ID of this mount's session with the replica set that will store the new file, or
-    /// 0 if that set always stores the parent directory. The create request goes to the parent's set,
-    /// which needs the ID to open the file in the other set on this mount's behalf.
+    /// 0 if that set always stores the parent directory. The create request goes to the parent's
+    /// set, which needs the ID to open the file in the other set on this mount's behalf.
     fn remote_session_id(&self, caller: &Caller, create: &Create) -> FsResult<u64> {
-        let (parent, gfid) = (
-            create.parent.unwrap_or_default(),
-            create.gfid.unwrap_or_default(),
-        );
+        let parent = create.parent.unwrap_or_default();
+        let gfid = create.gfid.unwrap_or_default();
         // Another thread may yet find that the parent has migrated.
         let is_mobile = self
             .router

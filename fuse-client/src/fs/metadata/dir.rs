@@ -396,7 +396,9 @@ impl Fs {
             let from = listing.from.unwrap_or(DOT_DOT);
             return self.fetch_at(caller, dir, listing, from, detail);
         };
-        let (cookie, hash, name) = (last.cookie, last.entry.hash, last.entry.name.clone());
+        let cookie = last.cookie;
+        let hash = last.entry.hash;
+        let name = last.entry.name.clone();
         self.fetch(
             caller,
             dir,

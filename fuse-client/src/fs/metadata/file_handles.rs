@@ -1,8 +1,9 @@
-//! Resolves the file handles of an NFS server, or of open_by_handle_at(2), after the kernel has evicted
-//! their inodes. The kernel then looks up "." in the node, and ".." to find the path of a directory.
+//! Resolves the file handles of an NFS server, or of open_by_handle_at(2), after the kernel has
+//! evicted their inodes. The kernel then looks up "." in the node, and ".." to find the path of a
+//! directory.
 //!
-//! A node ID is half of a gfid, so the replica sets must search for the rest. That keeps handles valid
-//! across remounts, and on every mount of the volume.
+//! A node ID is half of a gfid, so the replica sets must search for the rest. That keeps handles
+//! valid across remounts, and on every mount of the volume.
 
 use std::time::Duration;
 
@@ -67,8 +68,8 @@ impl Fs {
         Err(FsError::Stale)
     }
 
-    /// Sends `query` to each replica set in turn, starting with `first`. Waits for the sets that are
-    /// down only if no other has the object.
+    /// Sends `query` to each replica set in turn, starting with `first`. Waits for the sets that
+    /// are down only if no other has the object.
     fn query_sets(
         &self,
         caller: Caller,
@@ -81,7 +82,8 @@ impl Fs {
         });
         let call = Call::new(caller, vec![Op { op: Some(get) }], Idempotency::Read);
         self.change_logs.flush(caller)?;
-        let (mut sets, mut down) = (self.router.sets(), Vec::new());
+        let mut sets = self.router.sets();
+        let mut down = Vec::new();
         sets.sort_by_key(|it| Some(*it) != first);
         for set in sets {
             let session = self.router.session_with(set)?;

@@ -62,7 +62,8 @@ impl Fs {
     ) -> FsResult<()> {
         check_entry_name(from.1)?;
         check_entry_name(to.1)?;
-        let (from_gfid, to_gfid) = (self.inodes.gfid(from.0)?, self.inodes.gfid(to.0)?);
+        let from_gfid = self.inodes.gfid(from.0)?;
+        let to_gfid = self.inodes.gfid(to.0)?;
         let locked = [
             self.lock_name(from_gfid, from.1)?,
             self.lock_name(to_gfid, to.1)?,
@@ -192,13 +193,13 @@ impl Fs {
         let Some(layout) = self.router.layout().filter(|_| from != to) else {
             return self.send_rename(caller, rename.clone(), target);
         };
-        let (is_exchange, mut attempts) = (
-            rename.how() == RenameMode::RenameExchange,
-            1..PIN_ATTEMPTS_MAX,
-        );
+        let is_exchange = rename.how() == RenameMode::RenameExchange;
+        let mut attempts = 1..PIN_ATTEMPTS_MAX;
         let is_pinned = rename.gfid.is_some() && (!is_exchange || rename.to_gfid.is_some());
         loop {
-            let (mut pinned, mut moves, mut moves_directory) = (rename.clone(), Vec::new(), false);
+            let mut pinned = rename.clone();
+            let mut moves = Vec::new();
+            let mut moves_directory = false;
             let source = (&mut pinned.gfid, &rename.from_name, from, to);
             let other = is_exchange.then_some((&mut pinned.to_gfid, &rename.to_name, to, from));
             for (gfid, name, from, to) in [source].into_iter().chain(other) {
@@ -329,7 +330,8 @@ impl Fs {
     }
 
     pub(in crate::fs) fn queue_dentry_invalidation(&self, (parent, name): (NodeId, &[u8])) {
-        let (name, then) = (name.into(), None);
+        let name = name.into();
+        let then = None;
         self.dentry_invalidations
             .push(Invalidation::Dentry { parent, name, then });
     }
@@ -415,7 +417,8 @@ impl Fs {
         gfid: Gfid,
         removal: Removal,
     ) -> FsResult<()> {
-        let (parent, expected_gfid) = (Some(parent), Some(gfid));
+        let parent = Some(parent);
+        let expected_gfid = Some(gfid);
         let name = Bytes::copy_from_slice(name);
         let op = match removal {
             Removal::Unlink => op::Op::Unlink(Unlink {

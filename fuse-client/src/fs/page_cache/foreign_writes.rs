@@ -1,15 +1,16 @@
 //! Keeps the pages of an open file current while another mount writes to it.
 //!
-//! The kernel would drop them when it sees a new size or mtime. But it publishes the size first, so a
-//! concurrent reader finds the old data, or the zeros that pad the last page. And the mtime may be
-//! unchanged. So before the client reports a new version, it drops the pages and then raises the size.
+//! The kernel would drop them when it sees a new size or mtime. But it publishes the size first, so
+//! a concurrent reader finds the old data, or the zeros that pad the last page. And the mtime may
+//! be unchanged. So before the client reports a new version, it drops the pages and then raises the
+//! size.
 //!
-//! Both notifications make the kernel discard the reply itself. A reply that shrinks the file or changes
-//! its permissions therefore goes first, and the pages are dropped at the next one.
+//! Both notifications make the kernel discard the reply itself. A reply that shrinks the file or
+//! changes its permissions therefore goes first, and the pages are dropped at the next one.
 //!
-//! Without leases, all this applies only after a local append, and to the growth of a file that can be
-//! mapped for writing. Otherwise the kernel is left to notice a change, and the client steps in when size
-//! and mtime do not show it.
+//! Without leases, all this applies only after a local append, and to the growth of a file that can
+//! be mapped for writing. Otherwise the kernel is left to notice a change, and the client steps in
+//! when size and mtime do not show it.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -63,8 +64,8 @@ impl CachedPages<'_> {
                 .has_other_pages(self.fs.inodes.node(gfid), attrs.data_counter)
     }
 
-    /// Returns whether `attrs` may raise the kernel's size above the padding of a cached page. A listing
-    /// cannot wait until that page is dropped, so it must leave them out.
+    /// Returns whether `attrs` may raise the kernel's size above the padding of a cached page. A
+    /// listing cannot wait until that page is dropped, so it must leave them out.
     pub(in crate::fs) fn would_expose_padding(self, gfid: Gfid, attrs: &Attrs) -> bool {
         let may_be_mapped = || !self.fs.uses_leases(gfid) && self.can_be_dirtied(gfid);
         self.fs.inodes.settled_size(self.fs.inodes.node(gfid)) < attrs.size
@@ -114,8 +115,8 @@ impl CachedPages<'_> {
 }
 
 impl PageRefresher<'_> {
-    /// Drops the kernel's pages of `node`, which is at version `data_counter`, and raises its size to
-    /// `size`. Then calls `then`.
+    /// Drops the kernel's pages of `node`, which is at version `data_counter`, and raises its size
+    /// to `size`. Then calls `then`.
     pub(crate) fn refresh(
         self,
         node: NodeId,

@@ -41,20 +41,23 @@ impl Drop for RunningAppend {
 }
 
 impl CachedPages<'_> {
-    /// Returns the padding state of `gfid`, if the file is open and the kernel may have pages of it.
+    /// Returns the padding state of `gfid`, if the file is open and the kernel may have pages of
+    /// it.
     pub(super) fn zeros_of_cached_file(self, gfid: Gfid) -> Option<Arc<EofZeroRanges>> {
         let file = self.fs.handles.files_of(gfid).pop()?;
         let may_have_pages = self.fs.inodes.may_have_pages(self.fs.inodes.node(gfid));
         may_have_pages.then(|| file.eof_zeros.clone())
     }
 
-    /// Returns whether each read(2) of `gfid` must begin with a GETATTR, which identifies its thread.
+    /// Returns whether each read(2) of `gfid` must begin with a GETATTR, which identifies its
+    /// thread.
     pub(in crate::fs) fn must_see_readers(self, gfid: Gfid) -> bool {
         self.zeros_of_cached_file(gfid)
             .is_some_and(|it| it.last_page.has_appends())
     }
 
-    /// Returns the size that the kernel certainly has, if appends are in flight and it may have pages.
+    /// Returns the size that the kernel certainly has, if appends are in flight and it may have
+    /// pages.
     pub(in crate::fs) fn size_during_appends(self, gfid: Gfid) -> Option<u64> {
         let zeros = self.zeros_of_cached_file(gfid)?;
         let size = zeros.last_page.size_before_appends()?;

@@ -6,9 +6,9 @@
 //! | The threads that hold the last page get to run. | A preempted reader still sees them. |
 //! | If the file can be mapped, no page is read until the size is raised. | See below. |
 //!
-//! Writeback zeroes the cached page beyond the kernel's size. If the page already holds the new bytes,
-//! they turn into zeros. The kernel checks the size again when it sends the page, so those zeros can
-//! even reach the bricks.
+//! Writeback zeroes the cached page beyond the kernel's size. If the page already holds the new
+//! bytes, they turn into zeros. The kernel checks the size again when it sends the page, so those
+//! zeros can even reach the bricks.
 
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
@@ -23,8 +23,8 @@ use crate::fs::file_io::handles::{File, OpenPurpose};
 
 /// How often the pages are dropped again, because a READ has overlapped their invalidation.
 const REPEATS_MAX: u32 = 8;
-/// Maximum wait of a buffered write for the invalidation. The write itself holds the lock of a page that
-/// the kernel has evicted.
+/// Maximum wait of a buffered write for the invalidation. The write itself holds the lock of a page
+/// that the kernel has evicted.
 const BUFFERED_WRITE_WAIT_MAX: Duration = Duration::from_millis(10);
 const BUFFERED_WRITE_POLL_INTERVAL: Duration = Duration::from_micros(200);
 
@@ -45,8 +45,9 @@ impl PageRefresher<'_> {
         self.try_to_grow(node, growth, REPEATS_MAX, then);
     }
 
-    /// Must precede the reply to a buffered write that has grown `file` from the size `from` to `to`.
-    /// The kernel has put the new bytes into the cached last page, where a writeback may have zeroed them.
+    /// Drops the former last page of `file`, which a buffered write has grown from the size `from`
+    /// to `to`. Call it before the reply to that write. The kernel has put the new bytes into the
+    /// cached last page, where a writeback may have zeroed them.
     pub(in crate::fs) fn grow_buffered(self, node: NodeId, file: &File, from: u64, to: u64) {
         let zeros = &file.eof_zeros;
         if to <= from || eof_padding(from).is_empty() {
@@ -56,7 +57,8 @@ impl PageRefresher<'_> {
             offset: from,
             len: 1,
         };
-        let ((done, finished), began) = (sync_channel(1), mortar_sys::now());
+        let (done, finished) = sync_channel(1);
+        let began = mortar_sys::now();
         // The wait may have ended.
         let then = Box::new(move || done.send(()).unwrap_or_default());
         self.grow(node, Growth { pages, from, to }, then);
@@ -68,6 +70,8 @@ impl PageRefresher<'_> {
         zeros.forget_padded_page();
     }
 
+    /// Makes one attempt at [`Self::grow`], and up to `repeats` more if a READ overlaps the
+    /// invalidation.
     fn try_to_grow(self, node: NodeId, growth: Growth, repeats: u32, then: Completion) {
         let Ok(gfid) = self.fs.inodes.gfid(node) else {
             return then();
@@ -111,13 +115,16 @@ impl PageRefresher<'_> {
         });
     }
 
+    /// Queues the invalidation of the pages of `growth`, after which `then` is called.
     fn drop_pages(self, node: NodeId, growth: Growth, then: impl FnOnce() + Send + 'static) {
-        let (range, then) = (growth.pages, Box::new(then));
+        let range = growth.pages;
+        let then = Box::new(then);
         self.fs
             .invalidations
             .push(Invalidation::Range { node, range, then });
     }
 
+    /// Raises the kernel's size of `node` to `size`, once the readers of its last page have run.
     fn raise_size(self, node: NodeId, zeros: Option<&EofZeroRanges>, size: u64) {
         let raise = || {
             // The file may have been truncated meanwhile.
@@ -149,13 +156,17 @@ impl CachedPages<'_> {
         files.iter().any(|it| it.purpose == OpenPurpose::ReadWrite)
     }
 
-    /// Returns whether the size notification in progress has taken effect, and only waits for a page.
+    /// Returns whether the notification that raises a file's size is blocked on a locked page. The
+    /// kernel sets the size before it locks the page, so the new size is then already in effect,
+    /// and a caller that may hold that page lock must stop waiting for the notification.
     pub(in crate::fs) fn is_raise_blocked(self) -> bool {
         let notifier = self.fs.recalls.notifier();
         notifier.is_some_and(|it| it.is_extension_blocked())
     }
 
-    /// Must precede the reply to a truncation, once the new size is cached.
+    /// Waits until a notification in progress has raised the kernel's size of `gfid`. Call it
+    /// before the reply to a truncation, once the new size is cached, so that the notification
+    /// cannot undo the truncation.
     pub(in crate::fs) fn wait_for_raised_size(self, gfid: Gfid) {
         if let Some(zeros) = self.zeros_of_cached_file(gfid) {
             zeros.last_page.wait_for_raised_size();

@@ -1,7 +1,8 @@
 //! Completes the FUSE requests that a dead client process has left unanswered.
 //!
-//! If its journal has a change, that is retransmitted first. The request's handler then runs again, and
-//! gets that reply in place of sending a change. If the change was refused or never sent, it starts over.
+//! If its journal has a change, that is retransmitted first. The request's handler then runs again,
+//! and gets that reply in place of sending a change. If the change was refused or never sent, it
+//! starts over.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -97,7 +98,8 @@ impl InFlight {
         })
     }
 
-    /// Retransmits a predecessor's change. The request is made through `handles`, and writes `data` at its offset.
+    /// Retransmits a predecessor's change. The request is made through `handles`, and writes `data`
+    /// at its offset.
     ///
     /// # Errors
     /// The error with which the predecessor was about to reply.
@@ -115,14 +117,12 @@ impl InFlight {
         handles: [Option<u64>; 2],
         data: (u64, &[u8]),
     ) -> FsResult<Progress> {
-        let (fs, request) = (
-            &replay.fs,
-            replay
-                .call
-                .request
-                .as_ref()
-                .ok_or(FsError::from_errno(replay.call.errno))?,
-        );
+        let fs = &replay.fs;
+        let request = replay
+            .call
+            .request
+            .as_ref()
+            .ok_or(FsError::from_errno(replay.call.errno))?;
         let outcome = replay.send(request, &self.journal, handles, data);
         if let Some(file) = replay.releases.lock().take() {
             fs.session_of(file)?.open_state().abort_release(&[file]);
@@ -154,7 +154,10 @@ impl Replay {
                 .begin(offset..offset.saturating_add(len), 0)
                 .ok()
         };
-        let (mut opens, mut releases, mut range, mut rename_locks) = (None, None, None, Vec::new());
+        let mut opens = None;
+        let mut releases = None;
+        let mut range = None;
+        let mut rename_locks = Vec::new();
         for op in call
             .request
             .iter()
@@ -205,7 +208,8 @@ impl Replay {
         handles: [Option<u64>; 2],
         (offset, data): (u64, &[u8]),
     ) -> FsResult<CallReply> {
-        let (fs, caller) = (&*self.fs, request.caller.unwrap_or_default());
+        let fs = &*self.fs;
+        let caller = request.caller.unwrap_or_default();
         if !journal.can_retransmit() {
             return Err(FsError::Io);
         }
@@ -215,7 +219,8 @@ impl Replay {
                 .flatten()
                 .flat_map(|it| fs.handles.file(it)),
         );
-        let (mut payload, mut is_writeback) = (&[][..], false);
+        let mut payload = &[][..];
+        let mut is_writeback = false;
         if let Some(Op::Write(write)) = change_of(&self.call) {
             let skipped = write.offset.wrapping_sub(offset) as usize;
             payload = data
@@ -302,7 +307,8 @@ impl Fs {
         requests
     }
 
-    /// Returns the outcome of the change that a predecessor has sent for this thread's request, once.
+    /// Returns the outcome of the change that a predecessor has sent for this thread's request,
+    /// once.
     pub(in crate::fs) fn replayed_reply(&self, caller: Caller) -> Option<FsResult<CallReply>> {
         let outcome = CURRENT.with_borrow(|it| {
             let replay = it.as_ref()?.replay.as_ref()?;

@@ -1,4 +1,5 @@
-//! Reads the files of a snapshot. No request needs a handle, so all survive a restart.
+//! Reads the files of a snapshot. No request needs a file handle, so open files survive a restart
+//! of the client.
 
 use bytes::Bytes;
 use mortar_common::FsError;
@@ -11,6 +12,8 @@ use crate::cache::NodeId;
 use crate::fs::FsResult;
 
 impl SnapshotReader<'_> {
+    /// Reads `what` of the known inode `node` from its snapshot. Returns the answer and its
+    /// payload.
     pub(super) fn ask_about(
         self,
         caller: Caller,
@@ -22,7 +25,7 @@ impl SnapshotReader<'_> {
             .map(|it| (it.0, it.1))
     }
 
-    /// Reads from a file in a snapshot.
+    /// Returns up to `len` bytes at `offset` of a file in a snapshot.
     pub(crate) fn read(
         self,
         caller: Caller,
@@ -42,7 +45,7 @@ impl SnapshotReader<'_> {
             .1)
     }
 
-    /// Finds the next hole or data of a file in a snapshot.
+    /// Returns the offset of the next hole or data of a file in a snapshot, as lseek(2) does.
     pub(crate) fn seek(
         self,
         caller: Caller,

@@ -1,4 +1,5 @@
-//! Lists `.snaps` and the directories in it. A cookie needs no handle, so it survives a restart.
+//! Lists `.snaps` and the directories in snapshots. A cookie alone says where a listing resumes, so
+//! a listing needs no handle and survives a restart of the client.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,12 +22,14 @@ use super::{Cached, TIMEOUT, child_of, read_of, root_of};
 use crate::cache::NodeId;
 use crate::fs::{AddOutcome, DirSink, FsResult, ListedEntry, ListingDetail};
 
-/// A cookie has the top bits of a name's hash, and this many bits to number the names that share them.
+/// A cookie has the top bits of a name's hash, and this many bits to number the names that share
+/// them.
 const INDEX_BITS: u32 = 4;
 const DROPPED_HASH_BITS: u32 = INDEX_BITS + 2;
 /// The lower cookies are the start, `.` and `..`.
 const FIRST_COOKIE: u64 = 3;
-/// How many headers are fetched at a time. That many entries with attributes fit into a page.
+/// Maximum number of headers fetched for one READDIRPLUS. That many entries with attributes fit
+/// into a page.
 const HEADERS_MAX: usize = 24;
 
 struct Listed {
@@ -38,7 +41,8 @@ struct Listed {
 }
 
 impl SnapshotReader<'_> {
-    /// Fills `sink` with the entries of `.snaps`, or of a directory in it, that follow the cookie `offset`.
+    /// Fills `sink` with the entries of `.snaps`, or of a directory in it, that follow the cookie
+    /// `offset`.
     pub(crate) fn readdir(
         self,
         caller: Caller,
@@ -87,6 +91,8 @@ impl SnapshotReader<'_> {
         Ok(())
     }
 
+    /// Returns `.`, `..` and one page of the entries of `node`. The page includes the position
+    /// `offset`, so the caller must drop the entries up to that cookie.
     fn list(self, caller: Caller, node: NodeId, offset: u64) -> FsResult<Vec<Listed>> {
         let (directory, Cached { home, .. }) = self.fs.snapshot_inodes.get(node)?;
         let plain = |cookie, name: &str, inode| Listed {
@@ -143,7 +149,8 @@ impl SnapshotReader<'_> {
         Ok(entries)
     }
 
-    /// Sends one request to each replica set. The kernel looks up the entries that get no header.
+    /// Fetches the headers of `entries`, with one request to each replica set. Errors are ignored:
+    /// the kernel looks up an entry that is listed without attributes.
     fn fetch_headers(self, caller: Caller, folder: FolderId, entries: &mut [Listed]) {
         let mut by_set = BTreeMap::<_, Vec<_>>::new();
         entries

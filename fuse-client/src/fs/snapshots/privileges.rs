@@ -1,8 +1,8 @@
 //! Keeps the files in snapshots from granting privileges.
 //!
-//! Nobody can repair or remove a vulnerable set-user-ID program in a snapshot. `.snaps` is no mount of its own,
-//! so `nosuid` and `nodev` cannot apply to it. Its modes must stay as they were, for `cp -a`. So a caller is
-//! refused the access through which it would gain something.
+//! Nobody can repair or remove a vulnerable set-user-ID program in a snapshot. `.snaps` is no mount
+//! of its own, so `nosuid` and `nodev` cannot apply to it. Its modes must stay as they were, for
+//! `cp -a`. So a caller is refused the access through which it would gain something.
 
 use mortar_common::FsError;
 use mortar_proto::data::{Caller, HealObjectStep, Object};
@@ -29,7 +29,9 @@ const HARMLESS: [(u32, u32); 8] = [
     (5, 2),
 ];
 
-/// The current round of a secondary stands for the live volume, which its primary can repair.
+/// Returns whether nobody can repair `inode`. That holds for every snapshot but the rounds that a
+/// secondary of geo-replication shows as its root: a repair at the primary site reaches those with
+/// the next round.
 fn is_frozen(inode: &SnapshotInode) -> bool {
     inode.anchor != secondary::ANCHOR
 }
@@ -38,7 +40,8 @@ fn has_xattr(header: &HealObjectStep, name: &[u8]) -> bool {
     header.xattrs.iter().any(|it| it.name == name)
 }
 
-/// Returns whether each lookup of `inode` must reach [`check_lookup`]. The kernel opens a device without a request.
+/// Returns whether `inode` is a device whose every lookup must pass [`check_lookup`]. The lookup is
+/// the only place for a check, because the kernel opens a device without a request.
 pub(super) fn is_guarded_device(inode: &SnapshotInode, header: &HealObjectStep) -> bool {
     let Object { mode, rdev, .. } = header.object.unwrap_or_default();
     let number = (rustix::fs::major(rdev), rustix::fs::minor(rdev));
@@ -49,7 +52,8 @@ pub(super) fn is_guarded_device(inode: &SnapshotInode, header: &HealObjectStep) 
 
 /// Fails with EACCES if `caller` is not root, and could open the device with this `header`.
 pub(super) fn check_lookup(caller: Caller, header: &HealObjectStep) -> FsResult<()> {
-    let (device, uid) = (header.object.unwrap_or_default(), with_ids(caller).uid);
+    let device = header.object.unwrap_or_default();
+    let uid = with_ids(caller).uid;
     let may_open = device.mode & libc::S_IRWXO != 0
         || device.uid == uid
         || device.mode & libc::S_IRWXG != 0
@@ -61,8 +65,8 @@ pub(super) fn check_lookup(caller: Caller, header: &HealObjectStep) -> FsResult<
 }
 
 impl SnapshotReader<'_> {
-    /// Checks an open of `node` for reading. Fails with EACCES if it is for an execution that would give
-    /// `caller`, unless that is root, another user, another group or capabilities.
+    /// Checks an open of `node` for reading. Fails with EACCES if it is for an execution that would
+    /// give `caller`, unless that is root, another user, another group or capabilities.
     pub(crate) fn check_open(self, caller: Caller, node: NodeId, flags: i32) -> FsResult<()> {
         let header = self.header(caller, node)?;
         if OpenPurpose::from_flags(flags) != OpenPurpose::Execution
@@ -70,7 +74,8 @@ impl SnapshotReader<'_> {
         {
             return Ok(());
         }
-        let (program, ids) = (header.object.unwrap_or_default(), with_ids(caller));
+        let program = header.object.unwrap_or_default();
+        let ids = with_ids(caller);
         let sets_group = libc::S_ISGID | libc::S_IXGRP;
         let is_gain = program.mode & libc::S_ISUID != 0 && program.uid != ids.uid
             || program.mode & sets_group == sets_group && !in_group(&caller, program.gid)

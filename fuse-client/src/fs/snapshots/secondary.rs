@@ -1,6 +1,10 @@
-//! Mounts of a secondary of geo-replication. Their root leads to the snapshot of the last complete round.
+//! Mounts of a secondary, the volume that receives the changes of geo-replication.
 //!
-//! A path that starts at the root gets the newest round. An open file or directory stays in its own.
+//! Changes arrive in *rounds*, and the live volume is inconsistent during a round. So each round
+//! ends with a snapshot, and the root of a mount leads to the snapshot of the last complete round.
+//!
+//! A path that starts at the root gets the newest round. An open file or directory stays in the
+//! round in which it was opened.
 
 use std::time::Duration;
 
@@ -17,14 +21,17 @@ use super::{Cached, TIMEOUT, child_of, read_of, root_of, search};
 use crate::cache::NodeId;
 use crate::fs::FsResult;
 
-/// The anchor of all inodes in rounds. It is the node ID of no live directory.
+/// The anchor of all inodes in rounds, which have no `.snaps` above them. No live directory has
+/// this node ID.
 pub(super) const ANCHOR: u64 = 5;
 
+/// Returns whether `inode` is the mounted directory in one of the rounds.
 pub(super) fn is_root(inode: &SnapshotInode) -> bool {
     (inode.anchor, inode.parent) == (ANCHOR, NodeId::ROOT.0)
 }
 
-/// The kernel must not cache the entries of the root, or one path could lead to an older round than another.
+/// Returns how long the kernel may cache the attributes and entries of `directory`. That is zero
+/// for the root, or one path could lead to an older round than another.
 pub(super) fn timeout_in(directory: &SnapshotInode) -> Duration {
     if is_root(directory) {
         Duration::ZERO
@@ -33,7 +40,7 @@ pub(super) fn timeout_in(directory: &SnapshotInode) -> Duration {
     }
 }
 
-/// Returns the directory at `path`.
+/// Returns the gfid of the directory at `path` in the snapshot of `round`.
 pub fn resolve_in_round(router: &Router, round: FolderId, path: &[Vec<u8>]) -> FsResult<Gfid> {
     path.iter().try_fold(Gfid::ROOT, |parent, name| {
         let read = read_of(round, Some(parent), What::Name(name.clone().into()));
@@ -49,7 +56,8 @@ pub fn resolve_in_round(router: &Router, round: FolderId, path: &[Vec<u8>]) -> F
 }
 
 impl SnapshotReader<'_> {
-    /// Returns the mounted directory in the newest round, if the volume is a secondary.
+    /// Returns the inode of the mounted directory in the newest complete round, or `None` if the
+    /// volume is not a secondary. When a round is new, removes the roots of the deleted rounds.
     pub(super) fn round_root(self) -> Option<NodeId> {
         let FolderId { number, id } = self.fs.router.shown_round()?;
         let above = SnapshotInode {
@@ -59,10 +67,11 @@ impl SnapshotReader<'_> {
             id,
             ..SnapshotInode::default()
         };
-        let (root, shown) = (child_of(&above, self.fs.root()), self.fs.router.snapshots());
+        let root = child_of(&above, self.fs.root());
+        let shown = self.fs.router.snapshots();
         let mut all = self.fs.snapshot_inodes.known.lock();
         if !all.contains_key(&NodeId(root.node)) {
-            // The kernel does not know these inodes, so it never forgets them.
+            // The kernel knows a root only as `NodeId::ROOT`, so no FORGET removes it.
             all.retain(|_, (old, _)| !is_root(old) || shown.iter().any(|it| it.id == old.id));
             all.insert(
                 NodeId(root.node),
@@ -75,7 +84,9 @@ impl SnapshotReader<'_> {
         Some(NodeId(root.node))
     }
 
-    /// Returns the snapshots that contain the directory of `snaps`. The live directory may be in the middle of a round.
+    /// Returns the snapshots to list in the `.snaps` directory `snaps`: those that contain its
+    /// parent directory. Each snapshot is asked, because the live directory may be in the middle of
+    /// a round.
     pub(super) fn snapshots_on_secondary(
         self,
         caller: Caller,

@@ -35,6 +35,7 @@ impl Handler {
         }
     }
 
+    /// Serves a request for an inode in a snapshot. Changes fail with EROFS.
     pub(super) fn serve_snapshots(&self, request: Request<'_>, mut response: impl Responder) {
         let Request { caller, node, op } = request;
         let fs = &self.fs;

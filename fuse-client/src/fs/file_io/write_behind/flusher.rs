@@ -34,8 +34,10 @@ impl<'a> BufferWriter<'a> {
         state.threads > 0
     }
 
+    /// Sends the batches that are due, until the thread has been idle for [`IDLE_MS`].
     fn run_flusher(self) {
-        let (mut state, mut worked_ms) = (self.fs.write_buffers.lock(), now_ms());
+        let mut state = self.fs.write_buffers.lock();
+        let mut worked_ms = now_ms();
         while !state.files.is_empty() || now_ms() < worked_ms + IDLE_MS {
             let now_ms = now_ms();
             let due = state
@@ -60,6 +62,7 @@ impl<'a> BufferWriter<'a> {
         (state.threads, state.idle_threads) = (state.threads - 1, state.idle_threads - 1);
     }
 
+    /// Sends `batch` and removes it from the buffer of `file`. Unlocks `state` meanwhile.
     fn send_batch(
         self,
         mut state: MutexGuard<'a, State>,
@@ -96,10 +99,8 @@ impl<'a> BufferWriter<'a> {
             extents: batch.extents,
             attributes: batch.attributes,
         });
-        let (needs, caller) = (
-            NeededLocks::ForBuffer(file, batch.began_ms, &batch.writers),
-            Caller::default(),
-        );
+        let needs = NeededLocks::ForBuffer(file, batch.began_ms, &batch.writers);
+        let caller = Caller::default();
         let mut ops = vec![update];
         ops.extend(batch.sync.as_ref().map(|it| op::Op::Fsync(it.op)));
         let mut reply = self.fs.send_ops_under_locks(
@@ -117,6 +118,8 @@ impl<'a> BufferWriter<'a> {
 }
 
 impl BufferFlusher<'_> {
+    /// Makes the handles of `file` report that its buffered writes are lost, and drops its cached
+    /// pages.
     pub(in crate::fs) fn report_lost_writes(self, file: Gfid, error: FsError) {
         tracing::warn!(
             inode = file.ino(), %error,

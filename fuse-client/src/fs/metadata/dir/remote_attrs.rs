@@ -131,7 +131,8 @@ impl Fs {
                         RemoteAttrs::Object(*object)
                     }
                     (_, 0 | libc::ESTALE) => missing,
-                    // The object is outside the quota of a confined client, or delegated to another mount.
+                    // The object is outside the quota of a confined client, or delegated to another
+                    // mount.
                     (_, libc::EACCES | libc::EAGAIN) => RemoteAttrs::Unknown,
                     (_, errno) => return Err(FsError::from_errno(errno)),
                 });

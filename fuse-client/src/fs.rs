@@ -12,6 +12,7 @@
 mod callbacks;
 mod change_log;
 mod coherence;
+mod compat;
 pub(crate) mod credentials;
 mod distribution;
 mod file_io;
@@ -27,7 +28,6 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use mortar_client::router::Router;
 use mortar_client::session::{Call, CallReply, Idempotency, Session, WaitPolicy};
-use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, GetAttr, Object, Op, Result as OpResult, op};
 use mortar_proto::routing_target;
@@ -443,7 +443,7 @@ impl Fs {
     /// Caches the attributes and locations in `reply`.
     fn record_objects(&self, reply: &CallReply) {
         for object in reply.results.iter().flat_map(|result| &result.objects) {
-            if self.is_root_stand_in(object) {
+            if compat::v0_1::is_root_stand_in(&self.router, object) {
                 continue;
             }
             if let Some(gfid) = object.gfid.filter(|_| object.mode != 0) {
@@ -453,19 +453,6 @@ impl Fs {
                 self.inodes.update_attrs(object, reply.sent_at);
             }
         }
-    }
-
-    /// Returns whether `object` is a placeholder directory, which the client must ignore in a
-    /// reply.
-    ///
-    /// The root directory and Mortar's internal directories exist in every replica set. One
-    /// set holds the real ones, and the other sets hold placeholders. Only bricks of older releases
-    /// return placeholders.
-    fn is_root_stand_in(&self, object: &Object) -> bool {
-        let root = object.gfid.filter(|gfid| gfid.is_in_every_set());
-        let home = SetIndex::from_home(object.home);
-        root.zip(home)
-            .is_some_and(|(root, home)| self.router.home_of(root) != home)
     }
 
     /// Fetches the attributes of `object` if the reply that named it lacks them, as happens when an

@@ -3,6 +3,7 @@
 
 mod call;
 mod callbacks;
+mod compat;
 mod connections;
 mod establish;
 mod heartbeats;

@@ -17,6 +17,7 @@ use mortar_common::placement::SetIndex;
 use mortar_proto::data::{Caller, KeepAlive, Op, ReplyStatus, Request, op, result};
 use mortar_sys::now_ms;
 
+use super::compat::v0_1;
 use super::{Session, WaitPolicy};
 use crate::connection::Connection;
 use crate::lease::{KernelTask, OpenFilter};
@@ -26,10 +27,8 @@ use crate::view::BrickAddress;
 const LONG_POLL_DURATION: Duration = Duration::from_secs(2);
 /// Timeout for the reply to a long poll.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Retry delays: the longest after failed polls, and that after the primary turned out to run an
-/// older release.
+/// The longest delay after failed polls.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-const OLD_RELEASE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// Polling interval while a new session opens. It is short because a lock callback may follow at
 /// once.
@@ -200,7 +199,7 @@ fn run_callback_channel(weak: &Weak<Session>, handler: &dyn CallbackHandler) {
                 };
             }
             Some(Some(_)) => {}
-            Some(None) => pause(&session, began + OLD_RELEASE_RETRY_DELAY, route_version),
+            Some(None) => v0_1::pause_without_callbacks(&session, began, route_version),
             None => {
                 channel = None;
                 pause(&session, began + backoff, route_version);
@@ -285,8 +284,8 @@ fn poll_callback(
     }
 }
 
-/// Ends early if the primary changes.
-fn pause(session: &Session, until: Instant, route_version: u64) {
+/// Sleeps until `until`. Returns early if the session closes or the primary changes.
+pub(super) fn pause(session: &Session, until: Instant, route_version: u64) {
     while mortar_sys::now() < until
         && !session.is_closing()
         && session.route.version() == route_version

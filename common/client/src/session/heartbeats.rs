@@ -18,27 +18,25 @@ use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tonic::transport::Channel;
-use tonic::{Code, Status, Streaming};
+use tonic::{Status, Streaming};
 
 use super::Session;
+use super::compat::v0_2::HostsWithoutHeartbeats;
 use super::keepalive::LatencyReports;
 use super::liveness::{Activity, Beat};
 use crate::connection::{BrickClock, client_hello};
-use crate::view::{BrickAddress, Channels, Host, SetView};
+use crate::view::{BrickAddress, Channels, Host};
 
 /// Interval between the heartbeats of a mount that is busy or misses a renewal.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Interval at which busy sessions are checked for a missing renewal.
 const BUSY_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// Delay before a host of an older release is tried again.
-const OLD_RELEASE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The open sessions of one mount.
 #[derive(Debug, Default)]
 pub struct Heartbeats {
     sessions: Mutex<Vec<Weak<Session>>>,
-    /// The hosts of an older release, which know no heartbeats.
-    old_hosts: Mutex<HashSet<Host>>,
+    pub(super) old_hosts: HostsWithoutHeartbeats,
     /// Notified when the mount's activity rises.
     woken: Notify,
 }
@@ -65,12 +63,6 @@ impl Heartbeats {
                 .view
                 .spawn(|channels| Arc::clone(this).supervise(channels));
         }
-    }
-
-    /// Returns whether any brick of `set` is on a host that knows no heartbeats.
-    pub(super) fn has_old_host(&self, set: &SetView) -> bool {
-        let old = self.old_hosts.lock();
-        !old.is_empty() && set.bricks.iter().any(|it| old.contains(&it.peer()))
     }
 
     /// The result must not be held over an await, because it keeps the mount's threads alive.
@@ -141,14 +133,10 @@ impl Heartbeats {
                 Err(problem) => Err(Status::unavailable(problem)),
             };
             tracing::debug!("the heartbeat stream to {host} ended: {}", ended.message());
-            // An older release that restricts administration denies unknown methods.
-            let delay = match ended.code() {
-                Code::Unimplemented | Code::PermissionDenied => {
-                    self.old_hosts.lock().insert(host.clone());
-                    OLD_RELEASE_RETRY_DELAY
-                }
-                _ => INTERVAL,
-            };
+            let delay = self
+                .old_hosts
+                .record_refusal(&host, &ended)
+                .unwrap_or(INTERVAL);
             sleep_until(began + delay).await;
             channels.stagger().await;
         }
@@ -167,7 +155,7 @@ impl Heartbeats {
             .keep_alive(outgoing)
             .await?
             .into_inner();
-        self.old_hosts.lock().remove(host);
+        self.old_hosts.remove(host);
         loop {
             let reply = self.next_reply(&mut replies).await?;
             for (sent, report) in sessions.iter().zip(&reply.sessions) {

@@ -63,9 +63,8 @@ impl Session {
     /// A relayed primary gets them too, because they detect when it is directly reachable again.
     fn needs_keepalives(&self) -> bool {
         let primary = self.route.primary_and_silence().0;
-        // An older release cannot report that an idle session is in trouble.
         let activity = match self.view.heartbeats.get().zip(self.set_view()) {
-            Some((heartbeats, set)) if heartbeats.has_old_host(&set) => Activity::Busy,
+            Some((heartbeats, set)) if heartbeats.old_hosts.has_brick_of(&set) => Activity::Busy,
             Some(_) | None => self.activity(),
         };
         primary.is_some_and(|it| self.route.is_relayed(it))

@@ -13,6 +13,7 @@ use std::time::Instant;
 use mortar_proto::data::{EpochRef, PageCache, Reply, Request};
 use mortar_sys::{Mutex, MutexGuard};
 
+use super::compat::v0_3;
 use super::{Idempotency, IncarnationNumber};
 use crate::records::Kept;
 use mortar_proto::mount;
@@ -154,9 +155,10 @@ impl PageCaches {
     }
 }
 
-/// Compares two reports of one brick. Older releases report no mount.
+/// Returns whether two reports of one brick describe the same page cache.
 fn is_same_cache(one: &PageCache, other: &PageCache) -> bool {
-    one.name == other.name && (one.mount == other.mount || one.mount == 0 || other.mount == 0)
+    one.name == other.name
+        && (one.mount == other.mount || v0_3::lacks_mount(one) || v0_3::lacks_mount(other))
 }
 
 #[cfg(test)]

@@ -13,10 +13,8 @@ use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, GetAttr, Object, Op, Open, op};
 
 use super::Locator;
+use crate::fs::compat::v0_2;
 use crate::fs::{FsResult, may_have_been_applied};
-
-/// The mode of an unfinished copy, which hosts of older releases do not hide.
-const UNFINISHED_COPY_MODE: u32 = libc::S_IFREG | libc::S_ISVTX;
 
 /// An object in the replica set that stores it.
 #[derive(Clone, Copy, Debug)]
@@ -111,13 +109,7 @@ impl Locator<'_> {
             Err(FsError::Stale | FsError::NotFound) => OpenAtTarget::No,
             Err(error) => return Err(error),
         };
-        let is_unfinished = object.mode == UNFINISHED_COPY_MODE
-            && open == OpenAtTarget::No
-            && !self
-                .fs
-                .router
-                .layout()
-                .is_some_and(|it| it.moves_directories());
+        let is_unfinished = v0_2::is_unfinished_copy(&self.fs.router, &object, open);
         Ok(match is_unfinished {
             true => Presence::Absent(None),
             false => Presence::Here(Located {

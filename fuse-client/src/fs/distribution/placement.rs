@@ -116,7 +116,7 @@ impl Placer<'_> {
             .last_attrs(node)
             .and_then(|attrs| attrs.begins);
         let code = match (policy, new) {
-            // No policy was reported: the parent's replica set runs an older release.
+            // The parent's attributes are not cached, or its replica set reports no policy.
             (None, _) if parent == Gfid::ROOT => return Placement::Independent,
             (None, _) => return Placement::In(parent_slot),
             (Some(policy), NewKind::File) => policy.files,

@@ -11,6 +11,7 @@ use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, Fsync, op};
 
 use crate::cache::NodeId;
+use crate::fs::compat::v0_4;
 use crate::fs::{Fs, FsResult, InFlight};
 
 /// What a successful sync has found.
@@ -114,8 +115,8 @@ impl Fs {
         let fsync = op::Op::Fsync(fsync_op(gfid, is_special));
         let began = mortar_sys::now();
         let mut is_lost = match self.change_op(caller, fsync, Idempotency::Repeatable) {
-            // An older primary syncs only files and directories.
-            Ok(_) | Err(FsError::Invalid) => false,
+            Ok(_) => false,
+            Err(error) if v0_4::cannot_sync_special_file(error) => false,
             // Another mount has removed it, unless its replica set has just lost it.
             Err(FsError::Stale) => self.session_of(gfid)?.loss_count().last >= Some(since),
             Err(error) => return Err(error),

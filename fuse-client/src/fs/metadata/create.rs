@@ -13,6 +13,7 @@ use mortar_proto::data::{self, Caller, Create, GetAttr, Link, ReadLink, op, resu
 use crate::cache::NodeId;
 use crate::fs::InFlight;
 use crate::fs::coherence::syscall_retries::Cause;
+use crate::fs::compat::v0_4;
 use crate::fs::file_io::open::{OpenArgs, OpenOutcome};
 use crate::fs::{Entry, Fs, FsResult, is_unprivileged, may_have_been_applied, target_object};
 use mortar_client::session::{Idempotency, Session};
@@ -179,9 +180,7 @@ impl Fs {
                 let mut create = create_op(gfid);
                 create.session_there = self.remote_session_id(&caller, &create)?;
                 match self.create_open(caller, create) {
-                    // A peer of an older release has joined since the directory's attributes were
-                    // read.
-                    Err(FsError::NotSupported) => {}
+                    Err(error) if v0_4::cannot_place_unnamed_file(error) => {}
                     Err(FsError::SetDown) => {
                         // Only the reply of the file's set may be missing.
                         self.abandon_open(Some(gfid));

@@ -13,6 +13,7 @@ use tracing::info;
 
 use crate::cache::{Attrs, NodeId};
 use crate::fs::coherence::syscall_retries::Cause;
+use crate::fs::compat::v0_1;
 use crate::fs::credentials::{in_group, may_list_trusted};
 use crate::fs::{Fs, FsResult, KillSetId, is_unprivileged};
 use mortar_client::session::Idempotency;
@@ -166,9 +167,7 @@ impl Fs {
         };
         let unprivileged = std::cell::LazyCell::new(|| !may_list_trusted(&caller));
         let is_hidden = |name: &[u8]| {
-            // Bricks of older releases also list their host's security labels.
-            is_host_label(name.strip_suffix(b"\0").unwrap_or(name))
-                || name.starts_with(b"trusted.") && *unprivileged
+            v0_1::is_listed_host_label(name) || name.starts_with(b"trusted.") && *unprivileged
         };
         if names.split_inclusive(|byte| *byte == 0).any(is_hidden) {
             names = names

@@ -1,0 +1,29 @@
+//! Serves bricks of release 0.2.0 and older. They do not hide the unfinished copy of a migrating
+//! file, and cannot search for the object of an NFS file handle.
+
+use mortar_client::router::Router;
+use mortar_client::session::open_state::OpenAtTarget;
+use mortar_common::FsError;
+use mortar_proto::data::Object;
+
+/// The mode that a copy has until its migration completes.
+const UNFINISHED_COPY_MODE: u32 = libc::S_IFREG | libc::S_ISVTX;
+
+/// Returns whether `object`, which a replica set has reported as its own, is only the unfinished
+/// copy of a migrating file. `open` says whether this mount has it open there. No such brick is
+/// left once the volume migrates directories.
+pub(in crate::fs) fn is_unfinished_copy(
+    router: &Router,
+    object: &Object,
+    open: OpenAtTarget,
+) -> bool {
+    object.mode == UNFINISHED_COPY_MODE
+        && open == OpenAtTarget::No
+        && !router.layout().is_some_and(|it| it.moves_directories())
+}
+
+/// Returns whether a search has failed with `error` because the brick cannot search. The object
+/// then counts as not found.
+pub(in crate::fs) fn cannot_search(error: FsError) -> bool {
+    error == FsError::Invalid
+}

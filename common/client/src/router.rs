@@ -16,7 +16,7 @@ use mortar_sys::{HashMap, RwLock};
 
 use crate::session::open_state::OpenTable;
 use crate::session::{INITIAL_OPEN_TIMEOUT, MountInfo, Session};
-use crate::view::{ViewWatch, Volume};
+use crate::view::{Feature, ViewWatch, Volume};
 
 /// How long a mount of a multi-set volume waits for one replica set before it tries the next.
 const PER_SET_OPEN_TIMEOUT: Duration = Duration::from_secs(6);
@@ -124,7 +124,7 @@ impl Router {
 
     /// Returns whether the volume option `features.read-only` is on.
     pub fn is_read_only(&self) -> bool {
-        matches!(self.view.current().0, Volume::Present(volume) if volume.is_read_only)
+        self.view.uses(Feature::ReadOnly)
     }
 
     /// Returns whether new connections use TLS.
@@ -142,14 +142,16 @@ impl Router {
 
     /// Returns whether directories have a `.snaps`.
     pub fn shows_snapshots(&self) -> bool {
-        matches!(self.view.current().0, Volume::Present(it) if it.shows_snapshots && it.snapshots.iter().any(|it| it.round.is_none()))
+        self.view
+            .volume_using(Feature::Snapshots)
+            .is_some_and(|volume| {
+                volume.shows_snapshots && volume.snapshots.iter().any(|it| it.round.is_none())
+            })
     }
 
     /// Returns the snapshot that is the root, if the volume is a secondary of geo-replication.
     pub fn shown_round(&self) -> Option<mortar_proto::registry::FolderId> {
-        let Volume::Present(volume) = self.view.current().0 else {
-            return None;
-        };
+        let volume = self.view.volume_using(Feature::Snapshots)?;
         let id = volume.shown_round?;
         volume
             .snapshots
@@ -160,15 +162,13 @@ impl Router {
 
     /// Returns a number that rises whenever open files become invalid.
     pub fn open_era(&self) -> u32 {
-        match self.view.current().0 {
-            Volume::Present(volume) => volume.current_era,
-            Volume::Absent => 0,
-        }
+        let volume = self.view.volume_using(Feature::OpenEras);
+        volume.map_or(0, |it| it.current_era)
     }
 
     /// Returns whether a restore or a demotion has invalidated an open of `file`, made in `era` and in the quota `project`.
     pub fn has_open_ended(&self, file: Gfid, era: u32, project: mortar_common::ProjectId) -> bool {
-        let Volume::Present(volume) = self.view.current().0 else {
+        let Some(volume) = self.view.volume_using(Feature::OpenEras) else {
             return false;
         };
         // The restore of a directory itself ends the opens that the primaries know. The others get registered again.
@@ -185,7 +185,7 @@ impl Router {
 
     /// Returns whether quotas are enabled.
     pub fn has_quotas(&self) -> bool {
-        matches!(self.view.current().0, Volume::Present(volume) if volume.quotas.is_some())
+        self.view.uses(Feature::Quotas)
     }
 
     /// Returns the quota to whose directory this client is confined.
@@ -242,10 +242,9 @@ impl Router {
     /// Returns the replica set that the volume's layout assigns to `gfid`, ignoring migrations.
     /// Returns the first set if the volume no longer exists.
     pub fn home_of(&self, gfid: Gfid) -> SetIndex {
-        match self.view.current().0 {
-            Volume::Present(volume) => volume.layout.home_of(gfid),
-            Volume::Absent => SetIndex::default(),
-        }
+        // A volume that was never distributed has only the first set.
+        let volume = self.view.volume_using(Feature::Distribution);
+        volume.map_or(SetIndex::default(), |it| it.layout.home_of(gfid))
     }
 
     /// Returns the session with the replica set that the cache or else the layout assigns to `gfid`,
@@ -348,10 +347,8 @@ impl Router {
     /// Returns the volume's layout, or `None` if the volume never had several replica sets or no
     /// longer exists.
     pub fn layout(&self) -> Option<Layout> {
-        match self.view.current().0 {
-            Volume::Present(volume) if volume.is_distributed => Some(volume.layout.clone()),
-            Volume::Present(_) | Volume::Absent => None,
-        }
+        let volume = self.view.volume_using(Feature::Distribution)?;
+        volume.is_distributed.then(|| volume.layout.clone())
     }
 
     /// Fetches a cached listing of the volume's root directory from the servers, for use while the

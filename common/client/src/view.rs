@@ -5,6 +5,7 @@
 
 mod channels;
 mod credentials;
+mod features;
 mod lagging_peer;
 mod path_info;
 mod peer_addresses;
@@ -30,6 +31,7 @@ use mortar_proto::registry::{self, Peer, ReplicaSet, View, VolumeStatus};
 use mortar_sys::{Mutex, MutexGuard, Signal};
 
 pub(crate) use channels::Channels;
+pub(crate) use features::Feature;
 
 /// The volume option that maps root on hosts outside the pool to `nobody`.
 const ROOT_SQUASH: &str = "server.root-squash";
@@ -167,6 +169,7 @@ struct Shared {
     layout_overdue: tokio::sync::Notify,
     /// The volume's `server.root-squash`.
     root_squash: AtomicBool,
+    features: features::Features,
     channels: Arc<Channels>,
 }
 
@@ -236,6 +239,7 @@ impl ViewWatch {
             changed: Signal::default(),
             layout_overdue: tokio::sync::Notify::new(),
             root_squash: AtomicBool::new(false),
+            features: Default::default(),
             channels: Arc::new(Channels::new(dialer)),
         });
         prepare(&shared);
@@ -402,6 +406,7 @@ impl Shared {
             None => Volume::Absent,
         };
         if state.volume.as_ref() != Some(&volume) {
+            self.features.update(&volume);
             state.volume = Some(volume);
             state.version += 1;
         }

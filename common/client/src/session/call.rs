@@ -17,7 +17,7 @@ use super::route::BrickSearch;
 use super::{Call, CallReply, Idempotency, Journal, Precondition, RECHECK_AFTER_MS};
 use super::{IdleConnection, OPEN_POLL_INTERVAL, Session, WaitPolicy};
 use crate::connection::{BrickClock, Connection, ConnectionError};
-use crate::view::{BrickAddress, SetView, Volume};
+use crate::view::{BrickAddress, Feature, SetView};
 
 /// How long a client retries after access is denied, before it returns EACCES.
 const ACCESS_DENIED_GRACE: Duration = Duration::from_secs(2);
@@ -48,10 +48,7 @@ impl Session {
         let io_timeout = self
             .mount
             .io_timeout
-            .or_else(|| match self.view.current().0 {
-                Volume::Present(volume) => volume.io_timeout,
-                Volume::Absent => None,
-            });
+            .or_else(|| self.view.volume_using(Feature::IoTimeout)?.io_timeout);
         WaitPolicy::of(caller, io_timeout)
     }
 

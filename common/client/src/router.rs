@@ -35,6 +35,9 @@ pub struct Router {
     mount: MountInfo,
     /// The lock is not held while waiting for a session.
     sessions: RwLock<BTreeMap<SetIndex, Arc<Session>>>,
+    /// The entry of `sessions` for the first replica set, once it has been asked for. Lets readers
+    /// skip the lock. No entry is removed or replaced after [`Router::open`].
+    first_session: OnceLock<Arc<Session>>,
     on_session: OnceLock<OnSession>,
     closed: AtomicBool,
     /// Cached locations of files that are not in the replica set that the layout assigns.
@@ -64,6 +67,7 @@ impl Router {
             sessions: RwLock::new(Session::inherit(&view, &mount)),
             view,
             mount,
+            first_session: OnceLock::new(),
             on_session: OnceLock::new(),
             closed: AtomicBool::new(false),
             migrated: RwLock::default(),
@@ -344,6 +348,12 @@ impl Router {
         sessions.values().cloned().collect()
     }
 
+    /// Returns whether the volume has only ever had its first replica set, and this mount has never
+    /// had a file open in another. Takes no lock.
+    pub fn uses_only_first_set(&self) -> bool {
+        !self.view.uses(Feature::Distribution) && self.open_table().uses_only_first_set()
+    }
+
     /// Returns the volume's layout, or `None` if the volume never had several replica sets or no
     /// longer exists.
     pub fn layout(&self) -> Option<Layout> {
@@ -381,7 +391,14 @@ impl Router {
 
     /// Returns the session with `set`, if there is one.
     pub fn existing_session(&self, set: SetIndex) -> Option<Arc<Session>> {
-        let sessions = self.sessions.read();
-        sessions.get(&set).cloned()
+        let is_first = set == SetIndex::default();
+        if is_first && let Some(session) = self.first_session.get() {
+            return Some(session.clone());
+        }
+        let session = self.sessions.read().get(&set).cloned()?;
+        if is_first {
+            self.first_session.get_or_init(|| session.clone());
+        }
+        Some(session)
     }
 }

@@ -7,7 +7,7 @@
 //! The node ID equals `st_ino`, the low half of the gfid, so no second table is needed. If two
 //! objects share these 64 random bits, the collision is detected and the second one is refused.
 
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use mortar_client::records::{Slot, Store};
@@ -77,6 +77,8 @@ pub struct Inodes {
     count: AtomicUsize,
     boxed: AtomicUsize,
     swept_ms: AtomicU64,
+    /// Set before any inode gets a `home` other than 0, and never cleared. Lets readers skip the lock.
+    has_homes: AtomicBool,
     /// Files that migrated while open: the new replica set, and when the migration was detected.
     migrated: Mutex<HashMap<NodeId, (u32, Instant)>>,
 }
@@ -136,6 +138,7 @@ impl Inodes {
             count: AtomicUsize::new(1),
             boxed: AtomicUsize::new(0),
             swept_ms: AtomicU64::new(0),
+            has_homes: AtomicBool::new(false),
             migrated: Mutex::default(),
         };
         inodes
@@ -281,6 +284,9 @@ impl Inodes {
     /// Returns the replica set that last reported an inode's attributes, as set index + 1. Returns
     /// 0 if the inode is not in the table or the reply named no set.
     pub fn home(&self, gfid: Gfid) -> u32 {
+        if !self.has_homes.load(Ordering::SeqCst) {
+            return 0;
+        }
         let node = self.node(gfid);
         let shard = self.shard(node);
         let known = shard.get(&node).filter(|inode| inode.gfid() == gfid);
@@ -421,6 +427,7 @@ impl Inodes {
             if self.is_from_previous_set(&attrs, sent_at) {
                 return inode.cached.as_ref().map_or(attrs, |known| known.attrs);
             }
+            self.has_homes.store(true, Ordering::SeqCst);
             inode.home = attrs.home;
             inode.reset_counters();
             self.save(inode);

@@ -14,6 +14,7 @@ mod suspects;
 mod tests;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use mortar_common::placement::SetIndex;
@@ -56,6 +57,8 @@ pub struct OpenTable {
     /// Lock order: its mutex is taken after `state`.
     suspects: Suspects,
     store: Store,
+    /// Set before any file is entered with a replica set other than the first, and never cleared.
+    uses_other_sets: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -129,6 +132,7 @@ impl OpenState {
     /// Creates the handle through which the session with replica set `set` accesses `table`, the
     /// mount-wide table of open files and locks.
     pub fn of(set: SetIndex, table: Arc<OpenTable>) -> Self {
+        table.record_use_of(set);
         OpenState { set, table }
     }
 

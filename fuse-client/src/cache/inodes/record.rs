@@ -73,6 +73,9 @@ impl Inodes {
                 acl_counter: UNKNOWN,
                 ..Inode::new(gfid, first as u32)
             };
+            if inode.home != 0 {
+                self.has_homes.store(true, Ordering::SeqCst);
+            }
             let node = self.node(gfid);
             if self.shard(node).insert(node, inode).is_none() {
                 self.count.fetch_add(1, Ordering::Relaxed);

@@ -36,8 +36,17 @@ pub(super) enum Presence {
 impl Locator<'_> {
     /// Returns the replica set to which requests for `gfid` go.
     pub(in crate::fs) fn home_of(self, gfid: Gfid) -> SetIndex {
+        if self.is_surely_in_first_set(gfid) {
+            return SetIndex::default();
+        }
         let bound = self.fs.router.open_table().home(gfid);
         bound.unwrap_or_else(|| self.reported_home(gfid))
+    }
+
+    /// Returns `true` only if `gfid` is in the first replica set, whether it is open or not. This
+    /// spares a volume of one set the lock of the open table.
+    fn is_surely_in_first_set(self, gfid: Gfid) -> bool {
+        self.fs.router.uses_only_first_set() && self.reported_home(gfid) == SetIndex::default()
     }
 
     /// Returns the location of `gfid` that replies have reported, or else the one that the layout
@@ -54,6 +63,9 @@ impl Locator<'_> {
     /// Follows an open file that a reply has reported in another replica set. The former set would
     /// say so too, but it may be down.
     pub(in crate::fs) fn follow_reported_home(self, caller: Caller, gfid: Gfid) -> FsResult<()> {
+        if self.is_surely_in_first_set(gfid) {
+            return Ok(());
+        }
         let Some(from) = self.fs.router.open_table().home(gfid) else {
             return Ok(());
         };

@@ -4,6 +4,8 @@
 //! the file may be in either set, so losing either session loses its locks. A file that turns up in a
 //! set without an announcement has migrated while this mount was evicted.
 
+use std::sync::atomic::Ordering;
+
 use mortar_common::Gfid;
 use mortar_common::placement::SetIndex;
 
@@ -85,6 +87,18 @@ impl OpenTable {
         self.lock().held.get(&gfid).map(|held| held.set)
     }
 
+    /// Returns `true` only if no file is open outside the first replica set. Takes no lock.
+    pub(crate) fn uses_only_first_set(&self) -> bool {
+        !self.uses_other_sets.load(Ordering::SeqCst)
+    }
+
+    /// Records that files may be open in `set`. Call it before one is entered with that set.
+    pub(super) fn record_use_of(&self, set: SetIndex) {
+        if set != SetIndex::default() {
+            self.uses_other_sets.store(true, Ordering::SeqCst);
+        }
+    }
+
     /// Records that an open file has left the replica set `from` and was found in `to`. Returns `None`
     /// if the file is not open in `from`, as when another thread has found it first.
     ///
@@ -95,6 +109,7 @@ impl OpenTable {
         (from, to): (SetIndex, SetIndex),
         open: OpenAtTarget,
     ) -> Option<Transfer> {
+        self.record_use_of(to);
         let mut state = self.lock();
         state.held.get(&gfid).filter(|held| held.set == from)?;
         let transfer = state.change_home(gfid, to, open, &self.suspects);

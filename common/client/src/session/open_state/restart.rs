@@ -28,7 +28,9 @@ impl OpenTable {
             state.held.insert(open.file.unwrap_or_default(), held);
         }
         store.inherit().for_each(|it| state.announce(it));
+        let uses_other_sets = state.held.values().any(|it| it.set != SetIndex::default());
         OpenTable {
+            uses_other_sets: uses_other_sets.into(),
             state: state.into(),
             suspects: Suspects::new(store),
             store,
@@ -43,6 +45,7 @@ impl OpenTable {
 
     /// Counts an inherited handle of `file`, which its session registers again. `set` is its probable home.
     pub fn inherit_handle(&self, file: Gfid, set: SetIndex) {
+        self.record_use_of(set);
         let mut state = self.lock();
         let held = state.entry(file, set);
         held.add_handle();

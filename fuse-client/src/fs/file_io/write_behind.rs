@@ -16,6 +16,7 @@ mod buffer;
 mod flusher;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use mortar_client::session::{Precondition, Session, WaitPolicy};
@@ -43,6 +44,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(in crate::fs) struct WriteBuffers {
     /// Locked before a session's lease cache and open table.
     state: Mutex<State>,
+    /// Clear only while no file has a buffer or is about to get one. It changes only under the lock,
+    /// and lets a flush skip that lock.
+    may_have_files: AtomicBool,
     due: Signal,
     taken: Signal,
     finished: Signal,
@@ -80,6 +84,13 @@ impl WriteBuffers {
         self.state.lock()
     }
 
+    /// Clears `may_have_files` if no file has a buffer.
+    fn record_if_empty(&self, state: &State) {
+        if state.files.is_empty() {
+            self.may_have_files.store(false, Ordering::SeqCst);
+        }
+    }
+
     /// Blocks until the changes buffered so far for `file`, or for all files, are applied or have
     /// failed.
     pub fn flush(
@@ -95,6 +106,9 @@ impl WriteBuffers {
         is_selected: impl Fn(&DirtyFile) -> bool,
         waiting: impl Fn(&Session) -> WaitPolicy,
     ) -> FsResult<()> {
+        if !self.may_have_files.load(Ordering::SeqCst) {
+            return Ok(());
+        }
         let mut state = self.lock();
         let mut policy = None;
         if state.files.is_empty() {
@@ -167,7 +181,12 @@ impl BufferWriter<'_> {
             let now_ms = now_ms();
             state.last_number += 1;
             let number = state.last_number;
+            if state.files.is_empty() {
+                // A recall may find the file marked as dirty before it has its buffer.
+                buffers.may_have_files.store(true, Ordering::SeqCst);
+            }
             let Some(buffer) = self.buffer_of(&mut state, &session, gfid, now_ms) else {
+                buffers.record_if_empty(&state);
                 return Ok(false);
             };
             let is_added = buffer.add(change, number, now_ms);

@@ -87,6 +87,7 @@ impl<'a> BufferWriter<'a> {
             }
             if dirty.buffer.batches().next().is_none() {
                 state.files.remove(&file);
+                self.fs.write_buffers.record_if_empty(&state);
             }
         }
         self.fs.write_buffers.finished.notify_all();

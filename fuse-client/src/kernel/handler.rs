@@ -328,8 +328,8 @@ impl RequestHandler for Handler {
             .ids
             .map_or(Ok(()), |it| it.translate(&mut request, &mut acl));
         match translated.and_then(|()| self.admit(&mut request, in_flight.as_deref())) {
-            Ok(()) if request.is_for_snapshots() => self.serve_snapshots(request, response),
-            Ok(()) => InFlight::serve(in_flight, || self.dispatch(request, response)),
+            Ok(()) if request.is_for_snapshots() => self.serve_snapshots(&request, response),
+            Ok(()) => InFlight::serve(in_flight, || self.dispatch(&request, response)),
             Err(error) => response.complete(Reply::Error(error)),
         }
         if let Some(kind) = kind {
@@ -356,23 +356,21 @@ impl RequestHandler for Handler {
 
 impl Handler {
     /// Explains an ESTALE in `reply`, or else ends the caller's retry of a system call.
-    fn settle(&self, caller: Caller, node: NodeId, op: &Operation<'_>, reply: Reply) -> Reply {
-        match reply {
-            Reply::Error(FsError::Stale) => {
-                Reply::Error(self.fs.deleted_object_error(caller, node))
-            }
-            reply => {
-                if !matches!(op, Operation::Lookup { .. } | Operation::GetAttr { .. }) {
-                    self.fs.clear_dir_retry(caller);
-                }
-                reply
-            }
+    fn settle(&self, caller: Caller, node: NodeId, op: &Operation<'_>, reply: &mut Reply) {
+        if let Reply::Error(error @ FsError::Stale) = reply {
+            *error = self.fs.deleted_object_error(caller, node);
+        } else if !matches!(op, Operation::Lookup { .. } | Operation::GetAttr { .. }) {
+            self.fs.clear_dir_retry(caller);
         }
     }
 
-    fn dispatch(&self, request: Request<'_>, mut response: impl Responder) {
-        let Request { caller, node, op } = request;
-        match op {
+    fn dispatch(&self, request: &Request<'_>, mut response: impl Responder) {
+        let Request {
+            caller,
+            node,
+            ref op,
+        } = *request;
+        match *op {
             Operation::Open(how) => {
                 self.finish_open(node, self.open_durably(caller, node, how), response)
             }
@@ -395,12 +393,8 @@ impl Handler {
                     );
                 }
                 outcome => {
-                    let reply = self.settle(
-                        caller,
-                        node,
-                        &op,
-                        or_error(outcome, |it| Reply::Data(it.bytes)),
-                    );
+                    let mut reply = or_error(outcome, |it| Reply::Data(it.bytes));
+                    self.settle(caller, node, op, &mut reply);
                     response.complete_and_return(reply);
                 }
             },
@@ -474,13 +468,13 @@ impl Handler {
                 };
                 response.complete(reply);
             }
-            ref op => {
-                let reply = self.execute_durably(caller, node, op, || {
+            _ => {
+                let mut reply = self.execute_durably(caller, node, op, || {
                     self.namespace_op(caller, node, op)
                         .or_else(|| self.file_op(caller, node, op))
                         .unwrap_or_else(|| self.other_op(caller, node, op))
                 });
-                let mut reply = self.settle(caller, node, op, reply);
+                self.settle(caller, node, op, &mut reply);
                 let reported = match (op, &mut reply) {
                     (Operation::GetAttr { .. }, Reply::Attrs(attrs, _)) => Some((node, attrs)),
                     (Operation::Lookup { .. }, Reply::Entry(entry)) => {

@@ -73,6 +73,15 @@ pub trait Responder: Send + 'static {
     /// Sends `reply` to the kernel, completing the request.
     fn complete(self, reply: Reply);
 
+    /// Like [`Self::complete`], but takes the contents of `reply`. Filters pass a reply on in this way,
+    /// because it is too large to copy at each step.
+    fn complete_in_place(self, reply: &mut Reply)
+    where
+        Self: Sized,
+    {
+        self.complete(std::mem::replace(reply, Reply::Done));
+    }
+
     /// Returns the request's state for a successor, if this loop can have one.
     fn in_flight(&self) -> Option<Arc<crate::fs::InFlight>> {
         None
@@ -83,13 +92,13 @@ pub trait Responder: Send + 'static {
 
     /// Like [`Self::complete`], for the worker thread that has read the request. It must return to the
     /// loop without blocking: new requests wait for it instead of waking another thread.
-    fn complete_and_return(self, reply: Reply)
+    fn complete_and_return(self, mut reply: Reply)
     where
         Self: Sized,
     {
         if !matches!(&reply, Reply::Data(data) if data.len() > QUICK_COPY_BYTES_MAX) {
             self.announce_return();
         }
-        self.complete(reply);
+        self.complete_in_place(&mut reply);
     }
 }

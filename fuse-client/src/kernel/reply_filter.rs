@@ -57,13 +57,17 @@ impl<A: Responder> Responder for ReplyFilter<A> {
     }
 
     fn complete(self, mut reply: Reply) {
-        match &mut reply {
+        self.complete_in_place(&mut reply);
+    }
+
+    fn complete_in_place(self, reply: &mut Reply) {
+        match reply {
             Reply::Entry(entry) | Reply::Created { entry, .. } => {
                 self.convert(&mut entry.attrs);
             }
             Reply::Attrs(attrs, _) => self.convert(attrs),
             _ => {}
         }
-        self.inner.complete(reply);
+        self.inner.complete_in_place(reply);
     }
 }

@@ -92,7 +92,11 @@ impl<A: Responder> Responder for StaleFilter<A> {
     }
 
     fn complete(self, mut reply: Reply) {
-        match (&mut reply, self.access) {
+        self.complete_in_place(&mut reply);
+    }
+
+    fn complete_in_place(self, reply: &mut Reply) {
+        match (&mut *reply, self.access) {
             (Reply::Error(error), access) if *error == FsError::Stale => {
                 *error = match access {
                     Access::Handle => FsError::Io,
@@ -118,6 +122,6 @@ impl<A: Responder> Responder for StaleFilter<A> {
         if self.access != Access::Handle {
             self.retries.end_request(self.thread);
         }
-        self.inner.complete(reply);
+        self.inner.complete_in_place(reply);
     }
 }

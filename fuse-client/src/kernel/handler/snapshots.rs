@@ -36,8 +36,8 @@ impl Handler {
     }
 
     /// Serves a request for an inode in a snapshot. Changes fail with EROFS.
-    pub(super) fn serve_snapshots(&self, request: Request<'_>, mut response: impl Responder) {
-        let Request { caller, node, op } = request;
+    pub(super) fn serve_snapshots(&self, request: &Request<'_>, mut response: impl Responder) {
+        let Request { caller, node, op } = *request;
         let fs = &self.fs;
         let snapshots = fs.snapshots();
         let reply = match op {

@@ -60,8 +60,8 @@ impl fmt::Debug for OnSession {
 }
 
 impl Router {
-    /// Creates a router, which directs a mount's operations to the volume's replica sets. It has only
-    /// the sessions of a predecessor. The others are opened on first use.
+    /// Creates a router, which directs a mount's operations to the volume's replica sets. It has
+    /// only the sessions of a predecessor. The others are opened on first use.
     pub fn new(view: Arc<ViewWatch>, mount: MountInfo) -> Router {
         Router {
             sessions: RwLock::new(Session::inherit(&view, &mount)),
@@ -107,7 +107,8 @@ impl Router {
     }
 
     fn open_session(&self, set: SetIndex, wait: Duration) -> Result<(), String> {
-        let (view, mount) = (self.view.clone(), self.mount.clone());
+        let view = self.view.clone();
+        let mount = self.mount.clone();
         let session = Session::open_within(wait, view, set, mount)?;
         let mut sessions = self.sessions.write();
         sessions.insert(set, session);
@@ -170,13 +171,14 @@ impl Router {
         volume.map_or(0, |it| it.current_era)
     }
 
-    /// Returns whether a restore or a demotion has invalidated an open of `file`, made in `era` and in the quota `project`.
+    /// Returns whether a restore or a demotion has invalidated an open of `file`, made in `era` and
+    /// in the quota `project`.
     pub fn has_open_ended(&self, file: Gfid, era: u32, project: mortar_common::ProjectId) -> bool {
         let Some(volume) = self.view.volume_using(Feature::OpenEras) else {
             return false;
         };
-        // The restore of a directory itself ends the opens that the primaries know. The others get registered again.
-        // Quotas may have changed before the restore, or after it.
+        // The restore of a directory itself ends the opens that the primaries know. The others get
+        // registered again. Quotas may have changed before the restore, or after it.
         let is_restored = |now| {
             [project, now]
                 .iter()
@@ -251,8 +253,8 @@ impl Router {
         volume.map_or(SetIndex::default(), |it| it.layout.home_of(gfid))
     }
 
-    /// Returns the session with the replica set that the cache or else the layout assigns to `gfid`,
-    /// creating the session if needed.
+    /// Returns the session with the replica set that the cache or else the layout assigns to
+    /// `gfid`, creating the session if needed.
     ///
     /// # Errors
     /// [`FsError::Io`] if no thread can be spawned for a new session; [`FsError::NotConnected`] if

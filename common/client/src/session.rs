@@ -51,7 +51,8 @@ pub use request::{Call, CallReply, Idempotency, Precondition, RECHECK_AFTER_MS};
 pub use restart::Lineage;
 pub use wait_policy::{WaitPolicy, caller_is_dying, has_pending_signal, is_unmounting};
 
-/// No shorter outage is reported. This is the default timeout of a session, and exceeds the interval of its heartbeats.
+/// No shorter outage is reported. This is the default timeout of a session, and exceeds the
+/// interval of its heartbeats.
 const OUTAGE_MIN: Duration = Duration::from_secs(8);
 /// How long a new mount waits for a serving brick.
 pub const INITIAL_OPEN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -59,7 +60,8 @@ pub const INITIAL_OPEN_TIMEOUT: Duration = Duration::from_secs(20);
 const DOWN_AFTER: Duration = Duration::from_secs(5);
 /// How long a caller that gives up on a change waits for the primary to cancel it.
 const CANCEL_TIMEOUT: Duration = Duration::from_millis(500);
-/// After this time without a reply, the session could time out before a change that is sent now arrives.
+/// After this time without a reply, the session could time out before a change that is sent now
+/// arrives.
 const DOUBT_AFTER_MS: u64 = 2_500;
 /// Polling interval while waiting for the session to open.
 const OPEN_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -320,15 +322,16 @@ impl Session {
             && self.liveness().is_overdue(mortar_sys::now_ms())
     }
 
-    /// Returns whether a renewal of the session is so late that its locks may soon be given away, or
-    /// have been. The mount would not learn of that until the replica set is reachable again.
+    /// Returns whether a renewal of the session is so late that its locks may soon be given away,
+    /// or have been. The mount would not learn of that until the replica set is reachable again.
     pub fn is_in_doubt(&self) -> bool {
         self.route.primary_and_silence().1 >= DOUBT_AFTER_MS
             && self.liveness().is_overdue(mortar_sys::now_ms())
     }
 
-    /// Keeps the changes whose callers have given up from taking effect later. Their connections have been
-    /// reset, but a primary may have read them before. If the replica set is down, waits for their deadlines.
+    /// Keeps the changes whose callers have given up from taking effect later. Their connections
+    /// have been reset, but a primary may have read them before. If the replica set is down, waits
+    /// for their deadlines.
     pub fn cancel_abandoned(&self) {
         let until_ms = self.abandoned_until_ms.load(Ordering::SeqCst);
         let left = Duration::from_millis(until_ms.saturating_sub(mortar_sys::now_ms()));
@@ -369,8 +372,9 @@ impl Session {
         let _ = self.on_lost_locks.set(OnLostLocks(Box::new(callback)));
     }
 
-    /// Registers a callback for the end of an outage in which the session may have timed out. It gets the length of
-    /// the outage, if that is known. It runs before any request is repeated, and must not wait for one.
+    /// Registers a callback for the end of an outage in which the session may have timed out. It
+    /// gets the length of the outage, if that is known. It runs before any request is repeated, and
+    /// must not wait for one.
     pub fn set_timeout_callback(
         &self,
         callback: impl Fn(Option<Duration>) + Send + Sync + 'static,
@@ -378,8 +382,9 @@ impl Session {
         let _ = self.on_timeout.set(OnTimeout(Box::new(callback)));
     }
 
-    /// Notes the `clock` of `brick`, and reports the present outage if a session can time out in it. Returns whether it has.
-    /// This must precede every change, and every confirmation of a primary.
+    /// Notes the `clock` of `brick`, and reports the present outage if a session can time out in
+    /// it. Returns whether it has. This must precede every change, and every confirmation of a
+    /// primary.
     fn report_outage(&self, brick: BrickId, clock: BrickClock) -> bool {
         if self.on_timeout.get().is_none() || mortar_sys::is_planted("time-outages-at-the-primary")
         {
@@ -392,7 +397,8 @@ impl Session {
         outage >= OUTAGE_MIN
     }
 
-    /// If the replica set has been removed, reports once for how long it had not served this mount. No brick will end that outage.
+    /// If the replica set has been removed, reports once for how long it had not served this mount.
+    /// No brick will end that outage.
     pub(crate) fn report_last_outage(&self) {
         if self.view.is_retired(self.set) && !mortar_sys::is_planted("forget-outage-of-removed-set")
         {
@@ -442,13 +448,14 @@ impl Session {
         self.caches.last_renewal()
     }
 
-    /// Returns whether the replica set was removed while this client could not reach it. Nobody can then
-    /// tell whether the set had lost changes before its objects migrated.
+    /// Returns whether the replica set was removed while this client could not reach it. Nobody can
+    /// then tell whether the set had lost changes before its objects migrated.
     pub fn has_vanished(&self) -> bool {
         self.view.is_retired(self.set) && *self.was_down_at_removal.get_or_init(|| self.is_down())
     }
 
-    /// Records that the replica set has been removed. It cannot report that it had evicted this mount.
+    /// Records that the replica set has been removed. It cannot report that it had evicted this
+    /// mount.
     fn record_removal(&self) {
         self.was_down_at_removal.get_or_init(|| self.is_down());
         self.report_last_outage();

@@ -245,7 +245,8 @@ impl ViewWatch {
         prepare(&shared);
         let runtime = mortar_sys::runtime("cli", 0)?;
         let (stop, stopped) = tokio::sync::oneshot::channel();
-        let (for_thread, handle) = (shared.clone(), runtime.handle().clone());
+        let for_thread = shared.clone();
+        let handle = runtime.handle().clone();
         let thread = mortar_sys::spawn("view", move || {
             runtime.block_on(async {
                 tokio::select! {

@@ -77,7 +77,8 @@ pub struct Inodes {
     count: AtomicUsize,
     boxed: AtomicUsize,
     swept_ms: AtomicU64,
-    /// Set before any inode gets a `home` other than 0, and never cleared. Lets readers skip the lock.
+    /// Set before any inode gets a `home` other than 0, and never cleared. Lets readers skip the
+    /// lock.
     has_homes: AtomicBool,
     /// Files that migrated while open: the new replica set, and when the migration was detected.
     migrated: Mutex<HashMap<NodeId, (u32, Instant)>>,
@@ -338,7 +339,8 @@ impl Inodes {
             && let Some(known) = &mut inode.cached
         {
             known.reported_counter = Some(attrs.data_counter);
-            // Another thread may have received newer attributes, which would make these look shrunk.
+            // Another thread may have received newer attributes, which would make these look
+            // shrunk.
             if *attrs == known.attrs {
                 known.reported = Some(pages::Reported::after(known.reported, attrs));
                 self.save(inode);

@@ -1,5 +1,6 @@
 //! Converts the attributes in replies: owners for a user namespace, and inode numbers to 32 bits
-//! (`enable-ino32`). Node IDs keep all 64 bits, so a collision never confuses the kernel or the client.
+//! (`enable-ino32`). Node IDs keep all 64 bits, so a collision never confuses the kernel or the
+//! client.
 
 use std::sync::Arc;
 

@@ -203,7 +203,8 @@ impl Session {
                         && call.idempotency.is_change()
                         && !mortar_sys::is_planted("run-abandoned-changes") =>
                 {
-                    // The primary may work on it for long, and then overwrite what follows the caller's exit.
+                    // The primary may work on it for long, and then overwrite what follows the
+                    // caller's exit.
                     drop(slot);
                     self.cancel_soon();
                     return Err(error);
@@ -460,7 +461,8 @@ impl Session {
 
 pub(super) enum SendOutcome {
     Replied(CallReply),
-    /// The session has timed out this many times, and must be resumed. A resume also gets its broken locks.
+    /// The session has timed out this many times, and must be resumed. A resume also gets its
+    /// broken locks.
     Silent(u64, Vec<HeldLock>),
     /// The session expired because the client timed out.
     Expired,
@@ -548,8 +550,8 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// Makes one attempt on `connection`, and confirms it if the primary finds it late. The outer error
-    /// is that of the precondition.
+    /// Makes one attempt on `connection`, and confirms it if the primary finds it late. The outer
+    /// error is that of the precondition.
     fn send(
         &mut self,
         connection: &mut Connection,
@@ -593,8 +595,8 @@ impl<'a> Attempts<'a> {
         outcome
     }
 
-    /// Returns whether a retry that bypasses the reply cache could apply this request twice. True if
-    /// the request is non-idempotent and an earlier attempt may have been executed.
+    /// Returns whether a retry that bypasses the reply cache could apply this request twice. True
+    /// if the request is non-idempotent and an earlier attempt may have been executed.
     fn may_apply_twice(&self) -> bool {
         self.outcome_unknown && self.effect == Some(Idempotency::NonIdempotent)
     }

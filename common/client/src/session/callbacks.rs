@@ -5,8 +5,8 @@
 //! The client long-polls with a keepalive, and the primary sends its callback as the reply. A brick
 //! of an older release replies at once and never sends a callback.
 //!
-//! A poll holds a connection and a thread of brickd, so an idle session does not poll. Its lease has
-//! ended, and a primary that needs it sends a summons over the heartbeat stream.
+//! A poll holds a connection and a thread of brickd, so an idle session does not poll. Its lease
+//! has ended, and a primary that needs it sends a summons over the heartbeat stream.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -63,7 +63,8 @@ impl Poller {
         if self.is_running.swap(true, Ordering::SeqCst) {
             return;
         }
-        let (session, handler) = (session.clone(), handler.clone());
+        let session = session.clone();
+        let handler = handler.clone();
         if let Err(error) = mortar_sys::spawn("callbacks", move || {
             run_callback_channel(&session, &*handler)
         }) {
@@ -77,8 +78,8 @@ impl Poller {
         now_ms() >= self.used_ms.load(Ordering::SeqCst) + IDLE_AFTER_MS
     }
 
-    /// Returns whether the polling thread must exit. A concurrent use either prevents that or starts
-    /// another thread.
+    /// Returns whether the polling thread must exit. A concurrent use either prevents that or
+    /// starts another thread.
     fn stops(&self) -> bool {
         if !self.is_idle() {
             return false;
@@ -159,8 +160,10 @@ impl Session {
 }
 
 fn run_callback_channel(weak: &Weak<Session>, handler: &dyn CallbackHandler) {
-    let (mut channel, mut answered) = (None, CallbackResponse::default());
-    let (started, mut backoff) = (mortar_sys::now(), OPENING_POLL_INTERVAL);
+    let mut channel = None;
+    let mut answered = CallbackResponse::default();
+    let started = mortar_sys::now();
+    let mut backoff = OPENING_POLL_INTERVAL;
     while let Some(session) = weak.upgrade().filter(|session| !session.is_closing()) {
         if session.view.is_retired(session.set) || session.callbacks.stops() {
             return;
@@ -175,11 +178,13 @@ fn run_callback_channel(weak: &Weak<Session>, handler: &dyn CallbackHandler) {
             session.route.sleep(delay);
             continue;
         }
-        let (began, route_version) = (mortar_sys::now(), session.route.version());
+        let began = mortar_sys::now();
+        let route_version = session.route.version();
         let sent = session.lease_cache().ticket(now_ms()).request;
         let polled = poll_callback(&session, &mut channel, answered);
         session.complete_recalls(handler);
-        // Registering waits for the change, which waits for `dropped`. So that is acknowledged first.
+        // Registering waits for the change, which waits for `dropped`. So that is acknowledged
+        // first.
         if polled.is_some() {
             let waiting = WaitPolicy::until(mortar_sys::now() + REPLY_TIMEOUT);
             // After a failure, the next poll returns at once.

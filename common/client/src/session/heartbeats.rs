@@ -1,8 +1,8 @@
 //! Keeps all sessions of a mount alive with one heartbeat stream per host.
 //!
-//! The streams run on the thread of the registry view and share its connection. A session that they do
-//! not cover falls back to `keepalive.rs`: its primary is unreachable or of an older release, or has
-//! lost it.
+//! The streams run on the thread of the registry view and share its connection. A session that they
+//! do not cover falls back to `keepalive.rs`: its primary is unreachable or of an older release, or
+//! has lost it.
 
 use std::collections::{HashMap, HashSet};
 use std::convert::Infallible;
@@ -86,12 +86,15 @@ impl Heartbeats {
         highest.unwrap_or(Activity::Busy)
     }
 
-    /// Runs one stream for each host that has a brick of a session, and the sessions' periodic work.
+    /// Runs one stream for each host that has a brick of a session, and the sessions' periodic
+    /// work.
     async fn supervise(self: Arc<Self>, channels: Arc<Channels>) {
         let mut streams: HashMap<Host, AbortHandle> = HashMap::new();
-        let (mut retired, mut previous) = (HashSet::new(), Activity::Busy);
+        let mut retired = HashSet::new();
+        let mut previous = Activity::Busy;
         loop {
-            let (mut hosts, mut delay) = (HashSet::new(), INTERVAL);
+            let mut hosts = HashSet::new();
+            let mut delay = INTERVAL;
             for session in self.sessions() {
                 session.close_unused_connections();
                 session.start_keepalives_if_needed();
@@ -142,14 +145,16 @@ impl Heartbeats {
         }
     }
 
-    /// Sends heartbeats to `host` until the stream fails. The connection's pings detect a silent host.
+    /// Sends heartbeats to `host` until the stream fails. The connection's pings detect a silent
+    /// host.
     async fn stream(&self, channel: &Channel, host: &Host) -> Result<Infallible, Status> {
         let (mut sender, outgoing) = mpsc::channel(1);
         let mut send = |heartbeat| sender.try_send(heartbeat).map_err(|_| closed());
         let mut latencies = LatencyReports::default();
         let (first, mut sessions) =
             self.heartbeat(host, Activity::Busy.interval_ms(), &mut latencies);
-        let (mut sent_at, mut interval_ms) = (Instant::now(), first.interval_ms);
+        let mut sent_at = Instant::now();
+        let mut interval_ms = first.interval_ms;
         send(first)?;
         let mut replies = ClientsClient::new(channel.clone())
             .keep_alive(outgoing)

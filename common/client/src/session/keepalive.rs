@@ -17,8 +17,8 @@ use super::{Session, WaitPolicy};
 use crate::connection::Connection;
 use crate::view::{BrickAddress, SetView};
 
-/// Keepalive interval. A session goes silent after about 8 s without one, so seven keepalives may be
-/// lost.
+/// Keepalive interval. A session goes silent after about 8 s without one, so seven keepalives may
+/// be lost.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Keepalive interval while no primary replies, to discover the new one quickly.
 const FAILOVER_INTERVAL: Duration = Duration::from_millis(200);
@@ -72,7 +72,8 @@ impl Session {
             || self.liveness().needs_keepalives(activity, now_ms())
     }
 
-    /// Spawns the missing keepalive threads if no heartbeat covers this session. They exit when one does.
+    /// Spawns the missing keepalive threads if no heartbeat covers this session. They exit when one
+    /// does.
     pub(super) fn start_keepalives_if_needed(self: &Arc<Self>) {
         let Some(set) = self
             .set_view()
@@ -99,8 +100,8 @@ impl Session {
         }
     }
 
-    /// Builds a keepalive for `brick`. Every few seconds, that for the primary of the volume's first
-    /// replica set also carries the mount's latency histograms, if they have changed.
+    /// Builds a keepalive for `brick`. Every few seconds, that for the primary of the volume's
+    /// first replica set also carries the mount's latency histograms, if they have changed.
     pub(super) fn keepalive(&self, brick: BrickId, reports: &mut LatencyReports) -> KeepAlive {
         let (primary, heard_ms_ago) = self.route.primary_and_silence();
         let log_status = self.lease_cache().overlay.status.into();
@@ -127,8 +128,8 @@ impl Session {
     }
 }
 
-/// Sends periodic keepalives to `brick` while they are needed and the brick is in the replica set. Uses
-/// a shorter interval while no primary replies.
+/// Sends periodic keepalives to `brick` while they are needed and the brick is in the replica set.
+/// Uses a shorter interval while no primary replies.
 fn keepalive_loop(weak: &Weak<Session>, brick: BrickId) {
     let mut connection: Option<(u64, Connection)> = None;
     let mut reports = LatencyReports::default();

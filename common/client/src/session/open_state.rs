@@ -73,7 +73,8 @@ struct State {
     announcements: usize,
     /// Per replica set, the number of the last session that expired and so lost its locks.
     lost: HashMap<SetIndex, IncarnationNumber>,
-    /// Wakes [`OpenState::wait_idle`]. With one signal for all sets, each close would wake a thread per set.
+    /// Wakes [`OpenState::wait_idle`]. With one signal for all sets, each close would wake a thread
+    /// per set.
     became_idle: HashMap<SetIndex, Arc<Signal>>,
 }
 
@@ -82,7 +83,8 @@ struct OpenObject {
     record: Record,
     /// The replica set at which the open is registered.
     set: SetIndex,
-    /// The replica set that the file has last left, if it did so without this mount's opens and locks.
+    /// The replica set that the file has last left, if it did so without this mount's opens and
+    /// locks.
     left_behind_in: Option<SetIndex>,
     /// Number of this mount's handles, including those being opened.
     handles: u32,
@@ -157,8 +159,8 @@ impl OpenState {
         }
     }
 
-    /// Like [`OpenState::begin_open`], but returns `None` if the file has no handle. It never waits, so
-    /// the thread that is releasing the file may call it.
+    /// Like [`OpenState::begin_open`], but returns `None` if the file has no handle. It never
+    /// waits, so the thread that is releasing the file may call it.
     pub fn share_open(&self, gfid: Gfid) -> Option<Registration> {
         let mut state = self.lock();
         state
@@ -223,8 +225,8 @@ impl OpenState {
         }
     }
 
-    /// Forgets a new file whose create has not been sent, if the caller has its last handle and the application
-    /// has closed its own. Returns whether it has.
+    /// Forgets a new file whose create has not been sent, if the caller has its last handle and the
+    /// application has closed its own. Returns whether it has.
     pub fn forget_unsent(&self, gfid: Gfid) -> bool {
         let mut state = self.lock();
         let is_unused = |it: &OpenObject| {
@@ -331,9 +333,9 @@ impl OpenState {
     /// Keeps one record per owner, lock kind and file handle.
     ///
     /// # Errors
-    /// [`FsError::Io`] if that session has expired since, the lock was broken, or the file has migrated
-    /// without its locks. The lock is then flagged as lost, and its holder is recorded as a [`Suspect`] (a process that
-    /// may have lost a lock).
+    /// [`FsError::Io`] if that session has expired since, the lock was broken, or the file has
+    /// migrated without its locks. The lock is then flagged as lost, and its holder is recorded as
+    /// a [`Suspect`] (a process that may have lost a lock).
     pub fn lock_granted(
         &self,
         gfid: Gfid,
@@ -450,9 +452,9 @@ impl OpenState {
         open.chunks(REOPEN_OPS_MAX).map(<[Op]>::to_vec).collect()
     }
 
-    /// Records that a new primary may lack this replica set's opens, and returns the files that have
-    /// handles. The caller must register those again. Each gets one more handle, which the caller must
-    /// close, so that no release overtakes the registration.
+    /// Records that a new primary may lack this replica set's opens, and returns the files that
+    /// have handles. The caller must register those again. Each gets one more handle, which the
+    /// caller must close, so that no release overtakes the registration.
     pub fn doubt_registrations(&self) -> Vec<Gfid> {
         let mut open = Vec::new();
         let mut state = self.lock();
@@ -599,8 +601,8 @@ impl OpenObject {
         self.set == set || migration.and_then(|it| it.target_from(self.set)) == Some(set)
     }
 
-    /// Fences the holders of the file's locks. The records stay, so that a close releases any lock that
-    /// a primary still has.
+    /// Fences the holders of the file's locks. The records stay, so that a close releases any lock
+    /// that a primary still has.
     fn flag_locks_lost(&self, suspects: &Suspects) {
         for lock in &self.locks {
             suspects.lose(lock);

@@ -5,8 +5,8 @@
 //! primary must still have its previous page cache; otherwise an fsync would report lost data as
 //! durable.
 //!
-//! Changes can also be lost with their epoch, as in a forced start. So each request names the epoch of the
-//! client's last change, and the primary replies whether it has the changes of that epoch.
+//! Changes can also be lost with their epoch, as in a forced start. So each request names the epoch
+//! of the client's last change, and the primary replies whether it has the changes of that epoch.
 
 use std::time::Instant;
 
@@ -59,8 +59,8 @@ impl PageCaches {
     /// session has never seen the primary's id. Then remembers all the ids.
     pub fn record_served(&self, caches: &[PageCache]) {
         self.lock().kept.update(|state| {
-            // The backups' ids are recorded for a later failover. Any known id counts: another brick of
-            // a host that stayed up has all writes, or it would not be serving.
+            // The backups' ids are recorded for a later failover. Any known id counts: another
+            // brick of a host that stayed up has all writes, or it would not be serving.
             state.saw_new_cache |= caches.first().is_some_and(|primary| {
                 let is_known_boot = state.seen.values().any(|it| it.name == primary.name);
                 let last = state.seen.get(&primary.brick);
@@ -91,15 +91,16 @@ impl PageCaches {
         state.kept.update(|it| it.seen.extend(others));
     }
 
-    /// Returns when a primary last renewed the session. It remembered the session, so all earlier losses are counted.
+    /// Returns when a primary last renewed the session. It remembered the session, so all earlier
+    /// losses are counted.
     pub fn last_renewal(&self) -> Option<Instant> {
         self.lock().last_renewal
     }
 
     /// Clears the flag that unsynced writes may have been lost. Called when no replica knows the
     /// session any more, so that [`PageCaches::check_for_loss`] considers only requests served from
-    /// now on. Does nothing if an earlier attempt to replace the session `ended` has done so, because
-    /// that attempt may have seen the new page cache.
+    /// now on. Does nothing if an earlier attempt to replace the session `ended` has done so,
+    /// because that attempt may have seen the new page cache.
     pub fn reset_loss_check(&self, ended: IncarnationNumber) {
         self.lock()
             .kept
@@ -123,7 +124,8 @@ impl PageCaches {
         self.lock().kept.changed_in
     }
 
-    /// Checks a primary's successful `reply` for lost changes, and notes the epoch of a modification.
+    /// Checks a primary's successful `reply` for lost changes, and notes the epoch of a
+    /// modification.
     pub fn record_reply(&self, request: &Request, reply: &Reply, effect: Option<Idempotency>) {
         let mut state = self.lock();
         if reply.lost_changes && state.kept.changed_in == request.changed_in {

@@ -6,7 +6,8 @@
 //! | 1, 2 | gfid |
 //! | 3 | the size that the kernel has (48 bits), home (16 bits) |
 //!
-//! A lookup is counted before its reply, and a FORGET is never replayed. So the count is never too low.
+//! A lookup is counted before its reply, and a FORGET is never replayed. So the count is never too
+//! low.
 
 use std::sync::atomic::Ordering;
 
@@ -85,8 +86,8 @@ impl Inodes {
 
     /// Returns what a predecessor has told the kernel of `inode`, which now has `attrs`.
     pub(super) fn inherited_report(&self, inode: &Inode, attrs: &Attrs) -> Reported {
-        let ([first, .., last], mut report) =
-            (self.store.raw(inode.slot), Reported::after(None, attrs));
+        let [first, .., last] = self.store.raw(inode.slot);
+        let mut report = Reported::after(None, attrs);
         (report.size, report.settled_size) = (last & SIZE_MAX, 0);
         report
             .permissions
@@ -102,7 +103,8 @@ impl Inodes {
             .map(Inode::gfid)
     }
 
-    /// Like [`Inodes::last_attrs`], with a substitute for a directory whose attributes a restart has dropped.
+    /// Like [`Inodes::last_attrs`], with a substitute for a directory whose attributes a restart
+    /// has dropped.
     pub fn last_dir_attrs(&self, node: NodeId) -> Option<Attrs> {
         self.last_attrs(node).or_else(|| {
             let is_directory =

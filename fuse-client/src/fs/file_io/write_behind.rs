@@ -44,8 +44,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(in crate::fs) struct WriteBuffers {
     /// Locked before a session's lease cache and open table.
     state: Mutex<State>,
-    /// Clear only while no file has a buffer or is about to get one. It changes only under the lock,
-    /// and lets a flush skip that lock.
+    /// Clear only while no file has a buffer or is about to get one. It changes only under the
+    /// lock, and lets a flush skip that lock.
     may_have_files: AtomicBool,
     due: Signal,
     taken: Signal,

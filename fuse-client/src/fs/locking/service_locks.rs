@@ -100,9 +100,7 @@ impl Callers {
         }
         Some(origin)
     }
-}
 
-impl Callers {
     /// Returns the origin of `caller`. One that `/proc` does not show has no service locks.
     pub(in crate::fs) fn origin_of(&self, caller: Caller) -> Origin {
         let thread = caller.pid;

@@ -1,8 +1,8 @@
 //! The replica set of each open file. [`State::change_home`] is the only code that changes it.
 //!
-//! A primary announces a migration to every mount that has the file open (`callbacks.rs`). From then on
-//! the file may be in either set, so losing either session loses its locks. A file that turns up in a
-//! set without an announcement has migrated while this mount was evicted.
+//! A primary announces a migration to every mount that has the file open (`callbacks.rs`). From
+//! then on the file may be in either set, so losing either session loses its locks. A file that
+//! turns up in a set without an announcement has migrated while this mount was evicted.
 
 use std::sync::atomic::Ordering;
 
@@ -13,9 +13,9 @@ use super::{OpenState, OpenTable, Stage, State, Suspects};
 use crate::records::Kept;
 use mortar_proto::mount;
 
-/// Maximum number of announced migrations beyond one for each open file. At the limit, the older half of
-/// those of closed files is forgotten. A close cannot end one: the file may be opened and locked again
-/// before the cutover, and the primary announces it only once.
+/// Maximum number of announced migrations beyond one for each open file. At the limit, the older
+/// half of those of closed files is forgotten. A close cannot end one: the file may be opened and
+/// locked again before the cutover, and the primary announces it only once.
 pub(super) const MIGRATING_MAX: usize = 4096;
 
 /// A primary's notice that a file may migrate.
@@ -70,7 +70,8 @@ impl OpenState {
 }
 
 impl OpenTable {
-    /// Returns the replica set to which a file may have migrated, or `None` if no migration is pending.
+    /// Returns the replica set to which a file may have migrated, or `None` if no migration is
+    /// pending.
     pub fn migration_target(&self, gfid: Gfid) -> Option<SetIndex> {
         let state = self.lock();
         let announcement = state.migrating.get(&gfid)?;
@@ -81,8 +82,9 @@ impl OpenTable {
         announcement.target_from(home)
     }
 
-    /// Returns the replica set that has this mount's opens and locks of a file, or `None` if the file
-    /// is not open. Requests for the file must go there, whatever location a reply has reported.
+    /// Returns the replica set that has this mount's opens and locks of a file, or `None` if the
+    /// file is not open. Requests for the file must go there, whatever location a reply has
+    /// reported.
     pub fn home(&self, gfid: Gfid) -> Option<SetIndex> {
         self.lock().held.get(&gfid).map(|held| held.set)
     }
@@ -99,8 +101,8 @@ impl OpenTable {
         }
     }
 
-    /// Records that an open file has left the replica set `from` and was found in `to`. Returns `None`
-    /// if the file is not open in `from`, as when another thread has found it first.
+    /// Records that an open file has left the replica set `from` and was found in `to`. Returns
+    /// `None` if the file is not open in `from`, as when another thread has found it first.
     ///
     /// The caller must open the file in `to` if [`OpenState::share_open`] then says so.
     pub fn change_home(

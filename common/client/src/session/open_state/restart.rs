@@ -10,7 +10,8 @@ use super::{HeldLock, LostLocks, OpenObject, OpenTable, Stage, State, Suspects};
 use crate::records::Store;
 
 impl OpenTable {
-    /// Creates a table that is kept in `store`. An inherited open is released unless it gets a handle.
+    /// Creates a table that is kept in `store`. An inherited open is released unless it gets a
+    /// handle.
     pub fn new(store: Store) -> Self {
         let mut state = State {
             store,
@@ -43,7 +44,8 @@ impl OpenTable {
         self.store
     }
 
-    /// Counts an inherited handle of `file`, which its session registers again. `set` is its probable home.
+    /// Counts an inherited handle of `file`, which its session registers again. `set` is its
+    /// probable home.
     pub fn inherit_handle(&self, file: Gfid, set: SetIndex) {
         self.record_use_of(set);
         let mut state = self.lock();
@@ -58,7 +60,8 @@ impl OpenTable {
             flag_of(lost.handle).inspect(|it| drop(it.0.set(lost.take_record())));
         }
         for mut lock in self.store.inherit::<mount::Lock>() {
-            let (holder, kind) = (lock.holder.unwrap_or_default(), lock.kind());
+            let holder = lock.holder.unwrap_or_default();
+            let kind = lock.kind();
             let file = lock.file.unwrap_or_default();
             if let Some(lost) = flag_of(holder.handle)
                 && let State { held, locked, .. } = &mut *self.lock()

@@ -7,7 +7,7 @@
 //!
 //! [`Fs`] itself has the FUSE operations, and sends the requests. Each other feature keeps its
 //! state in a type whose fields are private to its module. If it also needs the rest of the file
-//! system, its methods are on a handle that borrows `Fs`, such as the result of `Fs::locator`.
+//! system, its methods are on a handle that borrows `Fs`, such as the result of `Fs::homes`.
 
 mod callbacks;
 mod change_log;
@@ -323,7 +323,7 @@ impl Fs {
 
     /// Returns the session with the replica set that stores `gfid`.
     fn session_of(&self, gfid: Gfid) -> FsResult<Arc<Session>> {
-        self.router.session_with(self.locator().home_of(gfid))
+        self.router.session_with(self.homes().home_of(gfid))
     }
 
     /// Sends `ops` in one request to the replica set that stores their objects, and updates the
@@ -391,7 +391,7 @@ impl Fs {
         let home = ops.first().and_then(routing_target).unwrap_or(Gfid::ROOT);
         // A release shares its request with an unlink, which must go to the directory's set.
         if !matches!(ops.first(), Some(op::Op::Release(_))) {
-            self.locator().follow_reported_home(caller, home)?;
+            self.homes().follow_reported_home(caller, home)?;
         }
         let allocates_space = matches!(
             ops.first(),
@@ -419,7 +419,7 @@ impl Fs {
                 self.root_fallback.call(&self.router, &session, it)
             })?;
         for _ in 0..MIGRATIONS_FOLLOWED_MAX {
-            if !self.locator().needs_resend(caller, &mut reply)? {
+            if !self.homes().needs_resend(caller, &mut reply)? {
                 break;
             }
             let ops = std::mem::take(&mut reply.ops);

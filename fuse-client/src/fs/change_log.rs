@@ -259,7 +259,7 @@ impl ChangeLogger<'_> {
     /// result.
     fn try_log(self, log: &ChangeLog, op: &Op, call: &Call<'_>) -> Result<data::Result, Obstacle> {
         let session = &log.session;
-        let is_elsewhere = |gfid| self.fs.locator().home_of(gfid) != session.set();
+        let is_elsewhere = |gfid| self.fs.homes().home_of(gfid) != session.set();
         let is_remote = matches!(op, Op::Create(it) if it.gfid.is_none_or(is_elsewhere));
         let writer = self.fs.callers.origin_of(call.caller).process;
         let State {

@@ -1,6 +1,6 @@
 //! Support for volumes of several replica sets.
 //!
-//! [`Locator`] finds existing objects (`homes.rs`) and follows their migrations
+//! [`Homes`] finds existing objects (`homes.rs`) and follows their migrations
 //! (`migrated_files.rs`). [`placement::Placer`] chooses the set of a new object.
 
 pub(super) mod dangling_pointers;
@@ -14,13 +14,13 @@ use super::Fs;
 
 /// Finds the replica set that stores an object, and follows the object when it migrates.
 #[derive(Clone, Copy)]
-pub(super) struct Locator<'a> {
+pub(super) struct Homes<'a> {
     fs: &'a Fs,
 }
 
 impl Fs {
     /// Returns the interface that locates objects.
-    pub(super) fn locator(&self) -> Locator<'_> {
-        Locator { fs: self }
+    pub(super) fn homes(&self) -> Homes<'_> {
+        Homes { fs: self }
     }
 }

@@ -114,7 +114,7 @@ impl Fs {
         {
             let gfid = handle.object.unwrap_or_default();
             if let Some(file) = self.handles.inherit(handle, self.inodes.node(gfid)) {
-                table.inherit_handle(gfid, self.locator().home_of(gfid));
+                table.inherit_handle(gfid, self.homes().home_of(gfid));
                 files.push(file);
             }
         }

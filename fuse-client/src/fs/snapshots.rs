@@ -256,7 +256,7 @@ impl SnapshotReader<'_> {
                 self.entry(
                     caller,
                     root,
-                    directory.gfid.map(|it| self.fs.locator().home_of(it)),
+                    directory.gfid.map(|it| self.fs.homes().home_of(it)),
                     Duration::ZERO,
                 )
             }
@@ -345,7 +345,7 @@ impl SnapshotReader<'_> {
                     &root_of(snaps, snapshot),
                     &mut Cached {
                         header: None,
-                        home: snaps.gfid.map(|it| self.fs.locator().home_of(it)),
+                        home: snaps.gfid.map(|it| self.fs.homes().home_of(it)),
                     },
                 )
             };

@@ -178,7 +178,7 @@ impl ChangeLogger<'_> {
             op,
             Op::Link(_) | Op::Rename(_) | Op::Unlink(_) | Op::Rmdir(_)
         ) {
-            let own = routing_target(op).map(|it| self.fs.locator().home_of(it));
+            let own = routing_target(op).map(|it| self.fs.homes().home_of(it));
             self.fs
                 .change_logs
                 .all()

@@ -29,7 +29,7 @@ impl Fs {
     /// Returns an inode's attributes if they can be used without a request, and when they were
     /// current.
     pub(in crate::fs) fn cached_attrs(&self, node: NodeId, gfid: Gfid) -> Option<(Attrs, Instant)> {
-        let set = self.locator().home_of(gfid);
+        let set = self.homes().home_of(gfid);
         if self.router.session_with(set).ok()?.leased().is_none() {
             let sent_at = self.inodes.sent_at(node)?;
             return Some((self.inodes.unexpired_attrs(node)?.0, sent_at));
@@ -54,12 +54,12 @@ impl Fs {
             return Some(Err(FsError::NotFound));
         };
         let set =
-            SetIndex::from_home(target.home).unwrap_or_else(|| self.locator().home_of(target.gfid));
+            SetIndex::from_home(target.home).unwrap_or_else(|| self.homes().home_of(target.gfid));
         let asked_at = mortar_sys::now();
         let Some(object) = self.leased_object(set, target.gfid) else {
             // A new lookup costs no more for a local object, and locates one that may have
             // migrated.
-            let is_remote = |_: &_| set != self.locator().home_of(parent);
+            let is_remote = |_: &_| set != self.homes().home_of(parent);
             self.router
                 .layout()
                 .filter(|it| !it.has_migrated())

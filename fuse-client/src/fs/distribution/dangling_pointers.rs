@@ -62,7 +62,7 @@ impl DanglingPointers<'_> {
     pub(in crate::fs) fn create_placeholder(self, target: &Object) -> Option<Object> {
         let gfid = target
             .gfid
-            .filter(|it| self.is_set_abandoned(self.fs.locator().home_of(*it)))?;
+            .filter(|it| self.is_set_abandoned(self.fs.homes().home_of(*it)))?;
         let time = Some(Time::default());
         let object = Object {
             nlink: 1,

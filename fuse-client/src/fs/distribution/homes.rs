@@ -1,7 +1,7 @@
 //! Tracks the replica set that stores each object.
 //!
 //! A location in a reply is only a hint. It routes the requests for a closed object. An open file
-//! stays bound to the set that has its opens and locks, until [`Locator::change_home`] moves it
+//! stays bound to the set that has its opens and locks, until [`Homes::change_home`] moves it
 //! with all its state.
 
 use std::time::Instant;
@@ -12,7 +12,7 @@ use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, GetAttr, Object, Op, Open, op};
 
-use super::Locator;
+use super::Homes;
 use crate::fs::compat::v0_2;
 use crate::fs::{FsResult, may_have_been_applied};
 
@@ -33,7 +33,7 @@ pub(super) enum Presence {
     Absent(Option<SetIndex>),
 }
 
-impl Locator<'_> {
+impl Homes<'_> {
     /// Returns the replica set to which requests for `gfid` go.
     pub(in crate::fs) fn home_of(self, gfid: Gfid) -> SetIndex {
         if self.is_surely_in_first_set(gfid) {

@@ -14,7 +14,7 @@ use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, Object, Op, op};
 use mortar_proto::{cached_dentry_target, routing_target};
 
-use super::Locator;
+use super::Homes;
 use super::homes::{Presence, probe};
 use crate::fs::{FsResult, MIGRATIONS_FOLLOWED_MAX};
 
@@ -29,7 +29,7 @@ enum Search {
     Never,
 }
 
-impl Locator<'_> {
+impl Homes<'_> {
     /// Checks `reply` for files that have migrated to another replica set, and updates their cached
     /// locations. Returns `true` if the request failed with ESTALE because of a migration and must
     /// be resent to the new set. Also fetches, from the new set, any attributes that `reply` lacks

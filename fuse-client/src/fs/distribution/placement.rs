@@ -73,7 +73,7 @@ impl Placer<'_> {
         let Some(layout) = self.fs.router.layout() else {
             return self.fs.placement.gfids.generate(name_slot(parent, name));
         };
-        let parent_slot = layout.slot_of(parent, self.fs.locator().home_of(parent));
+        let parent_slot = layout.slot_of(parent, self.fs.homes().home_of(parent));
         let has_room = |set| layout.accepts_objects(set) && !self.fs.placement.is_full(set);
         let slot = match self.placement_in(parent, parent_slot, new) {
             Placement::In(slot) if has_room(layout.set_of(slot)) => slot,
@@ -131,7 +131,7 @@ impl Placer<'_> {
         match self.fs.router.layout() {
             Some(layout) => self.fs.placement.gfids.generate_in(
                 &layout,
-                layout.slot_of(parent, self.fs.locator().home_of(parent)),
+                layout.slot_of(parent, self.fs.homes().home_of(parent)),
             ),
             None => self.fs.placement.gfids.generate(name_slot(parent, name)),
         }
@@ -144,7 +144,7 @@ impl Placer<'_> {
         if self.fs.router.layout().is_none() {
             return;
         }
-        let set = self.fs.locator().home_of(file);
+        let set = self.fs.homes().home_of(file);
         let is_newly_full = !self.fs.placement.is_full(set);
         let mut state = self.fs.placement.lock();
         state.full.insert(set, mortar_sys::now());

@@ -112,7 +112,7 @@ impl<'a> RenameLockGuard<'a> {
     fn verify_ancestors(&self, path: &[Ancestor]) -> FsResult<()> {
         // Consecutive ancestors in one replica set are verified in one request.
         let same_set = |one: &Ancestor, other: &Ancestor| {
-            self.fs.locator().home_of(one.parent) == self.fs.locator().home_of(other.parent)
+            self.fs.homes().home_of(one.parent) == self.fs.homes().home_of(other.parent)
         };
         for ancestors in path
             .chunk_by(same_set)

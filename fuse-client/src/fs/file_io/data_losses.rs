@@ -272,8 +272,8 @@ impl LossTracker<'_> {
         };
         // A new entry and its object are lost with each other.
         let join = |directory, object| {
-            let near = self.fs.locator().home_of(directory);
-            let far = self.fs.locator().home_of(object);
+            let near = self.fs.homes().home_of(directory);
+            let far = self.fs.homes().home_of(object);
             if near != far {
                 record(directory, far, Some(object));
                 record(object, near, Some(directory));
@@ -283,7 +283,7 @@ impl LossTracker<'_> {
         if let Op::Rename(rename) = change
             && let Some(parent) = rename.to_parent
         {
-            record(parent, self.fs.locator().home_of(parent), None);
+            record(parent, self.fs.homes().home_of(parent), None);
             for (object, from, to) in [(rename.gfid, gfid, parent), (rename.to_gfid, parent, gfid)]
             {
                 if let Some(object) = object.filter(|it| self.separate(from, *it)) {
@@ -304,8 +304,8 @@ impl LossTracker<'_> {
     /// Records that `object` has left `directory`. Returns whether it may have been new there, and
     /// in another set.
     fn separate(self, directory: Gfid, object: Gfid) -> bool {
-        let near = self.fs.locator().home_of(directory);
-        let far = self.fs.locator().home_of(object);
+        let near = self.fs.homes().home_of(directory);
+        let far = self.fs.homes().home_of(object);
         let is_new = near != far
             && self.fs.unsynced.contains(directory, far)
             && self

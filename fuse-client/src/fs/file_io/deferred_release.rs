@@ -67,7 +67,7 @@ fn release(fs: &Fs, session: &Session, gfids: &[Gfid]) {
         reply.map(|it| Vec::from_iter(it.results.iter().map(|it| it.errno)))
     };
     let follow = |gfid| {
-        fs.locator()
+        fs.homes()
             .follow_migration(Caller::default(), gfid)
             .map(drop)
     };

@@ -165,9 +165,7 @@ impl Fs {
             .ok_or(FsError::NotSupported)?;
         let from_file = self.handles.file(from.0)?;
         let to_file = self.handles.file(to.1)?;
-        if !is_sent
-            && self.locator().home_of(from_file.gfid) != self.locator().home_of(to_file.gfid)
-        {
+        if !is_sent && self.homes().home_of(from_file.gfid) != self.homes().home_of(to_file.gfid) {
             return Err(FsError::NotSupported);
         }
         let bytes = to.2..to.2.saturating_add(len);

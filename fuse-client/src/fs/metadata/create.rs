@@ -244,7 +244,7 @@ impl Fs {
             && !self
                 .retries
                 .with(caller.pid, |it, now| it.take_link_retry_of(node, now));
-        if by_name && self.locator().home_of(gfid) != self.locator().home_of(parent_gfid) {
+        if by_name && self.homes().home_of(gfid) != self.homes().home_of(parent_gfid) {
             // The directory's replica set cannot tell whether the source dentry is stale, so query
             // the file's set.
             let get = GetAttr {
@@ -263,7 +263,7 @@ impl Fs {
             // The kernel allows no other inode without links to get here.
             unnamed,
             by_name,
-            home: SetIndex::to_home(self.router.layout().map(|_| self.locator().home_of(gfid))),
+            home: SetIndex::to_home(self.router.layout().map(|_| self.homes().home_of(gfid))),
         };
         let linked = self.change_op(caller, op::Op::Link(link), Idempotency::NonIdempotent);
         self.record_if_estale(caller, &linked);
@@ -366,7 +366,7 @@ impl Fs {
             .router
             .layout()
             .is_some_and(|it| it.moves_directories());
-        if !is_mobile && self.locator().home_of(parent) == self.locator().home_of(gfid) {
+        if !is_mobile && self.homes().home_of(parent) == self.homes().home_of(gfid) {
             return Ok(0);
         }
         let session = self.session_of(gfid)?;

@@ -56,7 +56,7 @@ impl Fs {
     pub(super) fn lookup_parent(&self, caller: Caller, node: NodeId) -> FsResult<Entry> {
         let directory = self.inodes.gfid(node)?;
         for _ in 0..ATTEMPTS {
-            let home = Some(self.locator().home_of(directory));
+            let home = Some(self.homes().home_of(directory));
             let mut found = self.query_sets(caller, search(What::ParentOf(directory), 0), home)?;
             if let Some(pointer) = found.take_if(|it| it.gfid.is_pointer()) {
                 let query = search(What::ParentOf(pointer.gfid), pointer.link_group);
@@ -111,7 +111,7 @@ impl Fs {
             return Err(FsError::Stale);
         }
         if found.home != 0
-            && SetIndex::from_home(found.home) != Some(self.locator().home_of(found.gfid))
+            && SetIndex::from_home(found.home) != Some(self.homes().home_of(found.gfid))
         {
             self.router.cache_home(found.gfid, found.home);
         }

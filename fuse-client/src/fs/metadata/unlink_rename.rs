@@ -98,7 +98,7 @@ impl Fs {
             replaces: None,
             skips_root_lock: false,
             lock_owner: 0,
-            to_home: SetIndex::to_home(layout.map(|_| self.locator().home_of(to_gfid))),
+            to_home: SetIndex::to_home(layout.map(|_| self.homes().home_of(to_gfid))),
         };
         let checks_gfid = moved.is_some() || rename.to_gfid.is_some();
         let is_second_try = self.retries.take_estale(caller.pid, Cause::ReplacedName);
@@ -285,7 +285,7 @@ impl Fs {
 
     /// Returns whether the source and target directories of `rename` are in different replica sets.
     fn is_cross_set_rename(&self, rename: &Rename) -> bool {
-        let home_of = |directory: Option<Gfid>| directory.map(|it| self.locator().home_of(it));
+        let home_of = |directory: Option<Gfid>| directory.map(|it| self.homes().home_of(it));
         home_of(rename.from_parent) != home_of(rename.to_parent)
     }
 
@@ -438,7 +438,7 @@ impl Fs {
         let go_on = || session.check_wait(&waiting);
         // The release can be combined with the unlink only if both go to the same replica set.
         let is_remote =
-            parent.is_some_and(|it| self.locator().home_of(it) != self.locator().home_of(gfid));
+            parent.is_some_and(|it| self.homes().home_of(it) != self.homes().home_of(gfid));
         if removal == Removal::RmDir
             || is_remote
             || parent.is_some_and(|it| self.change_logger().is_delegated(&session, it))
@@ -464,7 +464,7 @@ impl Fs {
         };
         if reply.take(0).is_err() {
             // The primary had no record of the open, so the removal was not executed.
-            self.locator()
+            self.homes()
                 .follow_migration(caller, gfid)
                 .inspect_err(|_| opens.abort_release(&[gfid]))?;
             opens.finish_release(&[gfid]);

@@ -188,7 +188,7 @@ impl Replay {
         opens.inspect(|it| {
             fs.router
                 .open_table()
-                .inherit_handle(*it, fs.locator().home_of(*it))
+                .inherit_handle(*it, fs.homes().home_of(*it))
         });
         Replay {
             fs: fs.clone(),
@@ -317,7 +317,7 @@ impl Fs {
             replay.outcome.lock().take()
         })?;
         Some(outcome.and_then(|mut reply| {
-            self.locator().needs_resend(caller, &mut reply)?;
+            self.homes().needs_resend(caller, &mut reply)?;
             self.loss_tracker().record_unsynced(&reply);
             self.record_objects(&reply);
             Ok(reply)

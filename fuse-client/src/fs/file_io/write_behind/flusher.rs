@@ -130,7 +130,7 @@ impl BufferFlusher<'_> {
         self.fs.change_logger().fail_after_lost_writes(file);
         self.fs
             .unsynced
-            .record_dropped(file, self.fs.locator().home_of(file));
+            .record_dropped(file, self.fs.homes().home_of(file));
         for handle in self.fs.handles.files_of(file) {
             handle.record.record_lost_writes(error);
         }

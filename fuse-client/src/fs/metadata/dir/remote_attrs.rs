@@ -46,7 +46,7 @@ impl Fs {
         for (at, entry) in page.entries.iter_mut().enumerate() {
             if let (None, Some(gfid)) = (&entry.object, entry.gfid) {
                 let set =
-                    SetIndex::from_home(entry.home).unwrap_or_else(|| self.locator().home_of(gfid));
+                    SetIndex::from_home(entry.home).unwrap_or_else(|| self.homes().home_of(gfid));
                 entry.object = self.leased_object(set, gfid);
                 if entry.object.is_none() {
                     lacking.entry(set).or_default().push((at, gfid));
@@ -98,7 +98,7 @@ impl Fs {
             .flush_objects(caller, &session, gfids)?;
         let layout = self.router.layout();
         // Under a lease, the name may be that of a local file which was replaced a moment ago.
-        let may_exist = set == self.locator().home_of(directory)
+        let may_exist = set == self.homes().home_of(directory)
             || layout.is_some_and(|it| it.has_migrated() || it.was_lost(set));
         let missing = if may_exist {
             RemoteAttrs::Unknown

@@ -31,6 +31,7 @@ use mortar_proto::data::op::Op;
 use mortar_proto::data::result::Ok as Answer;
 use mortar_proto::data::snapshot_read::What;
 use mortar_proto::data::{Caller, HealObjectStep, Object, SnapshotRead, Time};
+use mortar_proto::locator::{Candidates, IfDown, Location, Locator, Passes, Reply};
 use mortar_proto::mount::SnapshotInode;
 use mortar_proto::registry::{FolderId, Snapshot};
 use mortar_sys::{HashMap, Mutex};
@@ -45,9 +46,6 @@ const DIRECTORY: &[u8] = b".snaps";
 /// How long the kernel caches dentries and attributes in a snapshot. After that, it notices if the
 /// snapshot has been deleted.
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of times that all replica sets are asked for an object. One search can miss an
-/// object that migrates meanwhile.
-const SEARCHES_MAX: usize = 3;
 
 /// The inodes in snapshots that the kernel knows. Their records survive a restart of the client.
 #[derive(Debug)]
@@ -315,7 +313,7 @@ impl SnapshotReader<'_> {
     /// parent directory. The snapshots that geo-replication takes for its rounds are hidden.
     fn snapshots_of(self, caller: Caller, snaps: &SnapshotInode) -> FsResult<Vec<Snapshot>> {
         if self.fs.router.shown_round().is_some() {
-            return Ok(self.snapshots_on_secondary(caller, snaps));
+            return self.snapshots_on_secondary(caller, snaps);
         }
         let live = *target_object(
             &self
@@ -339,21 +337,32 @@ impl SnapshotReader<'_> {
                         it.number <= snapshot.number && it.projects.contains(&live.project)
                     })
             };
-            let header = || {
-                self.load_header(
-                    caller,
-                    &root_of(snaps, snapshot),
-                    &mut Cached {
-                        header: None,
-                        home: snaps.gfid.map(|it| self.fs.homes().home_of(it)),
-                    },
-                )
-            };
-            if snapshot.contains(live.project) || may_be_retagged() && header().is_ok() {
+            if snapshot.contains(live.project)
+                || may_be_retagged() && self.may_have(caller, snapshot, snaps)?
+            {
                 found.push(snapshot.clone());
             }
         }
         Ok(found)
+    }
+
+    /// Returns whether `snapshot` may have the parent directory of `snaps`. A damaged snapshot may, so
+    /// that it is listed, and returns EIO.
+    fn may_have(
+        self,
+        caller: Caller,
+        snapshot: &Snapshot,
+        snaps: &SnapshotInode,
+    ) -> FsResult<bool> {
+        let read = read_of(snapshot.folder(), snaps.gfid, What::Header(true));
+        let home = snaps.gfid.map(|it| self.fs.homes().home_of(it));
+        match find(&self.fs.router, caller, read, home) {
+            Ok(found) => Ok(found.is_some()),
+            Err(FsError::Io) => Ok(true),
+            // The directory was outside the snapshot's quota.
+            Err(FsError::Access) => Ok(false),
+            Err(error) => Err(error),
+        }
     }
 
     /// Returns the entry of `inode` for the kernel, and increments its lookup count. If the inode
@@ -524,29 +533,45 @@ fn search(
     read: SnapshotRead,
     home: Option<SetIndex>,
 ) -> FsResult<(Answer, Bytes, SetIndex)> {
+    find(router, caller, read, home)?.ok_or(FsError::Io)
+}
+
+/// Like [`search`], but returns `None` if every replica set has the snapshot and lacks the object.
+fn find(
+    router: &Router,
+    caller: Caller,
+    read: SnapshotRead,
+    home: Option<SetIndex>,
+) -> FsResult<Option<(Answer, Bytes, SetIndex)>> {
     let placed = read.gfid.map(|it| router.home_of(it));
-    let call = Call::new(
-        caller,
-        vec![Op::SnapshotRead(read).into()],
-        Idempotency::Read,
-    );
-    for search in 0..SEARCHES_MAX {
+    let ops = vec![Op::SnapshotRead(read).into()];
+    let call = Call::new(caller, ops, Idempotency::Read);
+    let candidates = || {
         let mut sets = router.sets();
-        sets.sort_by_key(|it| (Some(*it) != home, Some(*it) != placed));
-        for set in sets {
-            let session = router.session_with(set)?;
-            // A set that is down must not block what another one has.
-            let reply = if search == 0 {
-                session.call_unless_down(&call)?
-            } else {
-                Some(session.call(call.clone())?)
-            };
-            let Some(mut reply) = reply else { continue };
-            match reply.take(0) {
-                Err(FsError::Stale | FsError::Io) => {}
-                result => return Ok((result?.ok.ok_or(FsError::Io)?, reply.payload, set)),
+        sets.sort_by_key(|it| Some(*it) != placed);
+        let passes = Passes::Several;
+        Ok(Candidates { sets, passes })
+    };
+    let mut has_met_damage = false;
+    let ask = |set, if_down| {
+        let Some(mut reply) = router.session_with(set)?.ask(&call, if_down)? else {
+            return Ok(Reply::Down);
+        };
+        match reply.take(0) {
+            Err(error @ (FsError::Stale | FsError::Io)) => {
+                has_met_damage |= error == FsError::Io;
+                Ok(Reply::Lacks)
             }
+            result => Ok(Reply::Here((result?.ok.ok_or(FsError::Io)?, reply.payload))),
         }
+    };
+    let locator = Locator {
+        likely: home,
+        if_down: IfDown::Wait,
+    };
+    match locator.search::<_, FsError>(candidates, ask)? {
+        Location::Found(set, (answer, payload)) => Ok(Some((answer, payload, set))),
+        Location::Absent if !has_met_damage => Ok(None),
+        Location::Absent | Location::Unknown => Err(FsError::Io),
     }
-    Err(FsError::Io)
 }

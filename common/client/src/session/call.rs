@@ -10,6 +10,7 @@ use bytes::Bytes;
 use mortar_common::FsError;
 use mortar_proto::Requester;
 use mortar_proto::data::{Caller, HeldLock, Op, Reply, ReplyStatus, Request, Result as OpResult};
+use mortar_proto::locator::IfDown;
 use mortar_sys::now_ms;
 
 use super::incarnation::{SessionIncarnation, SlotGuard};
@@ -62,6 +63,18 @@ impl Session {
         match self.call_with_policy(call.clone(), &waiting) {
             Err(FsError::SetDown) => Ok(None),
             outcome => outcome.map(Some),
+        }
+    }
+
+    /// Sends a read-only call for a search. Returns `None` if the replica set is down and `if_down`
+    /// says not to wait for it.
+    ///
+    /// # Errors
+    /// Same as [`Session::call`].
+    pub fn ask(&self, call: &Call<'_>, if_down: IfDown) -> Result<Option<CallReply>, FsError> {
+        match if_down {
+            IfDown::Skip => self.call_unless_down(call),
+            IfDown::Wait => self.call(call.clone()).map(Some),
         }
     }
 

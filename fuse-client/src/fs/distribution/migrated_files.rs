@@ -12,11 +12,12 @@ use mortar_client::session::open_state::OpenAtTarget;
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, Object, Op, op};
+use mortar_proto::locator::{Candidates, IfDown, Location, Locator, Passes, Reply};
 use mortar_proto::{cached_dentry_target, routing_target};
 
 use super::Homes;
 use super::homes::{Presence, probe};
-use crate::fs::{FsResult, MIGRATIONS_FOLLOWED_MAX};
+use crate::fs::FsResult;
 
 /// Whether to look for an object whose former set gives no hint.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -214,41 +215,35 @@ impl Homes<'_> {
             return Ok(());
         }
         let call = probe(caller, gfid);
-        let mut listed = Vec::new();
-        let mut sets = Vec::new();
-        let mut down = Vec::new();
-        let mut hints = 0..MIGRATIONS_FOLLOWED_MAX;
-        loop {
-            // A set that is removed during the search leaves no hint of where its objects went.
-            let current = self.fs.router.sets();
-            if listed != current {
-                sets = Vec::from_iter(current.iter().copied().filter(|set| *set != expected));
-                // The expected set also refuses a file that it still has, if the kernel's dentry is
-                // stale.
-                sets.push(expected);
-                (listed, down) = (current, Vec::new());
+        let candidates = || {
+            Ok(Candidates {
+                sets: self.fs.router.sets(),
+                passes: Passes::One,
+            })
+        };
+        let ask = |set, if_down| {
+            let reply = self.fs.router.session_with(set)?.ask(&call, if_down)?;
+            Ok(match reply.map(|it| self.presence_in(it)).transpose()? {
+                Some(Presence::Here(found)) => Reply::Here(found),
+                Some(Presence::Absent(Some(destination))) => Reply::MovedTo(destination),
+                Some(Presence::Absent(None)) => Reply::Lacks,
+                None => Reply::Down,
+            })
+        };
+        let locator = Locator {
+            // That set also refuses a file that it still has, if the kernel's dentry is stale.
+            likely: Some(expected),
+            if_down: match search {
+                Search::AllSets => IfDown::Wait,
+                Search::SetsThatAreUp | Search::Never => IfDown::Skip,
+            },
+        };
+        match locator.search::<_, FsError>(candidates, ask)? {
+            Location::Found(set, found) if set != expected => {
+                self.change_home(caller, gfid, expected, &found)
             }
-            let (set, reply) = if let Some(set) = sets.pop() {
-                (
-                    set,
-                    self.fs.router.session_with(set)?.call_unless_down(&call)?,
-                )
-            } else if let Some(set) = down.pop().filter(|_| search == Search::AllSets) {
-                let session = self.fs.router.session_with(set)?;
-                (set, Some(session.call(call.clone())?))
-            } else {
-                return Ok(());
-            };
-            match reply.map(|it| self.presence_in(it)).transpose()? {
-                Some(Presence::Here(_)) if set == expected => return Ok(()),
-                Some(Presence::Here(found)) => {
-                    return self.change_home(caller, gfid, expected, &found);
-                }
-                // The object may be moving into a set that was already asked.
-                Some(Presence::Absent(Some(hint))) => sets.extend(hints.next().map(|_| hint)),
-                Some(Presence::Absent(None)) => {}
-                None => down.push(set),
-            }
+            // The caller's request keeps its ESTALE.
+            Location::Found(..) | Location::Absent | Location::Unknown => Ok(()),
         }
     }
 }

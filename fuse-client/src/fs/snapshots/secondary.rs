@@ -17,7 +17,7 @@ use mortar_proto::mount::SnapshotInode;
 use mortar_proto::registry::{FolderId, Snapshot};
 
 use super::SnapshotReader;
-use super::{Cached, TIMEOUT, child_of, read_of, root_of, search};
+use super::{Cached, TIMEOUT, child_of, read_of, search};
 use crate::cache::NodeId;
 use crate::fs::FsResult;
 
@@ -91,19 +91,14 @@ impl SnapshotReader<'_> {
         self,
         caller: Caller,
         snaps: &SnapshotInode,
-    ) -> Vec<Snapshot> {
-        let has_it = |it: &Snapshot| {
-            snaps.gfid == Some(it.root())
-                || self
-                    .load_header(caller, &root_of(snaps, it), &mut Cached::default())
-                    .is_ok()
-        };
-        self.fs
-            .router
-            .snapshots()
-            .iter()
-            .filter(|it| it.round.is_none() && has_it(it))
-            .cloned()
-            .collect()
+    ) -> FsResult<Vec<Snapshot>> {
+        let mut found = Vec::new();
+        let snapshots = self.fs.router.snapshots();
+        for snapshot in snapshots.iter().filter(|it| it.round.is_none()) {
+            if snaps.gfid == Some(snapshot.root()) || self.may_have(caller, snapshot, snaps)? {
+                found.push(snapshot.clone());
+            }
+        }
+        Ok(found)
     }
 }

@@ -1,6 +1,7 @@
 //! The brickd process: configuration, startup and graceful shutdown.
 
 mod access_control;
+mod compat;
 mod connection_limits;
 mod control_connection;
 mod descriptors;

@@ -4,6 +4,7 @@
 mod admission;
 mod authentication;
 mod brick_shutdown;
+mod compat;
 mod cross_set;
 mod definitions;
 mod layout_fence;

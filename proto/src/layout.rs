@@ -120,28 +120,6 @@ impl Limits {
     /// The latest time that any brick stores, which is in the year 2446.
     pub const TIME_SECS_MAX: u64 = 0x3_7fff_ffff;
 
-    /// Fills in the limits that releases up to 0.4.0 did not measure. Their `xattr_bytes` tells the
-    /// file system: it is half a block, or 64 KiB on XFS.
-    #[must_use]
-    pub fn completed(self) -> Limits {
-        const XFS_SYMLINK_BYTES: u32 = 1_023;
-        let symlink_bytes = match (self.symlink_bytes, self.xattr_bytes) {
-            (0, 0) => 0,
-            (0, half @ ..=2_048) => 2 * half - 1,
-            (0, _) => XFS_SYMLINK_BYTES,
-            (measured, _) => measured,
-        };
-        let time_secs = match self.time_secs {
-            0 => Limits::TIME_SECS_MAX,
-            measured => measured,
-        };
-        Limits {
-            symlink_bytes,
-            time_secs,
-            ..self
-        }
-    }
-
     /// Returns whether a disk with these limits cannot store everything that `other` allows.
     pub fn is_below(self, other: Limits) -> bool {
         let mut allowed = other.completed();

@@ -4,6 +4,7 @@
 //! The messages also serve as the domain types; no other crate duplicates them.
 
 mod client;
+mod compat;
 pub mod delegation;
 pub mod frame;
 mod geo;

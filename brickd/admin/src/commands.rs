@@ -10,6 +10,7 @@ mod access_summary;
 pub mod bricks;
 mod capacity;
 mod check;
+mod compat;
 mod cut_over;
 mod doctor;
 mod drain;

@@ -14,6 +14,7 @@
 mod bench;
 mod bitrot;
 mod check;
+mod compat;
 mod consequences;
 mod doctor;
 mod enrollment;

@@ -9,6 +9,7 @@
 
 mod alias_schedule;
 mod batches;
+mod compat;
 mod core;
 mod job_fence;
 mod layout;
@@ -189,8 +190,8 @@ impl Distributor {
                 this.recovery.on_takeover();
                 generation::on_takeover(&this);
                 this.in_background(|this| {
-                    recovery::rename_root_pointer_dir(this);
-                    recovery::restrict_internal_dirs(this);
+                    recovery::compat::v0_3::rename_root_pointer_dir(this);
+                    recovery::compat::v0_2::restrict_internal_dirs(this);
                 });
             });
             let now_ms = now_ms();

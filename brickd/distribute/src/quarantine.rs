@@ -1,6 +1,5 @@
 //! Runs the passes of [`super::core::quarantine`] in the background, and counts what they find.
 
-mod misplaced;
 mod schedule;
 
 use std::collections::BTreeSet;

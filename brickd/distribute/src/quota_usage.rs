@@ -12,8 +12,8 @@ use mortar_proto::data::op::Op;
 use mortar_proto::data::{ListUsage, UsageReport, result};
 use mortar_sys::{Mutex, now_ms};
 
-use super::Distributor;
 use super::core::{op, request_one};
+use super::{Distributor, compat};
 
 const PRIMARY_INTERVAL_MS: u64 = 500;
 /// A backup polls too, so that it has a figure for a set that fails together with its own primary.
@@ -83,12 +83,9 @@ impl Distributor {
         let enforcer = self.replica.quota_enforcer();
         match request_one(self, set, request, TIMEOUT).and_then(|it| it.ok) {
             Some(result::Ok::UsageReport(report)) => enforcer.record_usage(report),
-            // The reply of release 0.3.0.
-            Some(result::Ok::Usage(stored)) => enforcer.record_usage(UsageReport {
-                set: set.0,
-                stored: Some(stored),
-                ..UsageReport::default()
-            }),
+            Some(result::Ok::Usage(stored)) => {
+                enforcer.record_usage(compat::v0_3::report_from_stored_usage(set, stored))
+            }
             Some(_) | None => enforcer.record_silence(set),
         }
     }
@@ -107,7 +104,7 @@ impl Distributor {
         let report = self.replica.quota_enforcer().usage_report(self);
         match request.wants_report {
             true => result::Ok::UsageReport(report),
-            false => result::Ok::Usage(report.stored.unwrap_or_default()),
+            false => compat::v0_3::stored_usage_reply(report),
         }
     }
 

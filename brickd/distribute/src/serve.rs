@@ -6,47 +6,23 @@ use brickd_replica::{Executed, NotServed, Operation, Pipeline, RequestHandler};
 use brickd_store::brick::offline::handle_path;
 use bytes::Bytes;
 use mortar_common::name::PATHINFO_XATTR;
-use mortar_common::placement::{Layout, SetIndex};
+use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::OpClass;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, Hello, Request, Role};
 use mortar_proto::service_locks::ServiceLockStanding;
-use mortar_proto::wire::{LEVEL_MIGRATIONS, LEVEL_SETS};
 
-use super::Distributor;
 use super::core::{generation, invalidation, location, migration, operation, other_sets, recovery};
+use super::{Distributor, compat};
 
 /// Maximum number of directory entries read to find the name of a file for `PATHINFO_XATTR`.
 const PATHINFO_ENTRIES_MAX: usize = 20_000;
 
 impl RequestHandler for Distributor {
-    /// Refuses clients that are too old to support added replica sets or migrated objects. Such a
-    /// client would miss files. Any other old client is first recorded in the registry.
     fn refusal(&self, hello: &Hello) -> Option<&'static str> {
         let layout = self.layout.get().filter(|_| hello.role() == Role::Client)?;
-        let level = hello.version_support().level;
-        if level < LEVEL_SETS && (layout.has_changed() || layout.has_migrated()) {
-            return Some(
-                "this volume has been expanded with more replica sets, which this client does not \
-                 support: upgrade Mortar on the client",
-            );
-        }
-        if level >= LEVEL_MIGRATIONS || layout.admits_old_clients() {
-            return None;
-        }
-        if layout.moves_directories() {
-            return Some(
-                "this volume migrates directories between replica sets, which this client does not \
-                 support: upgrade Mortar on the client",
-            );
-        }
-        let is_admitted = self.ports.admit_old_clients().is_ok()
-            && self.layout.wait_for(Layout::admits_old_clients);
-        (!is_admitted).then_some(
-            "the first mount by an older release needs a registry quorum: see 'mortar registry \
-             status', or upgrade Mortar on the client",
-        )
+        compat::v0_2::admit_or_refuse_client(self, &layout, hello.version_support().level)
     }
 
     fn layout_version(&self) -> u64 {

@@ -12,6 +12,7 @@
 //! retries the operation.
 
 mod acl;
+mod compat;
 mod confinement;
 mod context;
 mod copy_range;
@@ -54,9 +55,9 @@ use crate::Origin;
 use crate::keys::{Keys, keys_of_all};
 use crate::session_state::SessionAccess;
 
+pub use compat::v0_2::{ForwardingAction, Redirect};
 pub use copy_range::COPY_RANGE_BYTES_MAX;
 pub use cross_set::detach::unseen_rename;
-pub use cross_set::forwarding::{ForwardingAction, Redirect};
 pub use cross_set::migrating::{Member, Migrations};
 pub use cross_set::remote::{
     INTERNAL_DIR_MODE, OtherSets, Prerequisite, addresses_internal_object, hidden_pointer_removal,
@@ -469,7 +470,7 @@ fn plan_op(op: &Op, context: &Context<'_>) -> Result<Plan, PlanError> {
         OpKind::ReleaseOwner(op) => lock::release(op, context),
         OpKind::MakeAway(op) => cross_set::pointer_target::create_pointer_target(op, context),
         OpKind::TakeOver(op) => cross_set::take_over::take_over(op, context),
-        OpKind::Repoint(op) => cross_set::forwarding::repoint(op, context),
+        OpKind::Repoint(op) => cross_set::repoint::repoint(op, context),
         OpKind::Lookup(_)
         | OpKind::Getattr(_)
         | OpKind::Readlink(_)

@@ -6,10 +6,10 @@ use std::path::Path;
 
 use mortar_common::private;
 
-use super::DaemonError;
-use crate::host;
+use super::{DaemonError, compat};
 
-const LOCK: &str = "brickd.lock";
+/// Name of the lock file in the data directory.
+pub(super) const LOCK: &str = "brickd.lock";
 
 /// Exclusive lock on the data directory, held for the lifetime of the process.
 pub struct DataDirLock {
@@ -24,7 +24,8 @@ pub fn acquire(data_dir: &Path) -> Result<DataDirLock, DaemonError> {
         source,
     };
     private::directory(data_dir).map_err(failed)?;
-    restrict_permissions(data_dir).map_err(failed)?;
+    private::restrict(data_dir).map_err(failed)?;
+    compat::v0_2::restrict_own_files(data_dir).map_err(failed)?;
     let mut file = private::file()
         .read(true)
         .truncate(false)
@@ -51,22 +52,4 @@ pub fn acquire(data_dir: &Path) -> Result<DataDirLock, DaemonError> {
         tracing::info!("cannot write the PID to {LOCK}; starting without it: {error}");
     }
     Ok(DataDirLock { _file: file })
-}
-
-/// Tightens the permissions of the data directory and of brickd's own files in it, which releases
-/// up to 0.2.0 left world-writable. Other files are not changed, because the directory can also
-/// hold bricks.
-fn restrict_permissions(data_dir: &Path) -> std::io::Result<()> {
-    private::restrict(data_dir)?;
-    for name in brickd_registry::FILES
-        .into_iter()
-        .chain([LOCK, host::ROOT_NAMES])
-    {
-        private::restrict(&data_dir.join(name))?;
-    }
-    let root_names = std::fs::read_dir(data_dir.join(host::ROOT_NAMES));
-    for entry in root_names.into_iter().flatten() {
-        private::restrict(&entry?.path())?;
-    }
-    Ok(())
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use brickd_options::{HostList, MountAccess, squashes_root};
+use brickd_options::{HostList, MountAccess};
 use brickd_registry::auth::Principal;
 use brickd_replica::Replica;
 use brickd_replica::clients::privilege::Privilege;
@@ -18,11 +18,10 @@ use mortar_common::{BrickId, PeerId};
 use mortar_net::Socket;
 use mortar_proto::data::{Hello, Role};
 use mortar_proto::registry::View;
-use mortar_proto::wire::{LEVEL_GEO, LEVEL_SERVICES};
 use mortar_sys::Mutex;
 use tracing::{info, warn};
 
-use super::BrickHost;
+use super::{BrickHost, compat};
 
 /// Minimum interval between log lines about denials for the same caller.
 const DENIAL_LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -137,24 +136,6 @@ fn check_mount_access(volume: &[u8], from: &Origin<'_>, view: &View) -> Result<(
     )))
 }
 
-/// An older client would ask a secondary for its live files, which may be in the middle of a round.
-fn check_secondary_support(hello: &Hello, view: &View) -> Result<(), AccessDenied> {
-    let is_old = hello.role() == Role::Client && hello.version_support().level < LEVEL_GEO;
-    match is_old
-        && view
-            .volumes
-            .values()
-            .any(|it| it.id == hello.volume && it.as_secondary().is_some())
-    {
-        true => Err(AccessDenied::NotAllowed(
-            "this volume is a secondary of geo-replication, which this client does not support: \
-             upgrade Mortar on the client"
-                .to_owned(),
-        )),
-        false => Ok(()),
-    }
-}
-
 fn check_admin_access(from: &Origin<'_>, view: &View) -> Result<(), AccessDenied> {
     let allowed = |hosts: &String| {
         let list = hosts.parse::<HostList>();
@@ -204,8 +185,8 @@ impl BrickHost {
         let access = Access::Data(role, &hello.volume);
         let admitted = self.privilege(caller, hello).and_then(|privilege| {
             self.may(access, who, endpoints, &view)?;
-            check_secondary_support(hello, &view)?;
-            self.check_root_squash_support(hello, endpoints, &view)
+            compat::v0_3::check_secondary_support(hello, &view)?;
+            compat::v0_1::check_root_squash_support(self, hello, endpoints, &view)
                 .map(|()| privilege)
         });
         // A peer that has just joined knows no other peers yet. They will retry, so do not log.
@@ -237,32 +218,6 @@ impl BrickHost {
         let view = self.registry.view();
         let volume = view.volumes.values().find(|it| it.id == volume)?;
         MountAccess::of(volume).map(|_| view.index)
-    }
-
-    /// Rejects a client that is too old to enforce `server.root-squash` if the volume has that
-    /// option set. Clients on hosts of the pool are exempt.
-    fn check_root_squash_support(
-        &self,
-        hello: &Hello,
-        (address, local_address): (IpAddr, IpAddr),
-        view: &View,
-    ) -> Result<(), AccessDenied> {
-        if hello.role() != Role::Client || hello.version_support().level >= LEVEL_SERVICES {
-            return Ok(());
-        }
-        let volume = view.volumes.values().find(|it| it.id == hello.volume);
-        let squashes = volume.is_some_and(squashes_root);
-        if !squashes
-            || address == local_address
-            || self.peer_addresses.is_peer_address(address, view)
-        {
-            return Ok(());
-        }
-        Err(AccessDenied::Unrecognized(
-            "this volume has server.root-squash enabled, which this client does not support: \
-             upgrade Mortar on the client"
-                .to_owned(),
-        ))
     }
 
     /// Checks whether a control plane request is allowed, based only on the (remote, local) IP

@@ -19,6 +19,7 @@ use mortar_proto::registry::{
 };
 use mortar_proto::wire::LEVEL_NESTED_QUOTAS;
 
+use super::compat;
 use super::{AdminService, REGISTRY_TIMEOUT, Refusal};
 use brickd_jobs::volume_tree::{Node, Tree, components, is_set_aside};
 use brickd_registry::{apply, quotas_disabled};
@@ -417,11 +418,7 @@ impl AdminService {
                 Ok(Quota { path, ..new })
             })
             .await?;
-        // Release 0.3.0 let a quota be moved into a tree during its scan.
-        if new.parent != old.parent
-            && self.registry.view().level < LEVEL_NESTED_QUOTAS
-            && self.has_peer_below(LEVEL_NESTED_QUOTAS).await
-        {
+        if new.parent != old.parent && compat::v0_3::must_keep_quota_parent(self).await {
             new.parent = old.parent;
         }
         self.update_quota(&volume.name, old.clone(), |it| it.clone_from(&new))

@@ -1,25 +1,20 @@
-//! `volume remove-brick V BRICK… start|stop|commit` while peers or clients of release 0.2.0 are
-//! present. They cannot follow a drain (`drain.rs`), so the whole set moves to the disks of other bricks.
+//! `volume remove-brick V BRICK… start|stop|commit`: chooses how to free the bricks of a replica
+//! set.
 //!
-//! The set temporarily gets a second group of replicas, in directories next to other bricks.
-//! Self-heal fills them while the volume stays in use, like any replica that was never in sync. So
-//! open, locked and hard-linked files need no special handling, and redundancy never drops. The old
-//! replicas are then removed.
+//! The set is normally drained (`drain.rs`). If a peer or client cannot follow a drain, the whole
+//! set moves to other disks instead ([`compat::v0_2`]). This module also has the steps that such a
+//! move shares with `replace-brick` and with the removal of a lost set.
 
 use std::collections::BTreeSet;
 
-use mortar_proto::control::{
-    PrepareBrickRequest, PrepareStep, RemoveBrickStep, VolumeRemoveBrickRequest,
-};
+use mortar_proto::control::{PrepareBrickRequest, RemoveBrickStep, VolumeRemoveBrickRequest};
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{Brick, BrickStatus, Limits, MoveSet, ReplicaSet, Volume};
 
-use super::bricks;
-use super::move_targets::{MoveTarget, choose_move_targets, disk_of, disks_of};
-use super::provisioning::{PlannedBrick, Provisioning};
+use super::provisioning::PlannedBrick;
 use super::replace::OutgoingBrick;
 use super::replica_count::check_no_set_moving;
-use super::{AdminService, Refusal};
+use super::{AdminService, Refusal, bricks, compat};
 
 impl AdminService {
     pub(super) async fn move_set(
@@ -50,7 +45,7 @@ impl AdminService {
                 && self.can_move_directories(&volume).await
             {
                 true => self.start_drain(&volume, set).await,
-                false => self.start_move(&volume, set).await,
+                false => compat::v0_2::start_set_move(self, &volume, set).await,
             },
             RemoveBrickStep::RemoveStop if is_drain => self.stop_drain(&volume, set).await,
             RemoveBrickStep::RemoveStop => self.stop_move(&volume, set).await,
@@ -60,7 +55,9 @@ impl AdminService {
             RemoveBrickStep::RemoveCommit if is_drain => {
                 self.commit_drain(&volume, set, &named).await
             }
-            RemoveBrickStep::RemoveCommit => self.commit_move(&volume, set, &named).await,
+            RemoveBrickStep::RemoveCommit => {
+                compat::v0_2::commit_set_move(self, &volume, set, &named).await
+            }
             RemoveBrickStep::RemoveCopies => Err(Refusal::new("specify start, stop or commit")),
         }
     }
@@ -91,110 +88,6 @@ impl AdminService {
         )))
     }
 
-    async fn start_move(&self, volume: &Volume, set: &ReplicaSet) -> Result<String, Refusal> {
-        let (name, index) = (&volume.name, set.index);
-        if volume.sets.len() < 2 {
-            return Err(Refusal(format!(
-                "volume {name} has no other replica set to move the files to: use 'mortar volume \
-                 replace-brick' to move a single brick"
-            )));
-        }
-        let (_, new) = volume.old_and_new_bricks(set);
-        if !new.is_empty() {
-            return Err(Refusal(format!(
-                "replica set {index} of volume {name} is already being moved: 'status' shows the \
-                 progress"
-            )));
-        }
-        // Two concurrent moves could count on the same free space.
-        check_no_set_moving(volume)?;
-        let view = self.registry.view();
-        if volume.replica > 1 && view.peers.len() == 2 {
-            return Err(Refusal::new(
-                "moving a replica set temporarily needs more than two replicas, which a two-peer \
-                 pool does not allow: add a third peer first, which needs no brick ('mortar peer \
-                 probe HOST')",
-            ));
-        }
-        let states = self.brick_states(&view, name).await;
-        let targets = choose_move_targets(&view, volume, set, &states)?;
-        let freed = disks_of(set, &states);
-        let stays = targets.iter().any(|target| {
-            let beside = states.get(&target.beside.id);
-            beside.is_some_and(|brick| freed.contains(&disk_of(brick)))
-        });
-        let mut provisioning = Provisioning::for_volume(volume, Vec::new(), true)?;
-        let mut limits = Limits::default();
-        for MoveTarget { planned, beside } in targets {
-            limits = limits.intersect(
-                self.check_move_target(volume, &provisioning, &planned, beside)
-                    .await?,
-            );
-            provisioning.planned.push(planned);
-        }
-        let command = MoveSet {
-            volume: name.clone(),
-            set: index,
-            add: provisioning
-                .planned
-                .iter()
-                .map(PlannedBrick::brick)
-                .collect(),
-            remove: Vec::new(),
-            limits: Some(limits),
-            replaces: 0,
-        };
-        self.provision_bricks(&provisioning, What::MoveSet(command))
-            .await?;
-        let new: Vec<String> = provisioning
-            .planned
-            .iter()
-            .map(|it| it.spec.to_string())
-            .collect();
-        tracing::info!(volume = name, set = index, to = ?new, "remove-brick started: self-heal \
-            copies the replica set to replacement bricks; the old bricks stay in use until \
-            'commit'");
-        let mut message = format!(
-            "replica set {index} is being moved to {}. 'status' shows the progress; when the \
-             move is complete, 'commit' releases the old bricks. The set itself can be removed only \
-             after all peers and clients are upgraded.",
-            new.join(" and ")
-        );
-        if stays {
-            message.push_str(
-                "\nThis move will not free a disk, because the volume has no bricks on other \
-                 disks. To free one, run 'stop', add bricks on other disks with 'mortar volume \
-                 add-brick', and start again.",
-            );
-        }
-        Ok(message)
-    }
-
-    /// Checks that the `planned` brick can be created on the same disk as the existing brick
-    /// `beside`, and that the disk has room for the data to be moved. Returns the limits of that
-    /// disk's file system.
-    async fn check_move_target(
-        &self,
-        volume: &Volume,
-        provisioning: &Provisioning,
-        planned: &PlannedBrick,
-        beside: &Brick,
-    ) -> Result<Limits, Refusal> {
-        let request = provisioning.request(planned, PrepareStep::PrepareCheck);
-        let limits = self
-            .check_sibling_dir(request.clone(), planned, beside)
-            .await?;
-        let error_prefix = || {
-            format!(
-                "{} is too small for replica set {}",
-                planned.spec, planned.set
-            )
-        };
-        self.check_capacity(volume, &planned.peer, request, error_prefix)
-            .await?;
-        Ok(limits)
-    }
-
     /// Checks that the `planned` brick can be created on the same disk as the existing brick
     /// `beside`. Returns that file system's limits.
     pub(super) async fn check_sibling_dir(
@@ -220,6 +113,8 @@ impl AdminService {
         Ok(checked.limits.unwrap_or_default())
     }
 
+    /// Cancels the move of `set`, or the replacement of one of its bricks, by removing the new
+    /// bricks.
     async fn stop_move(&self, volume: &Volume, set: &ReplicaSet) -> Result<String, Refusal> {
         let new = self.move_target_names(volume, set)?;
         self.check_old_replicas_in_sync(volume, set).await?;
@@ -270,36 +165,6 @@ impl AdminService {
         }
     }
 
-    async fn commit_move(
-        &self,
-        volume: &Volume,
-        set: &ReplicaSet,
-        outgoing: &[OutgoingBrick],
-    ) -> Result<String, Refusal> {
-        self.move_target_names(volume, set)?;
-        let (_, new) = volume.old_and_new_bricks(set);
-        let is_out_of_sync = |id: &u64| !set.is_in_sync(*id);
-        let missing: Vec<u64> = new.iter().copied().filter(is_out_of_sync).collect();
-        if !missing.is_empty() {
-            return Err(Refusal(format!(
-                "the data has not been fully copied to {} yet: 'status' shows the progress",
-                self.brick_names(volume, &missing).join(" and ")
-            )));
-        }
-        self.check_undamaged(volume, set).await?;
-        let left = self.remove_replicas_from_set(volume, set, outgoing).await?;
-        let freed: Vec<String> = outgoing.iter().map(|it| it.spec.to_string()).collect();
-        let are = if freed.len() == 1 { "is" } else { "are" };
-        let message = format!(
-            "{} {are} no longer in use. The old data has not been deleted.",
-            freed.join(" and ")
-        );
-        Ok(match left.is_empty() {
-            true => message,
-            false => format!("{message} {left}"),
-        })
-    }
-
     /// Ends a move or a replacement by removing the bricks `outgoing`. All others must be healthy.
     pub(super) async fn remove_replicas_from_set(
         &self,
@@ -333,7 +198,11 @@ impl AdminService {
 
     /// Returns the `HOST:/PATH` of each brick that `set` is being moved to. Fails if no move is in
     /// progress.
-    fn move_target_names(&self, volume: &Volume, set: &ReplicaSet) -> Result<Vec<String>, Refusal> {
+    pub(super) fn move_target_names(
+        &self,
+        volume: &Volume,
+        set: &ReplicaSet,
+    ) -> Result<Vec<String>, Refusal> {
         match volume.old_and_new_bricks(set) {
             (_, []) => Err(Refusal(format!(
                 "replica set {} of volume {} is not being moved: run 'start' first",

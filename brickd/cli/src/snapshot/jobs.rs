@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mortar_common::ids::random_id;
 use mortar_proto::control::volume_snapshot_request::What;
-use mortar_proto::control::{RestoreRequest, SnapshotCloneRequest, VolumeName};
+use mortar_proto::control::{RestoreRequest, SnapshotCloneRequest};
 use mortar_proto::registry::{
     AbortRestoreJob, RestoreJob, RestoreKind, RestoreState, View, Volume, VolumeStatus,
 };
@@ -16,7 +16,7 @@ use crate::format::{escape_controls, format_bytes, table};
 use crate::gluster::xml::Element;
 use crate::prompt::Prompter;
 use crate::session::Session;
-use crate::{Failure, Report, print_status};
+use crate::{Failure, Report, compat, print_status};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The command stops waiting for a job that has been stalled for this long.
@@ -326,18 +326,11 @@ pub async fn clone(
         return Err(Failure(done.message));
     }
     let last = follow(&clone, job, wait, session).await?;
-    // While a peer runs release 0.4.0, a job that has given up only empties its volume.
-    if state_of(&last.1) == "failed" && last.1.is_aborted {
-        let deletion = async {
-            let volume = clone.clone();
-            let mut client = session.client().await?;
-            session
-                .call(client.volume_delete(VolumeName { volume }))
-                .await
-        };
-        if deletion.await.is_ok_and(|it| !it.failed) {
-            return Err(Failure(escape_controls(&last.1.refusal).to_string()));
-        }
+    if state_of(&last.1) == "failed"
+        && last.1.is_aborted
+        && compat::v0_4::delete_failed_clone(&clone, session).await
+    {
+        return Err(Failure(escape_controls(&last.1.refusal).to_string()));
     }
     let report = conclude(
         &last,

@@ -4,6 +4,7 @@
 //! so a crash at any point only makes the next primary repeat it. An intent is removed only after
 //! the other set's part is durable. A set that does not reply leaves the intent in place.
 
+pub mod compat;
 mod intent;
 mod schedule;
 
@@ -11,19 +12,15 @@ use mortar_proto::data::op::Op as OpKind;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use brickd_namespace::keys::Keys;
-use brickd_namespace::plan::{INTERNAL_DIR_MODE, unseen_rename};
 use brickd_namespace::session_state::Reclaim;
 use brickd_replica::NotServed;
-use bytes::Bytes;
 use mortar_common::placement::SetIndex;
 use mortar_common::{Gfid, SessionId};
-use mortar_proto::data::change::Step;
-use mortar_proto::data::{self, SetAttrStep};
+use mortar_proto::data;
 use tracing::debug;
 
 use self::intent::{Intent, Notice, Progress};
-use super::{generation, migration, order_if, order_planned};
+use super::{generation, migration};
 use crate::Distributor;
 
 pub(super) use self::intent::gfids_named_in;
@@ -208,50 +205,6 @@ fn deliver_durably(set: &Distributor, to: SetIndex, notices: &[Notice]) -> Vec<d
                 "fsync on another replica set failed or timed out; will resend the changes"
             );
             Vec::new()
-        }
-    }
-}
-
-/// Gives the root's pointer directory its own name. Releases up to 0.3.0 named it after the versions
-/// directory, if that got a pointer first. After a failure, the next primary retries.
-pub fn rename_root_pointer_dir(set: &Distributor) {
-    let [wrong, right] = [Gfid::SPLIT, Gfid::ROOT].map(|it| Bytes::from(it.to_string()));
-    let misnamed = || {
-        let found = set.store().lookup(Gfid::POINTERS, &wrong).ok();
-        found.filter(|it| it.gfid == Some(Gfid::ROOT.pointer_dir()))
-    };
-    if misnamed().is_none() {
-        return;
-    }
-    let rename = |it| unseen_rename(&it, (Gfid::POINTERS, &wrong), (Gfid::POINTERS, &right));
-    let renamed = order_planned(set, None, Keys::none(), |_| {
-        Ok(Vec::from_iter(misnamed().map(rename)))
-    });
-    if let Err(error) = renamed {
-        debug!(%error, "cannot rename the root's pointer directory");
-    }
-}
-
-/// Sets the internal directories `Gfid::REMOTE` and `Gfid::POINTERS` to mode 0700 on all replicas.
-/// Releases up to 0.2.0 created them world-readable. After a failure, the next primary retries.
-pub fn restrict_internal_dirs(set: &Distributor) {
-    for gfid in [Gfid::REMOTE, Gfid::POINTERS] {
-        let chmod = Step::Setattr(SetAttrStep {
-            gfid: Some(gfid),
-            mode: Some(INTERNAL_DIR_MODE),
-            ..SetAttrStep::default()
-        });
-        let is_open = || {
-            let found = set.store().object(gfid);
-            found.is_ok_and(|dir| dir.mode & 0o777 != INTERNAL_DIR_MODE)
-        };
-        if is_open()
-            && let Err(NotServed { reason, .. }) = order_if(set, chmod, is_open)
-        {
-            debug!(
-                reason,
-                "cannot restrict an internal directory of the brick to mode 0700"
-            );
         }
     }
 }

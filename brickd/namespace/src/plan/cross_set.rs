@@ -3,7 +3,6 @@
 
 pub(super) mod detach;
 pub(super) mod exchange_between_sets;
-pub(super) mod forwarding;
 mod internal_dirs;
 pub(super) mod migrating;
 pub(super) mod pointer_target;
@@ -14,6 +13,7 @@ pub(super) mod rename_destination;
 pub(super) mod rename_intent;
 pub(super) mod rename_pointer;
 pub(super) mod rename_source;
+pub(super) mod repoint;
 pub(super) mod take_over;
 pub(super) mod unnamed;
 pub(super) mod versions_dir;

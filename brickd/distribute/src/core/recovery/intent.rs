@@ -13,15 +13,13 @@
 //! | pending unlink | the session state | the other set's unlink, or finding that its entry is back |
 //! | generation | an xattr of [`Gfid::POINTERS`] | reconciling the set, or raising the generation |
 
-use brickd_namespace::keys::{Keys, keys_of};
+use brickd_namespace::keys::Keys;
 use brickd_namespace::plan::{
-    Decision, ForwardingAction, PlanError, Redirect, RemoteObject, hidden_pointer_removal,
-    pointer_dir_of,
+    Decision, PlanError, Redirect, RemoteObject, hidden_pointer_removal, pointer_dir_of,
 };
 use brickd_namespace::session_state::PendingUnlink;
 use brickd_replica::NotServed;
 use brickd_store::brick::BrickError;
-use brickd_store::steps::step_info;
 use bytes::Bytes;
 use mortar_common::destruction::Site;
 use mortar_common::migration::Record;
@@ -31,14 +29,15 @@ use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, FreeStep, Object, Op, Unlink};
 use mortar_proto::wire::LEVEL_MIGRATIONS;
-use tracing::{debug, warn};
+use tracing::warn;
 
 use super::super::invalidation::{cancel_pending_unlink, load_pointer};
 use super::super::operation::complete_rename;
 use super::super::{
-    confirm, generation, has_migrated, inspect, key_of, list_entries, make_durable, migration, op,
-    order_if, order_planned, reconcile, remote_rmdir, request_one,
+    confirm, generation, has_migrated, key_of, list_entries, make_durable, migration, op, order_if,
+    order_planned, reconcile, remote_rmdir, request_one,
 };
+use super::compat::v0_2::forwarding;
 use super::{IntentKind, REMOTE_TIMEOUT};
 use crate::Distributor;
 
@@ -189,7 +188,7 @@ impl Intent {
                 };
                 settled.map_err(|reason| NotServed::not_ready(reason.to_string()))?;
             }
-            Intent::Forward(file) => return advance_forward(set, *file),
+            Intent::Forward(file) => return forwarding::advance(set, *file),
             Intent::UnlinkTarget(pointer_id) => return advance_unlink(set, *pointer_id),
         }
         Ok(Progress::Settled)
@@ -197,6 +196,14 @@ impl Intent {
 }
 
 impl Notice {
+    /// Returns the notice that sends `redirect` to the set that holds the file's directory entry.
+    pub(super) fn of_redirect(redirect: Box<Redirect>) -> Notice {
+        Notice {
+            to: redirect.entry_set,
+            change: RemoteChange::Redirect(redirect),
+        }
+    }
+
     /// Returns the operation to send.
     pub(super) fn op(&self) -> Op {
         op(match &self.change {
@@ -245,23 +252,19 @@ impl Notice {
         set: &Distributor,
         result: &data::Result,
     ) -> Result<Progress, NotServed> {
-        let removal = match (&self.change, result.errno) {
-            (RemoteChange::EndRename(decision), libc::ESTALE) => {
-                return forget_decision(set, *decision);
-            }
-            (RemoteChange::EndRename(_), _) => return Ok(Progress::Postponed),
+        match (&self.change, result.errno) {
+            (RemoteChange::EndRename(decision), libc::ESTALE) => forget_decision(set, *decision),
+            (RemoteChange::EndRename(_), _) => Ok(Progress::Postponed),
             (RemoteChange::DeletePointer(_, unlink), errno) => {
                 match errno == 0 && result.objects.first().is_some_and(|it| it.nlink > 0) {
                     true => cancel_pending_unlink(set, unlink)?,
                     false => set.sessions(|it| it.record_check_of(unlink, set.uptime_ms())),
                 }
-                return Ok(Progress::Settled);
+                Ok(Progress::Settled)
             }
             // The target has migrated again. This set will soon learn its new home.
-            (RemoteChange::Unlink(..), _) if has_migrated(result) => {
-                return Ok(Progress::Postponed);
-            }
-            (RemoteChange::Unlink(..), libc::EAGAIN) => return Ok(Progress::Postponed),
+            (RemoteChange::Unlink(..), _) if has_migrated(result) => Ok(Progress::Postponed),
+            (RemoteChange::Unlink(..), libc::EAGAIN) => Ok(Progress::Postponed),
             (RemoteChange::Unlink(pointer_id, sent), 0 | libc::ENOENT | libc::ESTALE) => {
                 // The pointer may have been redirected while the notice was in flight.
                 if load_pointer(set, *pointer_id).is_some_and(|now| now != *sent) {
@@ -272,28 +275,17 @@ impl Notice {
                     // In a backup, this pointer is a name that the link count lacks.
                     set.generation.outdate();
                 }
-                return free_pointer(set, *pointer_id).map(|()| Progress::Settled);
+                free_pointer(set, *pointer_id).map(|()| Progress::Settled)
             }
             (RemoteChange::Unlink(_, pointer), errno) => {
                 let name = String::from_utf8_lossy(&pointer.remote_name);
                 warn!(errno, %name, "a deleted directory entry linked to a file in another \
                     replica set, and that set failed to unlink the file: its space stays in use; \
                     will retry");
-                return Ok(Progress::Postponed);
+                Ok(Progress::Postponed)
             }
-            // A missing entry does not prove that the file was deleted, so its copy is kept.
-            (RemoteChange::Redirect(redirect), 0 | libc::ESTALE) => &redirect.removal,
-            (RemoteChange::Redirect(_), errno) => {
-                debug!(
-                    errno,
-                    set = self.to.0,
-                    "another replica set failed to update a directory entry with the new location \
-                     of a migrated file; will retry"
-                );
-                return Ok(Progress::Postponed);
-            }
-        };
-        remove_record(set, removal.clone()).map(|()| Progress::Settled)
+            (RemoteChange::Redirect(redirect), errno) => forwarding::conclude(set, redirect, errno),
+        }
     }
 }
 
@@ -418,33 +410,6 @@ fn advance_pending_unlink(set: &Distributor, unlink: &PendingUnlink) -> Progress
     }
 }
 
-fn advance_forward(set: &Distributor, file: Gfid) -> Result<Progress, NotServed> {
-    let action = || inspect(set, &Keys::none(), |it| it.forwarding_action(file));
-    match action().map_err(|error| NotServed::not_ready(error.to_string()))? {
-        None => Ok(Progress::Settled),
-        Some(ForwardingAction::Abort(removal)) => {
-            let keys = keys_of(&removal).union(&key_of(file));
-            let guard = set.lock_keys(keys);
-            if !matches!(action(), Ok(Some(ForwardingAction::Abort(now))) if now == removal) {
-                return Ok(Progress::Postponed);
-            }
-            set.order(*removal, Some(guard))?;
-            Ok(Progress::Settled)
-        }
-        Some(ForwardingAction::Redirect(redirect)) => Ok(Progress::Notify(Notice {
-            to: redirect.entry_set,
-            change: RemoteChange::Redirect(redirect),
-        })),
-    }
-}
-
-/// Orders the `removal` of a forwarding record, unless a rename has removed the record meanwhile.
-fn remove_record(set: &Distributor, removal: Step) -> Result<(), NotServed> {
-    let record = step_info(&removal).outcome.and_then(|outcome| outcome.gfid);
-    let is_linked = || record.is_some_and(|id| set.store().object(id).is_ok_and(|it| it.nlink > 0));
-    order_if(set, removal, is_linked)
-}
-
 fn advance_unlink(set: &Distributor, pointer_id: Gfid) -> Result<Progress, NotServed> {
     if set.store().object(pointer_id).is_ok_and(|it| it.nlink > 0) {
         // The pointer is still linked, so this only removes its orphan record.
@@ -459,14 +424,14 @@ fn advance_unlink(set: &Distributor, pointer_id: Gfid) -> Result<Progress, NotSe
         return Ok(Progress::Postponed);
     }
     let target = RemoteObject::of(&pointer);
-    let (home, mut site) = (target.home_set(&layout), Site::PointerTarget);
+    let home = target.home_set(&layout);
+    let mut site = Site::PointerTarget;
     if pointer.home.is_some_and(|home| home != set.index())
         && let Ok(original) = set.store().object(pointer.object)
     {
-        // Release 0.2.0 aborted a migration. Or it succeeded, and this set was then restored from a backup.
-        let copy = remote_copy(set, target)?;
-        if copy.is_some_and(|copy| may_differ(&copy, &original)) {
-            // Keep the copy. The quarantine of its set reports it.
+        // The target is a copy of a file that is still in this set.
+        if forwarding::must_keep_copy(set, target, &original)? {
+            // The quarantine of its set reports it.
             free_pointer(set, pointer_id)?;
             return Ok(Progress::Settled);
         }
@@ -482,52 +447,9 @@ fn advance_unlink(set: &Distributor, pointer_id: Gfid) -> Result<Progress, NotSe
     }))
 }
 
-fn no_reply() -> NotServed {
-    NotServed::not_ready("the replica set with the file's copy did not reply")
-}
-
-/// Returns the attributes of a file's `copy` in another set, or `None` if that set has no such file.
-fn remote_copy(set: &Distributor, copy: RemoteObject) -> Result<Option<Object>, NotServed> {
-    let home = copy.home_set(&*set.layout().ok_or_else(no_reply)?);
-    let result = request_one(
-        set,
-        home,
-        OpKind::getattr(copy.object).into(),
-        REMOTE_TIMEOUT,
-    );
-    match result.ok_or_else(no_reply)? {
-        found if found.errno == 0 => Ok(found.objects.first().copied()),
-        missing if missing.errno == libc::ESTALE => Ok(None),
-        _ => Err(no_reply()),
-    }
-}
-
-/// Returns whether the migrated `copy` of a file may have changes that `original` lacks. An earlier
-/// ctime proves nothing, because a clock may have stepped back.
-fn may_differ(copy: &Object, original: &Object) -> bool {
-    copy.ctime.is_none() || copy.ctime != original.ctime
-}
-
 fn free_pointer(set: &Distributor, pointer_id: Gfid) -> Result<(), NotServed> {
     let free = Step::Free(FreeStep {
         gfid: Some(pointer_id),
     });
     order_if(set, free, || set.sessions(|it| it.may_free(pointer_id)))
-}
-
-#[cfg(test)]
-mod tests {
-    use mortar_proto::data::Time;
-
-    use super::*;
-
-    #[test]
-    fn a_copy_that_changed_after_a_step_back_of_the_clock_is_kept() {
-        let changed_at = |secs| Object {
-            ctime: Some(Time { secs, nanos: 0 }),
-            ..Object::default()
-        };
-        let is_kept = [4, 5, 6].map(|secs| may_differ(&changed_at(secs), &changed_at(5)));
-        assert_eq!(is_kept, [true, false, true]);
-    }
 }

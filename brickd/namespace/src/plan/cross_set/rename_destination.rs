@@ -197,11 +197,7 @@ impl Arrival<'_> {
         }
         let dentry = context.dentry(context.gfid_or_previous(op.parent)?, &op.name)?;
         check_replaced_object(op, dentry.object())?;
-        if let Some(record) = context.forwarding_record(object)? {
-            // Abort the migration that release 0.2.0 began. A later deletion would look like its cutover.
-            let removal = record.hidden_unlink_step(&object.to_string().into());
-            return Err(Prerequisite::Local(vec![removal]).into());
-        }
+        context.abort_forwarding_first(object)?;
         let rename = Rename {
             from_parent: Some(Gfid::link_dir_of(&op.away)),
             from_name: op.away.clone(),

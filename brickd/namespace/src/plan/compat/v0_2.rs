@@ -1,17 +1,21 @@
-//! Redirects the pointers to a migrated object, and settles the forwarding records of release 0.2.0.
+//! Reads forwarding records, and plans how each is settled.
 //!
-//! That release wrote a record in [`Gfid::FORWARDING`] before it migrated a file whose directory entry
-//! is in another set: a pointer to the copy, named after the file's gfid. It has no effect until the
-//! file is gone. It is removed once the set that holds the entry has updated its pointer.
+//! Stored state: release 0.2.0 wrote a record in [`Gfid::FORWARDING`] before it migrated a file
+//! whose directory entry is in another set: a pointer to the copy, named after the file's gfid. It
+//! has no effect until the file is gone. It is removed once the set that holds the entry has
+//! updated its pointer.
+//!
+//! Tests: `volumes_stored_by_every_release_open_intact` and
+//! `volume_check_follows_the_forwarding_record_of_a_migrated_file`.
 
 use bytes::Bytes;
 use mortar_common::placement::SetIndex;
-use mortar_common::{FsError, Gfid, Pointer, pointer};
+use mortar_common::{FsError, Gfid, pointer};
 use mortar_proto::data::change::Step;
-use mortar_proto::data::{Repoint, SetXattrStep, UnlinkStep};
+use mortar_proto::data::{Repoint, UnlinkStep};
 
-use super::remote::{PointerEntry, read_pointer};
-use crate::plan::{Context, PlanError, Planned};
+use crate::plan::cross_set::remote::{PointerEntry, Prerequisite};
+use crate::plan::{Context, PlanError};
 
 /// The action that resolves a forwarding record.
 #[derive(Clone, Debug, PartialEq)]
@@ -43,6 +47,16 @@ impl Context<'_> {
         object: Gfid,
     ) -> Result<Option<PointerEntry>, PlanError> {
         self.pointer_in(Gfid::FORWARDING, object.to_string().as_bytes())
+    }
+
+    /// Fails with the prerequisite that aborts the migration of `object`, if it has a forwarding
+    /// record. A later deletion of the object would look like the cutover of that migration.
+    pub(in crate::plan) fn abort_forwarding_first(&self, object: Gfid) -> Result<(), PlanError> {
+        let Some(record) = self.forwarding_record(object)? else {
+            return Ok(());
+        };
+        let removal = record.hidden_unlink_step(&object.to_string().into());
+        Err(Prerequisite::Local(vec![removal]).into())
     }
 
     /// Returns the action that finishes or aborts a migration of `object` out of this replica set,
@@ -82,28 +96,4 @@ impl Context<'_> {
             removal: Step::Unlink(done),
         }))))
     }
-}
-
-/// Plans updating a local directory entry whose object has migrated from one remote replica set to
-/// another, so that the entry names the new set. Plans no change if the entry already reflects this
-/// or a later migration.
-pub(in crate::plan) fn repoint(op: &Repoint, context: &Context<'_>) -> Result<Planned, PlanError> {
-    let pointer_id = context.gfid_or_previous(op.pointer)?;
-    context.object(pointer_id)?;
-    let home = SetIndex::from_home(op.home).ok_or(FsError::Invalid)?;
-    if !pointer_id.is_pointer() {
-        return Err(FsError::Invalid.into());
-    }
-    let pointer = read_pointer(context.store, pointer_id)?.ok_or(FsError::Invalid)?;
-    if !pointer::is_later_name(&op.away, &pointer.remote_name) {
-        // The object has migrated again, and that update arrived first.
-        return Ok(Planned::nothing(Vec::new()));
-    }
-    let step = SetXattrStep {
-        gfid: Some(pointer_id),
-        name: Bytes::from_static(pointer::HOME_XATTR),
-        value: Pointer::home_xattr_value(home, &op.away).into(),
-        new_mode: None,
-    };
-    Ok(Planned::disk(Step::Setxattr(step), Vec::new()))
 }

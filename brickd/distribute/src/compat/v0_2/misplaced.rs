@@ -1,8 +1,11 @@
 //! Finds objects that clock skew has made unreachable, and records their location in the registry.
 //!
-//! Up to release 0.2.0, `add-brick` took the end time of the old layout from one host's clock. An
-//! object whose gfid has a later timestamp may still have been created under the old layout, so
-//! clients look for it in the wrong replica set.
+//! Stored state: up to release 0.2.0, `add-brick` took the end time of the old layout from one
+//! host's clock. An object whose gfid has a later timestamp may still have been created under the
+//! old layout, so clients look for it in the wrong replica set.
+//!
+//! Tests: `files_hidden_by_a_backdated_layout_become_reachable_again` and
+//! `misplaced_files_beyond_the_limit_are_recovered_as_the_log_says`.
 
 use brickd_namespace::plan::is_internal;
 use brickd_store::brick::BrickError;
@@ -23,7 +26,7 @@ impl Distributor {
     /// clients do not look for them. Makes them reachable by recording their location in the
     /// cluster registry, up to the registry's capacity. Returns `Partial` if the work is incomplete
     /// and must be repeated.
-    pub(super) fn record_misplaced(&self) -> Result<Coverage, BrickError> {
+    pub(crate) fn record_misplaced(&self) -> Result<Coverage, BrickError> {
         // Read the version first: if the layout changes in between, the registry rejects the stale
         // version.
         let version = self.layout_version();
@@ -116,7 +119,8 @@ impl Distributor {
     ///
     /// Returns `Some(false)` if the entry is missing, and `None` if the entry's set does not reply.
     fn pointer_relies_on_layout(&self, file: &PointerTarget) -> Option<bool> {
-        let (set, gfid) = (file.pointer_set, Some(file.pointer));
+        let set = file.pointer_set;
+        let gfid = Some(file.pointer);
         let text = request_one_op(self, set, OpKind::Readlink(ReadLink { gfid }))?;
         let Some(Answer::Bytes(text)) = text.ok else {
             return Some(false);

@@ -20,7 +20,7 @@ pub trait VolumePorts: Send + Sync {
     fn allow_file_moves(&self) -> Result<(), String>;
     /// Records in the registry that this set's bricks store at least `generation`.
     fn raise_generation(&self, generation: u64) -> Result<(), String>;
-    /// Records in the registry that the volume has a client of release 0.2.0 or older.
+    /// Records in the registry that the volume has a client below `LEVEL_MIGRATIONS`.
     fn admit_old_clients(&self) -> Result<(), String>;
     /// Executes `ops` on replica set `set`, with `payload` as the data of their writes. Returns one
     /// result per operation up to the first failure, or `None` if the set does not reply within

@@ -162,7 +162,8 @@ impl LocalPeer {
     }
 }
 
-/// The policy is empty if the host has none, runs release 0.3.0, or does not know this peer.
+/// Returns the policy of the host at `channel`. It is empty if the host has none, runs a release
+/// without this request, or does not know this peer.
 async fn query_policy(channel: Channel) -> Result<Policy, String> {
     let mut client = SecurityClient::new(channel);
     match tokio::time::timeout(QUERY_TIMEOUT, client.get_policy(Empty {})).await {

@@ -96,7 +96,7 @@ fn state(host: &BrickHost, volume: &Volume, brick: &reg::Brick, me: &reg::Peer) 
             drop(problems);
             if host.is_brick_still_open(BrickId(brick.id)) {
                 state.set_reason(CopyReason::ReasonStopping);
-                // Peers of release 0.1.0 recognize this state by the beginning of the text.
+                // Peers that read no reason code recognize this state by the beginning of the text.
                 state.detail = "writes back what it has before it ends (stopping)".to_owned();
             }
         }

@@ -63,7 +63,7 @@ pub struct Layout {
     /// Earlier layouts, oldest first.
     former: Vec<PastLayout>,
     mobility: Mobility,
-    /// Whether a client of release 0.2.0 or older has ever been admitted.
+    /// Whether an old client has ever been admitted: one that cannot follow a migrated directory.
     had_old_clients: bool,
     /// The set that stores the root directory.
     root: SetIndex,
@@ -84,7 +84,7 @@ pub struct Layout {
 pub enum Mobility {
     /// The volume has never been rebalanced.
     Nothing,
-    /// Only regular files, which clients of release 0.2.0 can follow.
+    /// Only regular files, which clients can follow even if they cannot follow directories.
     Files,
     /// Objects of any type.
     Everything,
@@ -173,7 +173,7 @@ impl Layout {
         Layout { mobility, ..self }
     }
 
-    /// Sets whether a client of release 0.2.0 or older has ever been admitted.
+    /// Sets whether a client that cannot follow a migrated directory has ever been admitted.
     pub fn with_old_clients(self, had_old_clients: bool) -> Self {
         Layout {
             had_old_clients,
@@ -181,7 +181,7 @@ impl Layout {
         }
     }
 
-    /// Returns whether a client of release 0.2.0 or older may be mounted.
+    /// Returns whether a client that cannot follow a migrated directory may be mounted.
     pub fn admits_old_clients(&self) -> bool {
         self.had_old_clients && !self.moves_directories()
     }

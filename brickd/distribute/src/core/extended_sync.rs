@@ -153,7 +153,7 @@ fn sync_forgotten(
     }
     for other in unknown {
         match request_sync(set, other, OpKind::SyncBricks(SyncBricks {}))? {
-            // Release 0.2.0 lacks that operation.
+            // A set that runs an older release may lack that operation.
             Ok(()) | Err(FsError::Invalid | FsError::NotImplemented | FsError::NotSupported) => {}
             Err(error) => return Ok(Err(error)),
         }

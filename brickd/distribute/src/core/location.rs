@@ -67,7 +67,8 @@ pub(super) fn pointer_resolves_here(
             return Some(false);
         };
         let home = SetIndex::from_home(target.home).unwrap_or(layout.home_of(object));
-        // Release 0.2.0 created the pointer behind the original, before it made the copy.
+        // The pointer alone proves nothing: older releases created it behind the original, before
+        // they made the copy.
         let has_left = entry_set == set.index() || original.errno == libc::ESTALE;
         let name_matches = pointer.ok == Some(data::result::Ok::Bytes(name.clone()));
         return Some(home == set.index() && name_matches && has_left);

@@ -16,7 +16,7 @@ use crate::Distributor;
 /// if it is not empty, so a drain waits until every conflict is resolved.
 pub(super) fn remove_from(set: &Distributor, directory: Gfid) -> Result<(), SkipReason> {
     let store = set.store();
-    // Releases up to 0.3.0 let users move it out of the root.
+    // It may be in any directory, because older releases let users move it out of the root.
     match store.parent_of_dir(Gfid::SPLIT) {
         Ok(parent) if parent == directory => {}
         Ok(_) | Err(BrickError::Refused { .. }) => return Ok(()),

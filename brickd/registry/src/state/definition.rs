@@ -3,8 +3,9 @@
 //! A registry that was restored from an old backup, or whose data directories were all rolled back,
 //! may lack replica sets and bricks. The first brick that holds a later definition rolls it forward.
 //!
-//! [`super::revisions`] decides that where it can. The rules here compare and merge the fields of release
-//! 0.3.0 one by one. They remain for definitions that have diverged, lack revisions, or are of another generation.
+//! [`super::revisions`] decides that where it can. The rules here compare and merge the fields one
+//! by one, and cover only some of them. They apply to definitions that have diverged, lack
+//! revisions, or are of another generation.
 
 use std::collections::HashMap;
 

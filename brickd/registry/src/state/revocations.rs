@@ -86,7 +86,7 @@ impl OtherCopy<'_> {
         match (ours.stamps.get(name), self.security.stamps.get(name)) {
             (Some(ours), Some(theirs)) => order(theirs) > order(ours),
             (None, Some(theirs)) if theirs.generation != self.our_generation => true,
-            // Release 0.3.0 keeps no stamps.
+            // An entry that an older release has set has no stamp.
             (ours, _) => self.is_longer && ours.is_none_or(|it| it.generation <= self.generation),
         }
     }

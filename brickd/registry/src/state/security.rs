@@ -214,7 +214,8 @@ fn key_of(security: &Security, name: &str) -> Result<String, String> {
 pub(super) fn remove_client(security: &mut Security, key: &str) {
     if let Some(client) = security.clients.remove(key) {
         security.stamps.remove(key);
-        // Release 0.3.0 retires no key. A token shows that no peer runs it.
+        // All peers must reach the same state, and older releases retire no key. A token shows that
+        // every peer has `LEVEL_ENROLLMENT`.
         if !security.enrollment_tokens.is_empty() && client.token != key {
             retire_token(security, key.to_owned());
         }

@@ -307,8 +307,8 @@ pub trait Store: Send + Sync {
     /// Returns the object's xattr names, each NUL-terminated. Omits internal xattrs such as
     /// `trusted.mortar`, and this host's security labels.
     fn list_xattr(&self, gfid: Gfid) -> Result<Bytes, BrickError>;
-    /// Returns whether the brick's file system supports POSIX ACLs; true by default. Releases up to
-    /// 0.2.0 also created bricks on file systems without them.
+    /// Returns whether the brick's file system supports POSIX ACLs; true by default. Older releases
+    /// also created bricks on file systems without them.
     fn supports_acls(&self) -> bool {
         true
     }

@@ -42,7 +42,7 @@ pub struct Sources {
     pub by_set: BTreeMap<SetIndex, Source>,
     /// The links of each remote object.
     pub remote_links: BTreeMap<Gfid, Vec<RemoteLink>>,
-    /// The volume's definition on each brick. Releases up to 0.2.0 store none.
+    /// The volume's definition on each brick. Bricks of older releases may store none.
     definitions: Vec<Volume>,
 }
 

@@ -650,8 +650,8 @@ impl Attempt<'_> {
         if self.job.kind() == RestoreBeside {
             self.order(SnapshotFence).await?;
             let end = if self.job.takes_over || self.admin.can_take_over() {
-                // This raises the pool level. Release 0.4.0 would take the rest of the copy for the
-                // whole.
+                // This raises the pool level. A peer below `LEVEL_TAKEOVERS` would take the rest of
+                // the copy for the whole.
                 self.update(|it| it.takes_over = true).await?;
                 Walk::end_by_takeover
             } else {

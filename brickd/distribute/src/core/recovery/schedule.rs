@@ -15,7 +15,7 @@ pub enum IntentKind {
     Pointer,
     /// A migration into or out of this set.
     Migration,
-    /// A migration by release 0.2.0 of a file whose directory entry is in another set.
+    /// A migration that has left a forwarding record: see [`super::compat::v0_2`].
     Forward,
     /// A deleted pointer whose target is still linked in its home set.
     UnlinkTarget,

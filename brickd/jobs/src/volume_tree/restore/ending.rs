@@ -15,8 +15,8 @@ use crate::volume_tree::tagging::unless_removed;
 enum Method {
     /// The entries move one by one into the existing directories: see [`super::takeover`].
     Takeover,
-    /// The two directories exchange their names. This is the only method that release 0.4.0 can
-    /// continue.
+    /// The two directories exchange their names. This is the only method that a peer below
+    /// `LEVEL_TAKEOVERS` can continue.
     Exchange,
 }
 

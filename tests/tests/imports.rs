@@ -1,4 +1,5 @@
-//! Keeps the decision logic free of clocks, threads and I/O. Cargo enforces the other layering rules.
+//! Keeps the decision logic free of clocks, threads and I/O, and the code for older releases in
+//! `compat` modules. Cargo enforces the other layering rules.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -29,6 +30,19 @@ const IMPURE_NAMES: [&str; 11] = [
 ];
 const TEST_MODULES: [&str; 3] = ["tests", "testing", "scenarios"];
 
+/// The directories that hold the product's code.
+const PRODUCT: [&str; 4] = ["brickd", "common", "fuse-client", "proto"];
+/// The files that describe the wire protocol or a stored format, release by release.
+const FORMAT_DESCRIPTIONS: [&str; 5] = [
+    "brickd/store/src/brick/disk_format.rs",
+    "brickd/store/src/brick/volume_file.rs",
+    "common/src/ids.rs",
+    "common/src/link_dir.rs",
+    "proto/src/wire.rs",
+];
+/// The phrases that name a release. They lack their first letter, which may be a capital.
+const RELEASE_PHRASES: [&str; 2] = ["elease 0.", "eleases up to 0."];
+
 #[test]
 fn decision_logic_reads_no_clock_and_does_no_io() {
     for module in PURE {
@@ -44,6 +58,53 @@ fn decision_logic_reads_no_clock_and_does_no_io() {
             }
         }
     }
+}
+
+#[test]
+fn only_compat_modules_and_format_descriptions_name_a_release() {
+    let root = repository();
+    for file in FORMAT_DESCRIPTIONS {
+        assert!(root.join(file).is_file(), "{file} no longer exists");
+    }
+    let mut found = Vec::new();
+    for file in PRODUCT.iter().flat_map(|it| sources(&root.join(it))) {
+        let path = file.strip_prefix(&root).unwrap();
+        if path.extension().is_none_or(|it| it != "rs") || may_name_a_release(path) {
+            continue;
+        }
+        for comment in comments(&fs::read_to_string(&file).unwrap()) {
+            if RELEASE_PHRASES.iter().any(|it| comment.contains(it)) {
+                found.push(format!("{}: {comment}", path.display()));
+            }
+        }
+    }
+    assert!(
+        found.is_empty(),
+        "move the code for an older release into a `compat` module, or name the feature level \
+         instead of the release:\n{}",
+        found.join("\n")
+    );
+}
+
+/// Returns whether the file at `path`, relative to the repository, may name a release.
+fn may_name_a_release(path: &Path) -> bool {
+    let is_compat = path.with_extension("").iter().any(|it| it == "compat");
+    is_compat || FORMAT_DESCRIPTIONS.iter().any(|it| path == Path::new(it))
+}
+
+/// Returns the comments in the source `text` that precede its tests. Adjacent lines are joined,
+/// because a phrase may span two of them.
+fn comments(text: &str) -> Vec<String> {
+    let lines = text.lines().take_while(|it| *it != "mod tests {");
+    let parts = Vec::from_iter(lines.map(|line| {
+        let (_, comment) = line.split_once("//")?;
+        Some(comment.trim_start_matches(['/', '!']).trim())
+    }));
+    parts
+        .split(Option::is_none)
+        .filter(|block| !block.is_empty())
+        .map(|block| Vec::from_iter(block.iter().flatten().copied()).join(" "))
+        .collect()
 }
 
 fn sources(path: &Path) -> Vec<PathBuf> {

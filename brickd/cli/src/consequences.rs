@@ -16,7 +16,7 @@ use crate::grammar::{
 };
 use crate::prompt::Prompter;
 use crate::query::query_status;
-use crate::security::describe_rights;
+use crate::rights::describe_rights;
 use crate::session::Session;
 use crate::{Failure, Report, print_status};
 

@@ -1,12 +1,11 @@
 //! `mortar token` and the `mortar client` commands.
 
-use std::collections::{BTreeMap, HashMap};
 use std::fmt::Write;
 
 use brickd_registry::NOT_SECURED;
 use mortar_net::{KeyDir, authority};
 use mortar_proto::control::{AddClientRequest, ClientName, Empty};
-use mortar_proto::registry::{Client, Right, Security, SetRights, View};
+use mortar_proto::registry::{Security, SetRights, View};
 use serde_json::json;
 
 use super::grammar::{ClientCommand, Global};

@@ -61,7 +61,8 @@ impl Core {
                 && self.first_change_missing(applied) > mark.first_missing_change
                 && !mark.later_records.contains(&self.epoch_ref())
         };
-        !self.emptied_at_start && view.restores.iter().any(is_ahead)
+        // No other replica could overwrite the only brick of a set.
+        view.bricks.len() > 1 && !self.emptied_at_start && view.restores.iter().any(is_ahead)
     }
 
     /// Returns whether the replica set has continued from other disks since this one was in sync. No heal

@@ -61,8 +61,11 @@ impl Core {
                 && self.first_change_missing(applied) > mark.first_missing_change
                 && !mark.later_records.contains(&self.epoch_ref())
         };
+        // The copy of a running brick may be a part of the restored backup, and only seem newer.
+        let may_be_original =
+            !self.emptied_at_start && (!self.copied_at_start || self.copy_of_stop_at_start);
         // No other replica could overwrite the only brick of a set.
-        view.bricks.len() > 1 && !self.emptied_at_start && view.restores.iter().any(is_ahead)
+        view.bricks.len() > 1 && may_be_original && view.restores.iter().any(is_ahead)
     }
 
     /// Returns whether the replica set has continued from other disks since this one was in sync. No heal

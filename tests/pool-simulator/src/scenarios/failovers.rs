@@ -211,7 +211,12 @@ fn a_primary_cut_from_the_leader_learns_a_new_layout(world: &World, _: &mut Rand
         fail_and_recover(world, host, ServerFault::Kill, Duration::from_secs(2));
         Err(())
     });
-    let (primary, drained) = (pool.primary_of(0), pool.bricks_of(1));
+    // The witness must still reach the other host, whose brick it drains.
+    let primary = PEERS[0];
+    eventually("the first host is primary", || {
+        (pool.primary_of(0) == primary).then_some(()).ok_or(())
+    });
+    let drained = pool.bricks_of(1);
     let pause = longest_pause(world, || {
         let _cut = both_ways(witness, &[primary]);
         pool.run_on(witness, &format!("volume remove-brick v {drained} start"));

@@ -20,7 +20,9 @@ pub struct BusyPoll {
 }
 
 impl BusyPoll {
-    /// Returns whether `is_ready` became true while it polled.
+    /// Busy-polls `is_ready` for a short time, and returns whether it became true. Returns `false`
+    /// without polling if the CPU latency policy forbids it, or to back off after earlier polls
+    /// have timed out.
     pub fn spin_until(&mut self, mut is_ready: impl FnMut() -> bool) -> bool {
         if self.skips_left > 0 || cpu_latency::policy() == CpuLatency::Any {
             self.skips_left = self.skips_left.saturating_sub(1);

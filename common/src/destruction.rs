@@ -19,7 +19,8 @@ macro_rules! sites {
             /// All sites, in the order of that table.
             pub const ALL: &[Site] = &[$(Site::$name),*];
 
-            /// Returns the data that is destroyed here, in the words of that table.
+            /// Returns a description of the data that this place in the code frees or overwrites,
+            /// as listed in `ARCHITECTURE.md`.
             pub fn data(self) -> &'static str {
                 match self {
                     $(Site::$name => $data,)*
@@ -65,8 +66,9 @@ impl Site {
         tracing::debug!(site = self.data(), %subject, "freeing or overwriting data");
     }
 
-    /// Like [`Site::record`], for a decision that was made earlier. The caller has evaluated the
-    /// precondition again, and only a bug can have made it false.
+    /// Logs that the data `subject` is about to be freed or overwritten, provided that the
+    /// precondition for this still `holds`. Use it for a decision that was made earlier: the caller
+    /// has evaluated the precondition again, and only a bug can have made it false.
     ///
     /// # Errors
     /// EIO unless the precondition `holds`. The caller must then keep the data.

@@ -139,7 +139,8 @@ impl HistoryName {
             .pointer(name_hash(Gfid::HISTORY, self.link().as_bytes()))
     }
 
-    /// Like [`HistoryName::new_gfid`], with the timestamp `clock_us` in place of the owner's.
+    /// Returns the gfid for a new snapshot file of this name, with the timestamp `clock_us` in
+    /// place of that of the object which the file belongs to. See [`HistoryName::new_gfid`].
     pub fn new_gfid_at(self, clock_us: u64) -> Gfid {
         let gfid = self.new_gfid();
         // The gfids with a lower timestamp and no slot are reserved.

@@ -22,7 +22,8 @@ pub enum LinkDir {
 }
 
 impl LinkDir {
-    /// Returns all of them. Each is created when it is first needed, and never removed.
+    /// Returns all hidden directories in which a replica set links the objects whose directory
+    /// entries are in other sets. Each is created when it is first needed, and never removed.
     pub fn all() -> impl Iterator<Item = LinkDir> {
         std::iter::once(LinkDir::Top).chain((0..GROUPS).map(LinkDir::Group))
     }

@@ -91,7 +91,8 @@ pub fn start(level: &str, file: Option<&Path>) -> Result<(), String> {
     reopen_on_hangup(file).map_err(|error| format!("cannot install the SIGHUP handler: {error}"))
 }
 
-/// The standard error of a daemon is usually /dev/null.
+/// Installs a panic hook that also writes each panic to the log, because the standard error of a
+/// daemon is usually /dev/null.
 fn log_panics() {
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {

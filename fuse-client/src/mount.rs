@@ -212,7 +212,8 @@ fn print_notice(text: &str) {
     let _ = writeln!(std::io::stderr(), "mount.mortar: {text}");
 }
 
-/// Lowering the score needs CAP_SYS_RESOURCE, which containers usually lack.
+/// Sets this process's `oom_score_adj` to `given`, or to the default. A failure is only reported:
+/// lowering the score needs CAP_SYS_RESOURCE, which containers usually lack.
 fn adjust_oom_score(given: Option<i16>) {
     let score = given.unwrap_or(OOM_SCORE);
     if let Err(error) = std::fs::write("/proc/self/oom_score_adj", score.to_string()) {

@@ -42,7 +42,7 @@ impl LeaseKey {
     /// The key of kind [`KeyKind::All`].
     pub const ALL: LeaseKey = LeaseKey { scope: 0, item: 0 };
 
-    /// Returns the key of kind [`KeyKind::Object`].
+    /// Returns the lease key that covers the attributes, xattrs and content of `gfid`.
     pub fn object(gfid: Gfid) -> Self {
         // A directory shares its scope with its pointer directory.
         let scope = if gfid == Gfid::SPLIT {
@@ -56,7 +56,7 @@ impl LeaseKey {
         }
     }
 
-    /// Returns the key of kind [`KeyKind::Entries`].
+    /// Returns the lease key that covers the listing, times, size and link count of `directory`.
     pub fn entries(directory: Gfid) -> Self {
         LeaseKey {
             item: KeyKind::Entries as u64,
@@ -64,7 +64,8 @@ impl LeaseKey {
         }
     }
 
-    /// Returns the key of kind [`KeyKind::Names`].
+    /// Returns the lease key that covers all names in `directory`. The key of a single name is
+    /// granted only together with it.
     pub fn names(directory: Gfid) -> Self {
         LeaseKey {
             item: KeyKind::Names as u64,
@@ -72,7 +73,8 @@ impl LeaseKey {
         }
     }
 
-    /// Returns the key of kind [`KeyKind::Write`].
+    /// Returns the lease key for the right to buffer changes to `file`. For a directory, the key
+    /// stands for its delegation.
     pub fn write(file: Gfid) -> Self {
         LeaseKey {
             item: KeyKind::Write as u64,
@@ -80,7 +82,8 @@ impl LeaseKey {
         }
     }
 
-    /// Returns the key of kind [`KeyKind::Name`].
+    /// Returns the lease key that covers `name` in `directory`, whether the name is present or
+    /// absent.
     pub fn name(directory: Gfid, name: &[u8]) -> Self {
         let item = name_hash(Gfid::ROOT, name).max(KeyKind::Name as u64);
         LeaseKey {

@@ -45,7 +45,8 @@ impl Usage {
         directories: 1,
     };
 
-    /// Returns the charge for any other object. Only a regular file has a `size`.
+    /// Returns the quota usage of one non-directory, with `size` rounded up to the charging unit.
+    /// Only a regular file has a `size`.
     pub fn of_file(size: u64) -> Self {
         Usage {
             bytes: size.div_ceil(CHARGE_UNIT).saturating_mul(CHARGE_UNIT),
@@ -151,7 +152,8 @@ impl Quota {
         }
     }
 
-    /// Orders a complete scan. One in progress may have passed the objects in question.
+    /// Requests a new, complete scan of the quota's directory tree. A scan in progress is not
+    /// enough, because it may already have passed the objects that need it.
     pub fn rescan(&mut self) {
         self.set_state(QuotaState::QuotaScanning);
         self.rescans = self.rescans.wrapping_add(1);

@@ -18,7 +18,9 @@ pub struct RestoreMark {
 }
 
 impl RestoreMark {
-    /// Returns the entry for the ancestry, to be proposed with `next`.
+    /// Returns a restore mark in its stored form, an epoch without in-sync bricks, to be proposed
+    /// together with the epoch `next`. The mark records in the replica set's epoch history that the
+    /// set has continued from other disks, which may lack changes from `first_missing_change` on.
     pub fn entry(next: &Epoch, first_missing_change: u64) -> Epoch {
         Epoch {
             number: next.number,

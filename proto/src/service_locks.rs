@@ -35,13 +35,15 @@ impl ServiceLockFencing {
         format!("{FENCING_PREFIX}{pool:016x}")
     }
 
-    /// Reverses [`ServiceLockFencing::xattr`].
+    /// Parses the pool id from an xattr name built by [`ServiceLockFencing::xattr`]. Returns `None`
+    /// for any other name.
     pub fn pool_of_xattr(name: &[u8]) -> Option<u64> {
         let pool = name.strip_prefix(FENCING_PREFIX.as_bytes())?;
         u64::from_str_radix(str::from_utf8(pool).ok()?, 16).ok()
     }
 
-    /// Returns the value of that xattr.
+    /// Encodes this state as the xattr value with which a mount tells a process whether it enforces
+    /// service locks.
     pub fn to_value(self) -> &'static [u8] {
         match self {
             ServiceLockFencing::Effective => b"effective",
@@ -50,7 +52,8 @@ impl ServiceLockFencing {
         }
     }
 
-    /// Reverses [`ServiceLockFencing::to_value`].
+    /// Parses an xattr value built by [`ServiceLockFencing::to_value`]. Returns `None` for any
+    /// other value.
     pub fn from_value(value: &[u8]) -> Option<ServiceLockFencing> {
         let all = [
             ServiceLockFencing::Effective,
@@ -68,7 +71,8 @@ impl ServiceLockRef {
         format!("{XATTR_PREFIX}{}", self.to_title())
     }
 
-    /// Reverses [`ServiceLockRef::to_xattr`].
+    /// Parses the service lock from an xattr name built by [`ServiceLockRef::to_xattr`]. Returns
+    /// `None` for any other name.
     pub fn from_xattr(name: &[u8]) -> Option<ServiceLockRef> {
         let title = name.strip_prefix(XATTR_PREFIX.as_bytes())?;
         ServiceLockRef::from_title(str::from_utf8(title).ok()?)
@@ -79,7 +83,8 @@ impl ServiceLockRef {
         format!("{SUPERVISOR_NAME}:{:016x}:{:016x}", self.pool, self.id)
     }
 
-    /// Reverses [`ServiceLockRef::to_title`].
+    /// Parses the service lock from `title`, the first word of its supervisor's command line.
+    /// Returns `None` unless [`ServiceLockRef::to_title`] has built it.
     pub fn from_title(title: &str) -> Option<ServiceLockRef> {
         let numbers = title.strip_prefix(SUPERVISOR_NAME)?.strip_prefix(':')?;
         let (pool, id) = numbers.split_once(':')?;

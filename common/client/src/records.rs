@@ -182,7 +182,8 @@ impl Store {
         })
     }
 
-    /// Like [`Store::inherit`], for the records of [`Store::set_raw`].
+    /// Returns the slots and contents of the compact records that the previous client process has
+    /// stored with [`Store::set_raw`]. They are handed out only once.
     pub fn inherit_raw(self) -> impl Iterator<Item = (Slot, [u64; UNIT_WORDS])> {
         self.take_inherited(RAW)
             .map(move |(slot, _)| (slot, self.raw(slot)))

@@ -222,7 +222,8 @@ impl ViewWatch {
         ViewWatch::start_with(name, bootstrap, dialer, |_| ())
     }
 
-    /// Calls `prepare` before any host is contacted.
+    /// Spawns the thread that watches the cluster configuration for the volume `name`. Calls
+    /// `prepare` with the shared state before any host is contacted.
     fn start_with(
         name: &str,
         bootstrap: Vec<Host>,

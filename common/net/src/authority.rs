@@ -128,7 +128,8 @@ fn issuer(key: &Key) -> Issuer<'static, &KeyPair> {
     Issuer::new(parameters(key), &*key.0)
 }
 
-/// The name is part of the stored format: it must match that in the CAs that hosts have pinned.
+/// Returns the certificate parameters of the pool CA with this `key`. The subject name is part of
+/// the stored format: it must match that in the CAs that hosts have pinned.
 fn parameters(key: &Key) -> CertificateParams {
     let mut parameters = CertificateParams::default();
     let name = format!("Mortar pool {:.16}", key.fingerprint().to_string());

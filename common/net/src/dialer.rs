@@ -103,7 +103,8 @@ impl Dialer {
         }
     }
 
-    /// See [`KeyDir::explain_denial`].
+    /// Returns a server's `denial` message, with its advice replaced if this host's key directory
+    /// shows another cause. See [`KeyDir::explain_denial`].
     pub fn explain_denial(&self, denial: &str) -> String {
         self.dir
             .as_ref()

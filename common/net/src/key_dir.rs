@@ -227,7 +227,7 @@ impl KeyDir {
             .map_err(|error| KeyError::File(path, error))
     }
 
-    /// The directory itself may be new, so this includes its parent.
+    /// Fsyncs the key directory, and also its parent, because the directory itself may be new.
     fn sync(&self) -> io::Result<()> {
         self.0
             .ancestors()

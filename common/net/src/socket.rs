@@ -87,12 +87,13 @@ impl Socket {
         self.tcp.shutdown(how)
     }
 
-    /// See [`SocketOption::ReadTimeout`]. After a timeout, no complete record is buffered.
+    /// Sets how long a read may block; `None` means no limit. After a timeout, no complete TLS
+    /// record is buffered.
     pub fn set_read_timeout(&self, timeout: Option<Duration>) -> io::Result<()> {
         self.tcp.set(SocketOption::ReadTimeout(timeout))
     }
 
-    /// See [`SocketOption::WriteTimeout`].
+    /// Sets how long a write may block; `None` means no limit.
     pub fn set_write_timeout(&self, timeout: Option<Duration>) -> io::Result<()> {
         self.tcp.set(SocketOption::WriteTimeout(timeout))
     }

@@ -44,7 +44,8 @@ pub enum Protocol {
 impl Protocol {
     const ALL: [Protocol; 3] = [Protocol::Data, Protocol::Grpc, Protocol::Http];
 
-    /// gRPC does not use `h2`, which browsers offer: they must not be asked for a certificate.
+    /// Returns the protocol's ALPN identifier. gRPC does not use `h2`, because browsers offer that
+    /// and must not be asked for a certificate.
     fn alpn(self) -> &'static [u8] {
         match self {
             Protocol::Data => b"mortar",
@@ -119,7 +120,8 @@ pub(crate) fn client(key: &Key, check: ServerCheck) -> Result<Configs<ClientConf
     })))
 }
 
-/// rustls needs a name. It sends no address, and the verifier ignores it.
+/// Returns a placeholder server name for TLS clients, because rustls needs one. It is an IP
+/// address, which rustls does not send as SNI, and the verifier ignores it.
 pub(crate) fn server_name() -> ServerName<'static> {
     std::net::Ipv4Addr::UNSPECIFIED.into()
 }

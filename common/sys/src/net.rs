@@ -42,7 +42,7 @@ pub trait Stream: Debug + Send + Sync {
     fn recv(&self, into: &mut [u8]) -> io::Result<usize>;
     fn send(&self, bytes: &[u8]) -> io::Result<usize>;
     fn writev(&self, parts: &[IoSlice<'_>]) -> io::Result<usize>;
-    /// Like [`Stream::recv`], but leaves the bytes unread.
+    /// Copies received bytes to `into` and returns their number, but leaves them to be read again.
     fn peek(&self, into: &mut [u8]) -> io::Result<usize>;
     /// Waits for input, an EOF or an error, and returns whether there is any.
     fn poll(&self, timeout: Option<Duration>) -> io::Result<bool>;

@@ -37,7 +37,7 @@ impl Incident {
 
 /// A simulated operating system. Each call concerns the simulated process of the calling thread.
 pub trait Simulator: Sync {
-    /// May run other threads before it returns.
+    /// Gives the simulator a chance to run other threads before this call returns.
     fn preempt(&self);
     /// Implements [`is_planted`].
     fn is_planted(&self, bug: &str) -> bool;

@@ -16,7 +16,8 @@ pub fn spawn<T: Send + 'static>(
     Builder::new().name(name.to_owned()).spawn(body)
 }
 
-/// Like [`spawn`], for threads that exist in large numbers.
+/// Starts a thread with a stack of `stack_bytes`, for threads that exist in large numbers. Fails if
+/// the host is out of threads or memory.
 pub fn spawn_with_stack<T: Send + 'static>(
     name: &str,
     stack_bytes: usize,
@@ -26,7 +27,8 @@ pub fn spawn_with_stack<T: Send + 'static>(
     thread.stack_size(stack_bytes).spawn(body)
 }
 
-/// Like [`spawn`], for a thread that ends with `scope`.
+/// Starts a thread that is joined by the end of `scope`. Fails if the host is out of threads or
+/// memory.
 pub fn spawn_scoped<'scope, T: Send + 'scope>(
     scope: &'scope Scope<'scope, '_>,
     name: &str,

@@ -203,7 +203,8 @@ impl KernelNames {
         );
     }
 
-    /// Removes and returns the record of [`KernelNames::mark_displaced`].
+    /// Removes and returns the old location at which the kernel may still have a dentry of the
+    /// moved `directory`. Returns `None` if [`KernelNames::mark_displaced`] has recorded none.
     pub fn take_displaced(&mut self, directory: NodeId) -> Option<DirLocation> {
         self.displaced.remove(&directory).as_ref().map(location_of)
     }

@@ -383,9 +383,9 @@ impl SnapshotReader<'_> {
         )
     }
 
-    /// Like [`Self::entry`], for a caller that already has what is `cached` of `inode`. Fails with
-    /// EACCES for a device that `caller` must not open, and with EIO if another object has the same
-    /// node ID.
+    /// Returns the kernel's entry for the snapshot inode `inode`, and increments its lookup count.
+    /// `cached` is what the caller already knows of the inode. Fails with EACCES for a device that
+    /// `caller` must not open, and with EIO if another object has the same node ID.
     fn count_lookup(
         self,
         caller: Caller,
@@ -536,7 +536,9 @@ fn search(
     find(router, caller, read, home)?.ok_or(FsError::Io)
 }
 
-/// Like [`search`], but returns `None` if every replica set has the snapshot and lacks the object.
+/// Sends the snapshot read `read` to each replica set in turn, starting with `home`, until one has
+/// the object. Returns the answer, its payload and that set, or `None` if every set has the
+/// snapshot and lacks the object.
 fn find(
     router: &Router,
     caller: Caller,

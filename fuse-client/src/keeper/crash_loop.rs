@@ -36,7 +36,8 @@ pub struct CrashLoop {
 }
 
 impl CrashLoop {
-    /// Returns how long to wait before the next worker is started.
+    /// Records the death of the worker, the process that serves the mount. Returns how long to wait
+    /// before the next worker is started.
     pub fn record(&mut self, death: Death, now: Instant) -> Duration {
         self.crashes += u32::from(!matches!(death, Death::Imposed));
         if matches!(death, Death::Imposed)
@@ -57,7 +58,9 @@ impl CrashLoop {
         self.crashes >= FAILURES_BEFORE_ROLLBACK
     }
 
-    /// Applies while no worker serves. Time alone does not decide, because the keeper may have been frozen.
+    /// Returns whether restarts of the mount's client process have failed so often, and for so
+    /// long, that the supervising process (keeper) should give up. Call it only while no client
+    /// process serves. Time alone does not decide, because the keeper may have been frozen.
     pub fn is_hopeless(&self, now: Instant) -> bool {
         self.failures > FAILURES_BEFORE_ROLLBACK
             && self.since.is_some_and(|it| now - it >= GIVE_UP_AFTER)

@@ -159,7 +159,8 @@ impl Memory {
         self.header().stage.store(stage as u64, SeqCst);
     }
 
-    /// Returns `false` if the stage is no longer `from`.
+    /// Atomically changes the mount's stage in shared memory from `from` to `to`. Returns `false`,
+    /// without a change, if the stage is no longer `from`.
     pub fn advance(&self, from: Stage, to: Stage) -> bool {
         self.header()
             .stage
@@ -242,7 +243,8 @@ impl Memory {
         }
     }
 
-    /// Takes `seat` for the rest of this process. Fails if another process has it.
+    /// Claims the role `seat` for the rest of this process's life, by taking a POSIX lock on the
+    /// shared memory. Fails if another process holds that lock.
     pub fn take(&self, seat: Seat) -> io::Result<()> {
         self.lock(libc::F_SETLK, seat).map(drop)
     }
@@ -251,7 +253,8 @@ impl Memory {
         self.lock(libc::F_SETLKW, seat).map(drop)
     }
 
-    /// Returns another process that has `seat`.
+    /// Returns the PID of another process that holds the POSIX lock for the role `seat`, or `None`
+    /// if there is none or the query fails.
     pub fn holder(&self, seat: Seat) -> Option<u32> {
         self.lock(libc::F_GETLK, seat)
             .ok()

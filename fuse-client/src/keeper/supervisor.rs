@@ -285,7 +285,9 @@ impl Keeper {
             .inspect(|()| self.estate.memory.enter(Stage::Serving))
     }
 
-    /// Has the worker go from the stage `order` to `done`.
+    /// Gives an order to the worker, the process that serves the mount: sets the shared stage to
+    /// `order`, signals the worker, and waits for it to reach the stage `done`. Fails with a
+    /// message if the worker is not running or does not get there in time.
     fn command_worker(&mut self, order: Stage, done: Stage) -> Result<(), String> {
         let memory = self.estate.memory;
         let is_ready = self.wait_until(START_TIMEOUT, |it| {

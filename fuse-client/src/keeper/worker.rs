@@ -26,7 +26,8 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(5);
 const POSTPONEMENTS_MAX: u32 = 20;
 const POSTPONEMENT: Duration = Duration::from_millis(30);
 
-/// Gives a new mount its keeper.
+/// Registers this process as the one that serves a new mount, and starts the keeper, the process
+/// that holds `/dev/fuse` and restarts the client if it dies.
 pub fn start_first(serving: &Loop, memory: &'static Memory, launch: Launch) -> io::Result<()> {
     let launch = Launch {
         pid_namespace: pid_namespace()?,
@@ -53,7 +54,8 @@ pub fn start_first(serving: &Loop, memory: &'static Memory, launch: Launch) -> i
     watch_keeper(Arc::new(estate), Some(keeper))
 }
 
-/// Serves the mount of a dead worker, unless the keeper has moved on to a later generation.
+/// Takes over and serves a mount whose client process (worker) has died. Returns at once if the
+/// supervising process (keeper) has moved on from the start attempt `generation`.
 pub(super) fn succeed(estate: Estate, generation: u32) -> io::Result<()> {
     let estate = Arc::new(estate);
     let vacant = u64::from(generation) << 32;

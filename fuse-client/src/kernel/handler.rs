@@ -355,7 +355,9 @@ impl RequestHandler for Handler {
 }
 
 impl Handler {
-    /// Explains an ESTALE in `reply`, or else ends the caller's retry of a system call.
+    /// Finishes the ESTALE handling of a request. If `reply` is ESTALE, chooses between that and
+    /// ENOENT for the deleted inode `node`. Otherwise records that the kernel's retry of the
+    /// caller's system call has ended, unless `op` is a LOOKUP or GETATTR.
     fn settle(&self, caller: Caller, node: NodeId, op: &Operation<'_>, reply: &mut Reply) {
         if let Reply::Error(error @ FsError::Stale) = reply {
             *error = self.fs.deleted_object_error(caller, node);

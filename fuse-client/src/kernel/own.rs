@@ -185,7 +185,8 @@ impl<S: RequestHandler> Shared<S> {
         }
     }
 
-    /// Returns the guards on which later requests may wait.
+    /// Registers `message` if later requests may have to wait for it: a direct append, a RELEASE or
+    /// a buffered write. Returns guards that mark the last two as in flight until they are dropped.
     fn register<'a>(&'a self, message: &Message<'_>) -> impl Send + use<'a, S> {
         if let Some(chunk) = append_chunk_of(message) {
             self.appends.register(message.unique, chunk);
@@ -196,8 +197,9 @@ impl<S: RequestHandler> Shared<S> {
         )
     }
 
-    /// A FORGET or RELEASE arrives together with the application's next request. If the reader resigned
-    /// for it, every close and unlink would wake a follower.
+    /// Returns whether serving `message` may block, so that this thread must first leave the
+    /// reading of /dev/fuse to another. A FORGET or RELEASE arrives together with the application's
+    /// next request. If those counted as blocking, every close and unlink would wake a thread.
     fn may_block(&self, message: &Message<'_>) -> bool {
         match &message.body {
             Body::Forget(..) | Body::BatchForget(_) => false,

@@ -73,8 +73,8 @@ pub trait Responder: Send + 'static {
     /// Sends `reply` to the kernel, completing the request.
     fn complete(self, reply: Reply);
 
-    /// Like [`Self::complete`], but takes the contents of `reply`. Filters pass a reply on in this
-    /// way, because it is too large to copy at each step.
+    /// Sends `reply` to the kernel, taking its contents instead of moving it. Filters pass a reply
+    /// on in this way, because it is too large to copy at each step.
     fn complete_in_place(self, reply: &mut Reply)
     where
         Self: Sized,
@@ -90,8 +90,9 @@ pub trait Responder: Send + 'static {
     /// Tells the loop that the worker thread is about to return to it.
     fn announce_return(&self) {}
 
-    /// Like [`Self::complete`], for the worker thread that has read the request. It must return to
-    /// the loop without blocking: new requests wait for it instead of waking another thread.
+    /// Sends `reply` to the kernel from the worker thread that has read the request. That thread
+    /// must then return to the request loop without blocking: new requests wait for it instead of
+    /// waking another thread.
     fn complete_and_return(self, mut reply: Reply)
     where
         Self: Sized,

@@ -26,7 +26,8 @@ impl<A> ReplyFilter<A> {
     }
 }
 
-/// Small numbers, such as the root's, are unchanged. The result is never 0, which readdir(3) skips.
+/// Folds the inode number `ino` into 32 bits if `width` asks for that. Small numbers, such as the
+/// root's, are unchanged. The result is never 0, which readdir(3) skips.
 fn narrow(width: InodeWidth, ino: &mut u64) {
     match width {
         InodeWidth::Bits64 => {}

@@ -23,8 +23,10 @@ pub struct IdMap {
 }
 
 impl IdMap {
-    /// Returns `None` if ids are stored as the kernel reports them. That is the default except in the namespace
-    /// of an ordinary user, which maps the user's own id as a range of one. A system container is like a host.
+    /// Returns the uid and gid maps of this process's user namespace, or `None` if ids are stored
+    /// as the kernel reports them. Unless `owners` decides, ids are translated only in the
+    /// namespace of an ordinary user, which maps the user's own id as a range of one. A system
+    /// container is like a host.
     pub fn of_this_process(owners: Option<Owners>) -> Option<&'static Self> {
         let (users, groups) = (
             Ranges::read("/proc/self/uid_map")?,
@@ -103,7 +105,9 @@ impl IdMap {
         Ok(())
     }
 
-    /// After a version of 4 bytes, each entry has a tag and permissions of 2 bytes, and an id.
+    /// Returns the POSIX ACL `acl` with its user and group ids mapped by `convert`, or `None` if an
+    /// id has no mapping. After a version of 4 bytes, each entry has a tag and permissions of 2
+    /// bytes each, and an id.
     fn convert_acl(
         &self,
         acl: &[u8],

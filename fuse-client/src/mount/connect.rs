@@ -66,7 +66,8 @@ pub fn connect(options: &MountOptions, store: Store) -> Result<Arc<Fs>, String> 
     Ok(fs)
 }
 
-/// Handles `HOST:/snaps/SNAPSHOT/VOLUME[/PATH]`.
+/// Connects to `volume`, and returns a file system whose root is `path` in the snapshot `name`.
+/// This serves a mount of `HOST:/snaps/SNAPSHOT/VOLUME[/PATH]`.
 fn connect_to_snapshot(
     options: &MountOptions,
     (name, volume, path): (&[u8], &[u8], &[Vec<u8>]),

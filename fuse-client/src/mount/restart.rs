@@ -19,7 +19,8 @@ const CONNECT_INTERVAL: Duration = Duration::from_millis(50);
 const WITHOUT_KEEPER: &str = "Its client may be of release 0.3.0 or older, use fuse-loop=fuser, \
     or belong to a container or another user. To upgrade it, unmount it and mount it again";
 
-/// Returns `None` if `arguments` are those of a mount.
+/// Handles `--restart`: restarts the client processes of the selected mounts, and returns the exit
+/// status. Returns `None` if `arguments` lack that flag.
 pub fn run_if_asked(arguments: &[OsString]) -> Option<ExitCode> {
     let (flags, targets): (Vec<_>, Vec<_>) =
         arguments.iter().skip(1).partition(|it| *it == "--restart");

@@ -44,7 +44,8 @@ pub(super) fn is_harmless(key: &str) -> bool {
         || HARMLESS_PREFIXES.iter().any(|it| key.starts_with(it))
 }
 
-/// Returns the warning with which the option `key` is ignored, if it is one of those.
+/// Returns the warning to print for `key` if it is a known mount option that is unsupported and
+/// ignored. Returns `None` for any other option.
 pub(super) fn warning_for(key: &str) -> Option<String> {
     let (_, instead) = UNSUPPORTED.iter().find(|it| it.0 == key)?;
     Some(format!("the mount option '{key}' is ignored: {instead}"))

@@ -10,8 +10,9 @@
 use crate::registry::Limits;
 
 impl Limits {
-    /// Returns these limits with those filled in that were not measured. `xattr_bytes` then tells
-    /// the file system: it is half a block, or 64 KiB on XFS.
+    /// Returns these file system limits with the symlink length and the latest timestamp filled in,
+    /// if an older release has not measured them. The symlink length is inferred from
+    /// `xattr_bytes`, which identifies the file system: it is half a block, or 64 KiB on XFS.
     #[must_use]
     pub fn completed(self) -> Limits {
         const XFS_SYMLINK_BYTES: u32 = 1_023;

@@ -92,8 +92,10 @@ pub fn facts_of<'a>(request: &'a Request, results: &'a [data::Result]) -> Vec<Fa
     facts
 }
 
-/// States each name and object once, as of the end of the batch. It states all names or none, because a new
-/// directory would seem to lack the others.
+/// Returns the cacheable state of each name and object that a `batch` of logged changes has
+/// touched, once each and as of the end of the batch. Returns `None` if the batch has failed or has
+/// an operation of another kind. It states all names or none, because a new directory would seem to
+/// lack the others.
 fn facts_of_batch<'a>(batch: &'a Request, results: &'a [data::Result]) -> Option<Vec<Fact<'a>>> {
     results.last().filter(|it| it.errno == 0)?;
     let objects = BTreeMap::from_iter(

@@ -116,8 +116,9 @@ impl LeaseCache {
         }
     }
 
-    /// Handles a primary's reply to the request of `ticket`: its recalls, then its renewal, then its
-    /// grants for `facts`.
+    /// Updates the cache from the lease part of a primary's reply to the request of `ticket`.
+    /// Applies the reply's recalls, then renews the lease, then caches those `facts` (attributes
+    /// and names in the reply) for which a lease was granted.
     pub fn on_reply(
         &mut self,
         ticket: &Ticket,
@@ -359,8 +360,8 @@ impl LeaseCache {
         (directory.gfid == gfid && now_ms < self.until_ms).then_some(directory)
     }
 
-    /// Returns `true` to one caller in the second half of the term. That caller renews the lease by
-    /// bypassing the cache.
+    /// Returns whether the caller must renew the lease, by sending its request instead of using the
+    /// cache. Only one caller gets `true`, in the second half of the lease term.
     pub fn claim_renewal(&mut self, now_ms: u64) -> bool {
         now_ms + TERM_MS / 2 > self.until_ms && !std::mem::replace(&mut self.is_renewing, true)
     }
@@ -452,13 +453,15 @@ impl LeaseCache {
         }
     }
 
-    /// Undoes [`LeaseCache::validate_pages`].
+    /// Forgets that the kernel's pages of `file` were found current by
+    /// [`LeaseCache::validate_pages`].
     pub fn disturb(&mut self, file: Gfid) {
         self.undisturbed.remove(&LeaseKey::object(file).scope);
     }
 
-    /// Returns the size of `file` at [`LeaseCache::validate_pages`], unless a later reply shows another
-    /// session's change.
+    /// Returns the size that `file` had when the kernel's pages were last found current by
+    /// [`LeaseCache::validate_pages`]. Returns `None` if there is no such record, or a later reply
+    /// has shown another session's change.
     pub fn undisturbed_size(&self, file: Gfid) -> Option<u64> {
         self.undisturbed.get(&LeaseKey::object(file).scope).copied()
     }

@@ -70,7 +70,8 @@ impl Directory {
         (!self.unknown.contains(&item)).then_some(known.target)
     }
 
-    /// Like [`Directory::granted`], but also infers absence from a complete listing.
+    /// Returns the cached target of `name`, or `None` if it is unknown. `Some(None)` means that the
+    /// name is absent, which a complete cached listing can also prove.
     pub fn lookup(&self, name: &[u8]) -> Option<Option<Target>> {
         self.granted(name).or_else(|| {
             let is_unknown = self.unknown.contains(&LeaseKey::name(self.gfid, name).item);

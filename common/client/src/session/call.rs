@@ -553,7 +553,9 @@ impl<'a> Attempts<'a> {
         Ok(())
     }
 
-    /// While a change is blocked, another replica set may give away the lock that protects it.
+    /// Checks the precondition of a modifying request again if the last check is too old, and
+    /// returns its error. While a change is blocked, another replica set may give away the lock
+    /// that protects it.
     fn recheck_if_late(&mut self) -> Result<(), FsError> {
         let is_late = self.effect.is_some_and(Idempotency::is_change)
             && now_ms() >= self.checked_ms + RECHECK_AFTER_MS;
@@ -563,8 +565,9 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// Makes one attempt on `connection`, and confirms it if the primary finds it late. The outer
-    /// error is that of the precondition.
+    /// Sends `request` once on `connection` and returns the reply. If the primary replies that the
+    /// request has missed its deadline, checks the precondition again and resends it without its
+    /// payload, a limited number of times. The outer error is that of the precondition.
     fn send(
         &mut self,
         connection: &mut Connection,

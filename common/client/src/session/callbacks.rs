@@ -54,7 +54,8 @@ impl std::fmt::Debug for Poller {
 }
 
 impl Poller {
-    /// Records a request or a summons, and starts to poll.
+    /// Records that the session is in use, by a request or because a primary has asked it to poll.
+    /// Starts the thread that polls for callbacks, unless it is running.
     pub fn record_use(&self) {
         self.used_ms.store(now_ms(), Ordering::SeqCst);
         let Some((session, handler)) = self.handler.get() else {
@@ -73,7 +74,8 @@ impl Poller {
         }
     }
 
-    /// Returns whether the session has had no recent request or summons.
+    /// Returns whether the session has recently neither sent a request nor been asked by a primary
+    /// to poll for callbacks.
     pub fn is_idle(&self) -> bool {
         now_ms() >= self.used_ms.load(Ordering::SeqCst) + IDLE_AFTER_MS
     }

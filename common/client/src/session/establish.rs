@@ -181,7 +181,8 @@ impl Session {
         Ok(())
     }
 
-    /// Polls instead of blocking, so that a killed caller can return.
+    /// Takes the mutex that serializes the reopening and resuming of the session. Polls instead of
+    /// blocking, so that it can fail when `waiting` ends the wait, as for a killed caller.
     fn lock_renewal(
         &self,
         waiting: &WaitPolicy,
@@ -195,8 +196,10 @@ impl Session {
         }
     }
 
-    /// Tries to resume the session, which has `refused` a request after this number of `silences`.
-    /// The caller's retry shows the outcome.
+    /// Tries to resume the session after the primary has rejected the request `refused`, because it
+    /// had not heard from this client for too long. `silences` is the primary's count of such
+    /// timeouts. Drops the lease cache, and fences the holders of locks that were given away. The
+    /// caller's retry shows the outcome.
     pub(super) fn resume(
         &self,
         incarnation: &SessionIncarnation,

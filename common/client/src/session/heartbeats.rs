@@ -65,7 +65,8 @@ impl Heartbeats {
         }
     }
 
-    /// The result must not be held over an await, because it keeps the mount's threads alive.
+    /// Returns the mount's sessions that are not closing. The result must not be held over an
+    /// await, because it keeps the mount's threads alive.
     fn sessions(&self) -> Vec<Arc<Session>> {
         let mut sessions = self.sessions.lock();
         sessions.retain(|it| it.strong_count() > 0);
@@ -184,7 +185,8 @@ impl Heartbeats {
         }
     }
 
-    /// Waits for the reply to a heartbeat, and follows the summonses that arrive meanwhile.
+    /// Waits for the reply to a heartbeat and returns it. If a primary meanwhile asks an idle
+    /// session to poll for callbacks (a summons), wakes that session.
     async fn next_reply(
         &self,
         replies: &mut Streaming<HeartbeatReply>,

@@ -101,17 +101,20 @@ impl SessionIncarnation {
         (slots.seqs.len() - slots.free.len() - reusable) as u32
     }
 
-    /// Returns the value for `Request.silences`.
+    /// Returns how often the primary had timed out this session when it was last resumed. Each
+    /// request carries that count in `Request.silences`.
     pub fn silences(&self) -> u64 {
         self.slots.lock().kept.silences
     }
 
-    /// Lets requests pass again after a resume.
+    /// Stores the primary's count of this session's timeouts after the session was resumed. The
+    /// primary accepts requests again once they carry that count.
     pub fn set_silences(&self, silences: u64) {
         self.slots.lock().kept.update(|it| it.silences = silences);
     }
 
-    /// Takes the place of `old` in the records.
+    /// Replaces `old` with this incarnation in the record of the session with `set`, from which a
+    /// restarted client process continues. The first incarnation creates that record in `store`.
     pub fn succeed(&self, old: &SessionIncarnation, set: SetIndex, store: Store) {
         let record = match old.number == IncarnationNumber::default() {
             true => store.empty(),

@@ -99,7 +99,9 @@ impl Journal {
         self.state.lock().record.clear();
     }
 
-    /// Keeps the `slot` of a call that has succeeded. Returns a slot to free.
+    /// Keeps the request `slot` of a call that has succeeded, so that a restarted client can still
+    /// get its cached reply. Returns a slot for the caller to free: the one kept before, if any, or
+    /// `slot` itself if too many are in use.
     pub(super) fn hold(&self, slot: SlotGuard) -> Option<SlotGuard> {
         match slot.incarnation().slots_in_use() < HELD_SLOTS_MAX {
             true => self.state.lock().answered.replace(slot),

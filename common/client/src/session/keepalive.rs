@@ -52,7 +52,8 @@ impl Session {
         }
     }
 
-    /// Records a request or a summons.
+    /// Records that the session is in use, by a request or because a primary has asked it to poll
+    /// for callbacks. An idle session becomes active again.
     pub(super) fn record_use(&self) {
         if self.callbacks.is_idle() {
             self.liveness().wake(now_ms());
@@ -60,7 +61,9 @@ impl Session {
         self.callbacks.record_use();
     }
 
-    /// A relayed primary gets them too, because they detect when it is directly reachable again.
+    /// Returns whether the session must send its own keepalives, because the mount's heartbeats do
+    /// not cover it or an abandoned request must still be cancelled. A relayed primary gets
+    /// keepalives too, because they detect when it is directly reachable again.
     fn needs_keepalives(&self) -> bool {
         let primary = self.route.primary_and_silence().0;
         let activity = match self.view.heartbeats.get().zip(self.set_view()) {

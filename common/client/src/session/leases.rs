@@ -46,14 +46,16 @@ impl Session {
         self.lease_cache.lock()
     }
 
-    /// Like [`Session::lease_cache`], but returns `None` if the mount or the pool uses no leases.
+    /// Locks and returns the lease cache, or returns `None` if the mount or the pool uses no
+    /// leases. The guard must not be held while waiting.
     pub fn leased(&self) -> Option<MutexGuard<'_, LeaseCache>> {
         let cache = (self.mount.caching == Caching::Leases).then(|| self.lease_cache());
         cache.filter(|it| it.is_supported())
     }
 
-    /// Adds the acknowledgements to `request`. A keepalive renews nothing, so that no writer waits
-    /// for an idle client.
+    /// Adds the acknowledgement of lease recalls to `request`, and asks for a renewal of the lease.
+    /// A keepalive renews nothing, so that no writer waits for an idle client. Returns the ticket
+    /// with which to process the reply, or `None` if the mount uses no leases.
     pub(super) fn stamp_lease(&self, request: &mut Request) -> Option<Ticket> {
         let mut ticket =
             (self.mount.caching == Caching::Leases).then(|| self.lease_cache().ticket(now_ms()))?;

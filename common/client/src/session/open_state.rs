@@ -159,8 +159,10 @@ impl OpenState {
         }
     }
 
-    /// Like [`OpenState::begin_open`], but returns `None` if the file has no handle. It never
-    /// waits, so the thread that is releasing the file may call it.
+    /// Increments the handle count of `gfid`, and returns whether the caller must send an `Open` to
+    /// the primary. Returns `None`, without a change, if the file has no handle yet. Unlike
+    /// [`OpenState::begin_open`] it never waits, so the thread that is releasing the file may call
+    /// it.
     pub fn share_open(&self, gfid: Gfid) -> Option<Registration> {
         let mut state = self.lock();
         state

@@ -49,8 +49,9 @@ impl OutageTimer {
         }
     }
 
-    /// Returns the time by this host's clock or by that of `brick`, whichever is longer. Another brick's clock may
-    /// jump while the primary serves, as when it moves to another host.
+    /// Returns the time since a primary last served the session, by this host's clock or by that of
+    /// `brick`, whichever is longer. Another brick's clock may jump while the primary serves, as
+    /// when it moves to another host.
     pub fn elapsed(&self, brick: Option<BrickId>, now_ms: u64) -> Duration {
         let clock = self.clocks.iter().find(|it| Some(it.0) == brick);
         let gained_ms = clock.map_or(0, |it| it.2);

@@ -273,7 +273,8 @@ impl Route {
         state.outage.elapsed(Some(brick), mortar_sys::now_ms())
     }
 
-    /// Returns for how long no primary has been confirmed. A successor of this process does not count on.
+    /// Returns for how long no primary has been confirmed, and erases the stored start of that
+    /// outage, so that a restarted client process does not continue to count it.
     pub(super) fn end_outage(&self) -> Duration {
         let mut state = self.lock();
         state.served.update(|it| it.time_ms = None);
@@ -365,7 +366,8 @@ impl Route {
         }
     }
 
-    /// Returns and forgets whether [`Route::record_cut_short`] has recorded `brick`.
+    /// Returns whether an attempt to connect to `brick`, as the presumed primary, was recorded as
+    /// cancelled, and clears that record.
     pub fn take_cut_short(&self, brick: BrickId) -> bool {
         self.lock().cut_short.take_if(|it| *it == brick).is_some()
     }

@@ -15,10 +15,13 @@ pub const KEYS_MISSING: &str =
     "the mount uses TLS, but its key directory has lost the keys: restore them";
 
 impl ViewWatch {
-    /// Like [`ViewWatch::start`], but begins with the view in `store`, and keeps later ones there.
+    /// Starts to watch the cluster configuration for the volume `name`, as [`ViewWatch::start`]
+    /// does. Begins with the configuration that the previous client process has left in `store`, if
+    /// any, and saves later ones there.
     ///
     /// # Errors
-    /// Also fails if the predecessor has used TLS, and `dialer` does not.
+    /// Fails if the thread or its runtime cannot be created, or if the previous process has used
+    /// TLS and `dialer` does not.
     pub fn start_kept(
         name: &str,
         bootstrap: Vec<Host>,

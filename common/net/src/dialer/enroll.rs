@@ -143,7 +143,7 @@ impl Dialer {
             .certificate)
     }
 
-    /// Returns the key that it presents, unless it uses plaintext.
+    /// Returns the key that this dialer presents to servers, or `None` if it uses plaintext.
     pub fn key(&self) -> Option<Key> {
         self.credentials().map(|it| it.key.clone())
     }
@@ -223,7 +223,8 @@ async fn redeem(
     Ok(trust)
 }
 
-/// Nothing secret may be sent on this channel.
+/// Opens a TLS channel to `peer` that presents `key` but does not verify the server. Nothing secret
+/// may be sent on this channel.
 async fn connect_unverified(key: &Key, peer: &Endpoint) -> Result<Channel, tower::BoxError> {
     let unverified = Dialer::default();
     unverified.set_credentials(key.clone(), None)?;

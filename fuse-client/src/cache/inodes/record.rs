@@ -25,7 +25,7 @@ const DIGEST_BITS: u32 = 22;
 const HOME_SHIFT: u32 = 48;
 const SIZE_MAX: u64 = (1 << HOME_SHIFT) - 1;
 
-/// Returns a multiplicative hash, or 0 for unknown permissions.
+/// Returns a short multiplicative hash of an inode's `permissions`, or 0 if they are unknown.
 fn digest(permissions: Option<[u32; 3]>) -> u64 {
     let mix =
         |sum: u64, it| (sum.rotate_left(32) ^ u64::from(it)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -84,7 +84,9 @@ impl Inodes {
         }
     }
 
-    /// Returns what a predecessor has told the kernel of `inode`, which now has `attrs`.
+    /// Reconstructs which size and permissions of `inode` the previous client process of this mount
+    /// last reported to the kernel. `attrs` are the inode's current attributes. The permissions
+    /// count as unknown if they have changed since.
     pub(super) fn inherited_report(&self, inode: &Inode, attrs: &Attrs) -> Reported {
         let [first, .., last] = self.store.raw(inode.slot);
         let mut report = Reported::after(None, attrs);
@@ -95,7 +97,8 @@ impl Inodes {
         report
     }
 
-    /// Returns the gfid of `node` if only a predecessor has had its attributes.
+    /// Returns the gfid of `node` if the inode was inherited from the previous client process of
+    /// this mount, and this process has not had its attributes yet. Otherwise returns `None`.
     pub fn inherited_gfid(&self, node: NodeId) -> Option<Gfid> {
         self.shard(node)
             .get(&node)
@@ -103,8 +106,9 @@ impl Inodes {
             .map(Inode::gfid)
     }
 
-    /// Like [`Inodes::last_attrs`], with a substitute for a directory whose attributes a restart
-    /// has dropped.
+    /// Returns the cached attributes of `node`, even if they have expired. For a directory whose
+    /// attributes were lost in a restart of the client, returns placeholder attributes. Returns
+    /// `None` for any other inode without cached attributes.
     pub fn last_dir_attrs(&self, node: NodeId) -> Option<Attrs> {
         self.last_attrs(node).or_else(|| {
             let is_directory =

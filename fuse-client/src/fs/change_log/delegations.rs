@@ -62,7 +62,8 @@ pub struct Delegations {
 }
 
 impl Delegation {
-    /// Returns `hints`, corrected for the logged creates.
+    /// Returns `hints`, the primary's advice on where to place new files and subdirectories of
+    /// `directory`, updated for the entries that this mount has created there under its delegation.
     fn correct(&self, directory: Gfid, hints: Begins) -> Begins {
         let policy = self
             .terms
@@ -143,7 +144,8 @@ impl Delegations {
         }
     }
 
-    /// Must precede the request, because a recall may overtake the grant.
+    /// Records that this mount is about to request the delegation of `directory`. Call it before
+    /// the request is sent, because a recall may overtake the grant.
     pub fn record_request(&mut self, directory: Gfid, overlay: &mut Overlay) -> &mut Self {
         self.answered.get_or_insert(overlay.total_recalls);
         overlay.delegated.insert(LeaseKey::write(directory));
@@ -188,7 +190,10 @@ impl Delegations {
         }
     }
 
-    /// Applies the terms of the directory to a create. A new directory is delegated too. Returns `None` at a limit.
+    /// Checks a create that is about to be logged against the limits of its parent directory's
+    /// delegation, and completes its predicted attributes. A new directory is delegated too.
+    /// Returns `None` if the parent is not delegated or a limit is reached. Accepts any other kind
+    /// of change as it is.
     pub fn admit(&mut self, change: &mut Prediction, overlay: &mut Overlay) -> Option<()> {
         let (Op::Create(_), [object, parent]) = (&change.op, &mut change.objects[..]) else {
             return Some(());
@@ -232,7 +237,9 @@ impl Delegations {
         Some(())
     }
 
-    /// Records that `change` is the entry `number`. Its directory is not returned while the result lives.
+    /// Records that `change`, the log entry `number`, uses the delegations of its directories.
+    /// Returns a guard that keeps the delegation of its first directory from being given back, or
+    /// `None` if that delegation is not held.
     pub fn record_use(&mut self, change: &Prediction, number: u64, now_ms: u64) -> Option<Arc<()>> {
         for directory in change.directories.into_iter().chain(change.objects[0].gfid) {
             self.held
@@ -242,7 +249,9 @@ impl Delegations {
         Some(self.held.get(&change.directories[0])?.pin.clone())
     }
 
-    /// Returns the delegations that can be returned now. Hurries the `entries` that hold up others.
+    /// Returns the request that gives idle or recalled directory delegations back to the primary,
+    /// or `None` if none can be given back now. Makes the log `entries` that hold up a return due
+    /// at once.
     pub fn next_return(
         &mut self,
         entries: &mut Entries,

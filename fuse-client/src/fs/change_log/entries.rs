@@ -225,7 +225,8 @@ impl Entries {
             .is_some_and(|it| now_ms > self.retired_ms.max(it.since_ms + BATCH_AGE_MS) + OVERDUE_MS)
     }
 
-    /// Makes the entries up to `number` due. Returns the last of them, if any is left.
+    /// Marks the log entries up to `number` to be sent without further delay. Returns the number of
+    /// the last of them, or `None` if all are already acknowledged or lost.
     pub fn hurry(&mut self, number: u64) -> Option<u64> {
         let number = Some(number.min(self.last())).filter(|it| !self.is_past(*it))?;
         self.awaited = self.awaited.max(number);
@@ -280,7 +281,8 @@ impl Entries {
         Some(batch)
     }
 
-    /// Returns the place of the oldest entry.
+    /// Returns the directory and name that the oldest log entry changes, or `None` if the log is
+    /// empty.
     pub fn oldest(&self) -> Option<&Backlog> {
         self.queue.front().map(|it| &it.place)
     }

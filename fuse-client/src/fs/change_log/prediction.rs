@@ -49,13 +49,15 @@ fn target_of(object: &Object) -> Option<Target> {
     })
 }
 
-/// Only the primary knows when a write or a chown clears these bits.
+/// Returns whether `object` is a non-directory with the setuid or setgid bit. Only the primary
+/// knows when a write or a chown clears these bits.
 fn is_privileged(object: &Object) -> bool {
     !object.is_dir() && object.mode & (libc::S_ISUID | libc::S_ISGID) != 0
 }
 
 impl Predictor<'_> {
-    /// Returns `None` if the primary must decide on `op`.
+    /// Predicts the result of `op` from cached state, so that the change can be logged and sent
+    /// later. Returns `None` if the primary must decide on `op`.
     pub fn predict(&self, op: &Op) -> Option<Prediction> {
         match op {
             Op::Create(create) => self.create(create),
@@ -82,7 +84,9 @@ impl Predictor<'_> {
         )
     }
 
-    /// Returns the attributes of a directory whose entries change. Its listing has no version meanwhile.
+    /// Returns the predicted attributes of the directory `gfid` after a change of its entries: new
+    /// times, and no version of its listing. Returns `None` for the root, a non-directory, or if
+    /// they cannot be predicted.
     fn parent(&self, gfid: Gfid) -> Option<Object> {
         self.changed(gfid)
             .filter(|it| it.is_dir() && gfid != Gfid::ROOT)
@@ -110,7 +114,9 @@ impl Predictor<'_> {
             .filter(|it| !self.busy.contains(it))
     }
 
-    /// Returns a file that may lose its name. The primary may not know that an older file is open.
+    /// Returns the predicted attributes of the file `gfid` if the removal of its name may be
+    /// logged, and otherwise `None`. The file must have one link. It must also be closed, unless
+    /// this mount has just created it, because the primary may not know that an older file is open.
     fn sole_link(&self, gfid: Gfid) -> Option<Object> {
         self.changed(gfid).filter(|it| {
             !it.is_dir()

@@ -184,8 +184,10 @@ impl ChangeLogger<'_> {
         log.progress.notify_all();
     }
 
-    /// With `write-behind=full`, fails the mount because buffered writes to `file` are lost. Its
-    /// user relies on one fsync for all files, and later changes would leave no prefix.
+    /// Makes all further changes on the mount fail, because buffered writes to `file` are lost.
+    /// Applies only with `write-behind=full`, where applications rely on one fsync for all files.
+    /// If later changes succeeded, the stored state would no longer be a prefix of the changes
+    /// made.
     pub(in crate::fs) fn fail_after_lost_writes(self, file: Gfid) {
         if self.fs.settings.write_behind == WriteBehind::Full && self.fs.change_logs.check().is_ok()
         {
@@ -248,8 +250,9 @@ impl ChangeLogger<'_> {
 }
 
 impl ChangeLogs {
-    /// Logs nothing for the time `pause`. Waits until `deadline` for the logs to drain and the
-    /// delegations to return.
+    /// Suspends the logging of new changes for the time `pause`, and waits until the logged changes
+    /// are sent and all directory delegations are given back. Fails if that is not done by
+    /// `deadline`.
     pub(in crate::fs) fn drain(&self, pause: Duration, deadline: Instant) -> FsResult<()> {
         self.suspended_until_ms
             .store(now_ms() + pause.as_millis() as u64, Ordering::SeqCst);

@@ -136,7 +136,9 @@ impl InvalidationQueue {
         .into()
     }
 
-    /// Pairs `invalidation` with its record. A successor queues the other kinds when it replays their requests.
+    /// Returns `invalidation` with a record from which the next client process can repeat it after
+    /// a crash. Only invalidations of a file's pages, a failed write or a dentry are stored. That
+    /// process queues the other kinds itself when it replays their requests.
     fn recorded(&self, invalidation: Invalidation) -> (Invalidation, Record) {
         let add = |node: &NodeId, name| {
             self.store

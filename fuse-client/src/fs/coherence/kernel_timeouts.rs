@@ -19,8 +19,8 @@ use crate::fs::{Fs, FsResult};
 pub(in crate::fs) struct LockedName(Arc<Session>, LeaseKey);
 
 impl LockedName {
-    /// Records that the kernel removes the dentry from this name. Returns it if its timeout is
-    /// running.
+    /// Forgets the dentry of this name, which the kernel is removing or renaming. Returns the
+    /// dentry, or `None` if the kernel has none whose timeout is still running.
     pub fn take_dentry(&self) -> Option<KernelDentry> {
         self.0.lease_cache().kernel.take_dentry(self.1, now_ms())
     }

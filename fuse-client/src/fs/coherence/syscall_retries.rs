@@ -118,7 +118,9 @@ impl SyscallRetries {
         result
     }
 
-    /// Like [`SyscallRetries::record`], for an `update` that does nothing with an empty record.
+    /// Calls `update` with the system call record of `thread` and the current time, and returns its
+    /// result. If no thread has a record, returns the default value instead, so `update` must do
+    /// nothing with an empty record.
     pub fn with<T: Default>(
         &self,
         thread: u32,
@@ -149,7 +151,8 @@ impl SyscallRetries {
         self.with(thread, |it, now| it.take_retry(cause, now).is_some())
     }
 
-    /// See [`Syscall::take_retry_of`].
+    /// Ends the kernel's retry of the system call of `thread` after ESTALE, and returns whether
+    /// that retry has just resolved a path to `file`. See [`Syscall::take_retry_of`].
     pub fn take_retry_of(&self, thread: u32, file: NodeId) -> bool {
         self.with(thread, |it, now| it.take_retry_of(file, now))
     }
@@ -159,7 +162,8 @@ impl SyscallRetries {
         self.with(thread, |it, now| it.served_since = Some(now));
     }
 
-    /// Records the reply to that request.
+    /// Records the reply to a request of `thread`, so that the time spent serving it does not count
+    /// against the window in which a retry after ESTALE is recognized.
     pub fn end_request(&self, thread: u32) {
         self.with(thread, |it, _| it.skip_served_time(mortar_sys::now()));
     }
@@ -245,7 +249,8 @@ impl Syscall {
             .is_some_and(|it| it.absent.is_none() && it.found.front().is_none_or(|it| *it == file))
     }
 
-    /// The same for link(2). It resolves two paths, so any of its lookups may have found `file`.
+    /// Ends the kernel's retry of a link(2) after ESTALE, and returns whether any lookup in that
+    /// retry has found `file`. Any lookup counts because link(2) resolves two paths.
     pub fn take_link_retry_of(&mut self, file: NodeId, now: Instant) -> bool {
         self.take_retry(Cause::StaleFile, now)
             .is_some_and(|it| it.found.contains(&file))
@@ -256,7 +261,9 @@ impl Syscall {
         self.moved_directory = Some((old, now));
     }
 
-    /// Returns that old location to the next lookup, if it belongs to the retry.
+    /// Removes and returns the old location of a moved directory that the thread's previous lookup
+    /// has found. Returns `None` if there is none, or that lookup is too old to be part of the
+    /// kernel's retry of the same system call.
     pub fn take_moved_directory(&mut self, now: Instant) -> Option<DirLocation> {
         self.moved_directory
             .take()

@@ -197,8 +197,9 @@ impl Homes<'_> {
     }
 }
 
-/// Returns the request that asks a replica set whether it stores `gfid`, and whether this mount has
-/// it open there. In the other order, a file that arrives in between would seem to lack its opens.
+/// Returns the request that asks a replica set whether it stores `gfid`, and then whether this
+/// mount has the file open there. In the reverse order, a file that migrates to the set between the
+/// two questions would seem to lack its opens.
 pub(in crate::fs) fn probe(caller: Caller, gfid: Gfid) -> Call<'static> {
     let ops = [false, true].map(|held| Op {
         op: Some(op::Op::Getattr(GetAttr {

@@ -108,7 +108,10 @@ impl UnsyncedChanges {
         UnsyncedChanges(table.into())
     }
 
-    /// Records a change of `gfid` in `set`, or else that its `partner` is new there.
+    /// Records an unsynced change in the replica set `set` that concerns `gfid`. `losses_before` is
+    /// the set's count of possible data losses before the change, or `None` if the change is
+    /// already lost. `partner` is given if the change only created the other end of a cross-set
+    /// directory entry: the object of a directory, or the directory of an object.
     fn record(&self, gfid: Gfid, set: SetIndex, losses_before: Option<u64>, partner: Option<Gfid>) {
         let mut table = self.lock();
         let key = (gfid.ino(), set);
@@ -137,7 +140,9 @@ impl UnsyncedChanges {
         );
     }
 
-    /// Returns the partners of `gfid` in `set`, unless it has other changes there, or too many.
+    /// Returns the objects in `set` that are tied to `gfid` by a new, unsynced cross-set directory
+    /// entry. Returns `None` if `gfid` has no record for that set, other unsynced changes there, or
+    /// too many such objects to list.
     fn partners(&self, gfid: Gfid, set: SetIndex) -> Option<Vec<Gfid>> {
         self.lock().get(gfid, set)?.partners.clone()
     }
@@ -301,8 +306,9 @@ impl LossTracker<'_> {
         }
     }
 
-    /// Records that `object` has left `directory`. Returns whether it may have been new there, and
-    /// in another set.
+    /// Records that the entry of `object` has been removed from `directory`. Returns whether the
+    /// two are in different replica sets and the entry may not have been synced yet. If so, an
+    /// fsync of one no longer depends on the other.
     fn separate(self, directory: Gfid, object: Gfid) -> bool {
         let near = self.fs.homes().home_of(directory);
         let far = self.fs.homes().home_of(object);

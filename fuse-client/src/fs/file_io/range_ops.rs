@@ -51,7 +51,10 @@ pub struct RangeOutcome<T> {
 }
 
 impl Fs {
-    /// A change of `file` that ran out of space may be partly applied, so it keeps its guard.
+    /// Combines the `result` of a fallocate or a copy into `file` with `change`, the guard that
+    /// keeps page writeback out of the range. The guard is kept after a success, and after ENOSPC,
+    /// because the change may then be partly applied. Any error discards the file's prefetched
+    /// data.
     fn range_outcome<T>(
         &self,
         file: &File,

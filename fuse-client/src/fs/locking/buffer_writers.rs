@@ -39,7 +39,8 @@ impl Writers {
 }
 
 impl LockChecker<'_> {
-    /// Returns whether one of `writers` may have relied on the lock of `holder`. In doubt, it has.
+    /// Returns whether any of `writers`, the processes that have buffered writes, may have relied
+    /// on the file lock of `holder`. Returns `true` if that cannot be determined.
     pub(super) fn may_have_relied_on(self, writers: &Writers, holder: &Holder) -> bool {
         if holder.is_in_service {
             return false;

@@ -120,7 +120,9 @@ impl Precondition for LockFence<'_> {
         service_locks
     }
 
-    /// A primary knows when a lock in its own replica set may have ended.
+    /// Returns for how long a check of the caller's locks stays valid. Returns `None` (no limit) if
+    /// the mount holds no lock or has sessions with only one replica set, because a primary knows
+    /// when a lock in its own set may have ended.
     fn validity(&self) -> Option<Duration> {
         let router = &self.fs.router;
         (router.open_table().has_locks() && router.sessions().len() > 1).then_some(CHECK_VALIDITY)
@@ -175,8 +177,8 @@ impl LockChecker<'_> {
             .ok_or(FsError::Io)
     }
 
-    /// Fails if the process of `thread` has lost a lock. `caller` waits for the locks that are in
-    /// doubt.
+    /// Fails if the process of `thread` has lost a file lock. A lock whose session may have expired
+    /// is first confirmed with its replica set, in a request on behalf of `caller`.
     pub(super) fn check_process_locks(self, caller: Caller, thread: u32) -> FsResult<()> {
         // A lock that is lost meanwhile moves from the first list to the second.
         for holder in self.fs.router.lock_holders_in_doubt() {
@@ -202,7 +204,8 @@ impl LockChecker<'_> {
         Ok(())
     }
 
-    /// Like [`Self::confirm_locks`], but succeeds if the handle of `holder` has been closed.
+    /// Verifies that the locks taken through `file` are still held, and fails if they are not.
+    /// Succeeds anyway if the handle of `holder` has been closed meanwhile.
     fn confirm_unless_closed(self, caller: Caller, holder: &Holder, file: &File) -> FsResult<()> {
         self.confirm_locks(caller, file).or_else(|error| {
             // close(2) returns before its RELEASE is processed.
@@ -215,13 +218,13 @@ impl LockChecker<'_> {
     }
 
     /// Returns whether `thread` shares the descriptor of the locked `file`, as a command under
-    /// flock(1) does. That holds for POSIX locks too, because the kernel sends an OFD lock as one
-    /// of those.
+    /// flock(1) does. That holds for POSIX locks too, because the kernel sends an OFD lock as a
+    /// POSIX lock.
     ///
-    /// `/proc` shows to which file a descriptor refers, but not to which of its handles. So a
-    /// process counts as an heir if it has more descriptors of the file than other handles that it
-    /// has opened itself. It is spared if its ancestors have opened only other handles. A daemon
-    /// has no such ancestor any more.
+    /// `/proc` shows to which file a descriptor refers, but not to which FUSE handle. So a process
+    /// counts as sharing the handle if it has more descriptors of the file than other handles that
+    /// it has opened itself. It does not count if its ancestors have opened only other handles. A
+    /// daemon has no such ancestor any more.
     fn has_inherited(self, thread: u32, file: &File) -> bool {
         if !self.fs.callers.are_visible() {
             return false;

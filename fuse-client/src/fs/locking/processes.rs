@@ -20,7 +20,8 @@ pub(super) struct Status {
 }
 
 impl Status {
-    /// Returns `None` if `/proc` does not show `thread`.
+    /// Reads the status of `thread` from `/proc`. Returns `None` if `/proc` does not show the
+    /// thread.
     pub fn of(thread: u32) -> Option<Status> {
         let text = mortar_sys::status_of_thread(thread).ok()?;
         let field = |name: &str| Some(text.lines().find_map(|it| it.strip_prefix(name))?.trim());

@@ -30,7 +30,8 @@ pub(in crate::fs) struct Origin {
 }
 
 impl Origin {
-    /// Returns the origin of `thread` without a search.
+    /// Returns an origin that names only `thread` itself, without searching `/proc` for its process
+    /// or for the service locks under which it runs.
     pub fn of_thread(thread: u32) -> Origin {
         Origin {
             process: thread,

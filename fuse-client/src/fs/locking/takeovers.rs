@@ -94,7 +94,9 @@ impl<'a> UntilTakeover<'a> {
         UntilTakeover { fence, takeovers }
     }
 
-    /// For a change that a predecessor of this process has begun.
+    /// Wraps `fence` for a change that the previous client process of this mount has begun. The
+    /// change then also fails if the mount has ever assumed that another host has taken over its
+    /// workload.
     pub fn inherited(fence: LockFence<'a>) -> Self {
         UntilTakeover {
             fence,
@@ -183,8 +185,9 @@ impl TakeoverFence<'_> {
         }
     }
 
-    /// Fences the present writers after an `outage` that is long enough for a takeover,
-    /// or whose length is unknown.
+    /// Fences the running programs and the writable handles, so that their changes fail with EIO,
+    /// because another host may have taken over their work. Does nothing if
+    /// `x-mortar.takeover-after` is unset, or `outage` is known to be shorter.
     pub(in crate::fs) fn fence_after_outage(self, outage: Option<Duration>) {
         let limit = self.fs.settings.takeover_after;
         let Some(limit) = limit.filter(|limit| outage.is_none_or(|it| it >= *limit)) else {

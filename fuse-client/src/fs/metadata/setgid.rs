@@ -10,7 +10,9 @@ use crate::fs::credentials::in_group;
 use crate::fs::{Fs, FsResult, is_unprivileged, target_object};
 
 impl Fs {
-    /// Call before `caller` changes the contents or the owner of `node`.
+    /// Clears the setgid bit of the regular file `node` if the file is not group-executable, and
+    /// `caller` is unprivileged and outside the file's group. Call it before `caller` changes the
+    /// file's contents or owner.
     pub fn clear_foreign_setgid(&self, caller: Caller, node: NodeId) -> FsResult<()> {
         let kind_and_bits = libc::S_IFMT | libc::S_ISGID | libc::S_IXGRP;
         if let Some(attrs) = self.inodes.last_attrs(node)

@@ -10,7 +10,8 @@ use mortar_sys::Mutex;
 pub struct DirectMapping(Mutex<Option<u64>>);
 
 impl DirectMapping {
-    /// Records a page fault that has read `version`.
+    /// Records that a page fault has read the file at content version `version`. Only the oldest
+    /// such version is kept.
     pub fn record_fault(&self, version: u64) {
         let mut oldest = self.0.lock();
         *oldest = Some(oldest.map_or(version, |it| it.min(version)));

@@ -66,7 +66,9 @@ impl LastPage {
         self.lock().may_be_cached = true;
     }
 
-    /// Passes the gate, and records a READ of `thread` before its data is fetched.
+    /// Records a READ of `thread` before its data is fetched. First blocks while READs are held
+    /// back for a raise of the kernel's file size, unless `is_raise_blocked` reports that the raise
+    /// itself waits for a page.
     pub fn record_read(&self, thread: u32, is_raise_blocked: impl Fn() -> bool) {
         let mut state = self.lock_after_gate(is_raise_blocked);
         state.reads += 1;
@@ -78,7 +80,8 @@ impl LastPage {
         self.lock().reads
     }
 
-    /// Closes the gate, unless there have been more than `reads` READs.
+    /// Holds back new READs of the file, so that its size can be raised in the kernel, and returns
+    /// the guard that does so. Returns `None` if the count of READs is no longer `reads`.
     pub fn close_gate(&self, reads: u64) -> Option<ReadGate<'_>> {
         let mut state = self.lock();
         state.is_gate_closed = state.reads == reads;
@@ -141,7 +144,8 @@ impl LastPage {
         self.lock().has_appends
     }
 
-    /// Returns the size that the kernel had before the appends in flight, or is being given.
+    /// Returns the file size that the kernel had before the appends in flight, or the size that is
+    /// being passed to the kernel if that is larger. Returns `None` if no append is in flight.
     pub fn size_before_appends(&self) -> Option<u64> {
         let state = self.lock();
         let size = state.appending.iter().copied().min()?;

@@ -18,7 +18,8 @@ pub struct Sample {
 }
 
 impl Sample {
-    /// Returns `None` if `thread` sleeps or is gone.
+    /// Reads from `/proc` how much CPU time `thread` has used and how many reads it has made.
+    /// Returns `None` if the thread sleeps or is gone.
     pub fn if_runnable(thread: u32) -> Option<Sample> {
         let task = format!("/proc/{thread}/task/{thread}");
         let number_after = |file: &str, label: &str| {
@@ -46,7 +47,8 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Adds `sample`. Returns whether the thread has moved on since the first one.
+    /// Adds `sample`, and returns whether the samples prove that the thread has made progress since
+    /// the first: it has completed a read, or has run for several time slices.
     pub fn is_proved_by(&mut self, sample: Sample) -> bool {
         let last = self.last.get_or_insert(sample);
         if sample.run_ns >= last.run_ns + SLICE_NS_MIN {

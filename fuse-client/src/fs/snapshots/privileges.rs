@@ -29,9 +29,9 @@ const HARMLESS: [(u32, u32); 8] = [
     (5, 2),
 ];
 
-/// Returns whether nobody can repair `inode`. That holds for every snapshot but the rounds that a
-/// secondary of geo-replication shows as its root: a repair at the primary site reaches those with
-/// the next round.
+/// Returns whether nobody can repair `inode`. That holds for every snapshot except those that a
+/// geo-replication secondary shows as its root: a repair at the primary site reaches these with the
+/// next transfer.
 fn is_frozen(inode: &SnapshotInode) -> bool {
     inode.anchor != secondary::ANCHOR
 }

@@ -25,7 +25,8 @@ use crate::fs::FsResult;
 /// this node ID.
 pub(super) const ANCHOR: u64 = 5;
 
-/// Returns whether `inode` is the mounted directory in one of the rounds.
+/// Returns whether `inode` is the mounted directory of a geo-replication secondary, in the snapshot
+/// of any transfer (round).
 pub(super) fn is_root(inode: &SnapshotInode) -> bool {
     (inode.anchor, inode.parent) == (ANCHOR, NodeId::ROOT.0)
 }

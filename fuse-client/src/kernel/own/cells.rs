@@ -38,8 +38,9 @@ enum Place {
 }
 
 impl Cells {
-    /// Takes over the cells of `memory`, which no other process may use. Also returns those whose
-    /// requests the kernel still awaits, in the order of their arrival.
+    /// Takes over the receive buffers (cells) in the shared `memory`, which no other process may
+    /// use. Also returns the cells with requests whose replies the kernel still awaits, in the
+    /// order of their arrival.
     pub fn open(memory: &'static Memory, channel: &Channel) -> (Arc<Cells>, Vec<Cell>) {
         let used = memory.header().cells_used.load(SeqCst) as usize;
         let cells = Arc::new(Cells {
@@ -126,7 +127,8 @@ impl Cell {
         }
     }
 
-    /// Returns the weight of the deaths that have interrupted the replays of this request.
+    /// Returns a weighted count of the times that a client process has died while it replayed the
+    /// request in this buffer.
     pub fn blame(&self) -> u64 {
         self.header().map_or(0, |it| it.blame.load(SeqCst))
     }

@@ -55,8 +55,9 @@ impl RecallNotifier for Recaller {
         self.notifier.0.send(&encode::notification(&note)).is_ok()
     }
 
-    /// Only STORE raises a size, and it does so before it copies the data. That copy is made to fail,
-    /// because any byte could replace one that a local writer has just stored.
+    /// Raises the kernel's size of `node` to include the byte at `offset`. Only FUSE_NOTIFY_STORE
+    /// raises a size, and it does so before it copies the data. That copy is made to fail, because
+    /// any byte could replace one that a local writer has just stored.
     fn extend_to(&self, node: NodeId, offset: u64) {
         let message = encode::notification(&Notification::StoreByte { node, offset });
         let thread = rustix::thread::gettid().as_raw_nonzero().get();

@@ -180,8 +180,9 @@ impl<'a> Reader<'a> {
 }
 
 impl Drop for Reader<'_> {
-    /// Arms the wakeup last: a late one is harmless, but an early one could be lost. After the unmount,
-    /// each exiting thread wakes the next.
+    /// Gives up the role of reading /dev/fuse, so that the next request wakes another thread. The
+    /// wakeup is armed last: a late wakeup is harmless, but an early one could be lost. After the
+    /// unmount, each exiting thread wakes the next.
     fn drop(&mut self) {
         self.mark_registered();
         self.0.is_taken.store(false, SeqCst);

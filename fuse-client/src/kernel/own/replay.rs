@@ -72,7 +72,9 @@ impl Inbox {
         Ok(())
     }
 
-    /// Fails these requests with ENOTCONN, and also new ones while `goes_on`.
+    /// Replies ENOTCONN to the requests that the previous client process has left unanswered, and
+    /// then to new requests on `device`, until `goes_on` returns `false` or the volume is
+    /// unmounted.
     pub(crate) fn refuse_all(&self, device: OwnedFd, goes_on: impl Fn() -> bool) -> io::Result<()> {
         let (channel, mut buffer) = (Channel::new(device), receive_buffer());
         // The connection may have been aborted.
@@ -101,7 +103,8 @@ pub(super) struct Running<'scope> {
 }
 
 impl Running<'_> {
-    /// Waits until the request has completed or is blocked, after which a death no longer counts against it.
+    /// Waits a limited time until this replayed request has completed or is blocked, and then
+    /// clears its count of client crashes. A later crash is not attributed to the request.
     pub(super) fn acquit(self) {
         let is_running = || {
             self.began.elapsed() < BLOCKED_AFTER || self.task.get().is_none_or(|it| is_runnable(it))

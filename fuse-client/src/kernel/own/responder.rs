@@ -65,13 +65,15 @@ impl PendingReply {
         this
     }
 
-    /// Attaches the role that the worker thread has given up for this request.
+    /// Attaches the role of reading /dev/fuse, which the worker thread has given up to serve this
+    /// request. The reply can then announce that the thread is about to read again.
     pub fn with_reader_role(mut self, role: Option<&Arc<ReaderRole>>) -> Self {
         self.reader_role = role.cloned();
         self
     }
 
-    /// Keeps the request's cell and records until the reply is written.
+    /// Attaches `ticket`, which keeps the request's receive buffer and its records for a client
+    /// restart until the reply is written.
     pub fn with_ticket(mut self, ticket: Ticket) -> Self {
         self.ticket = Some(ticket);
         self

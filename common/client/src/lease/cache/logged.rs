@@ -25,8 +25,9 @@ impl LeaseCache {
         self.dirty.contains_key(&file)
     }
 
-    /// Removes the entries up to `number` from the overlay. Returns the time until which the kernel may cache
-    /// an effect of theirs that no key covers, or 0.
+    /// Drops the predicted effects of the change log entries up to `number` from the cache. Returns
+    /// the time until which the kernel may cache one of these effects without a lease that covers
+    /// it, or 0 if all are covered.
     pub fn retire(&mut self, number: u64) -> u64 {
         let mut is_covered = true;
         self.overlay.objects.retain(|gfid, pending| {

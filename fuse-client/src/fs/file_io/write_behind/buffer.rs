@@ -119,8 +119,9 @@ impl FileBuffer {
         }
     }
 
-    /// Returns `false` if the open batch must be sent first. A new batch gets `number`, which must be
-    /// higher than all earlier ones.
+    /// Adds `change` to the batch that is being filled. Returns `false` if it does not fit, so that
+    /// this batch must be sent first. A new batch gets `number`, which must be higher than all
+    /// earlier ones.
     pub fn add(&mut self, change: Change<'_>, number: u64, now_ms: u64) -> bool {
         let new = || Batch {
             number,
@@ -143,7 +144,9 @@ impl FileBuffer {
         }
     }
 
-    /// Adds `op` to the open batch, if that has all unfinished changes.
+    /// Attaches the fsync `op` to the batch that is being filled, and returns a handle for its
+    /// outcome. Returns `None` if there is no such batch, it already has an fsync, or another batch
+    /// is in flight.
     pub fn add_sync(&mut self, op: Fsync) -> Option<Arc<BatchSync>> {
         let batch = self
             .open
@@ -169,7 +172,8 @@ impl FileBuffer {
         self.open.as_ref().is_some_and(|it| it.due_ms == 0)
     }
 
-    /// Returns when the open batch is to be sent, unless it must wait for one in flight.
+    /// Returns when the batch that is being filled is to be sent. Returns `None` if there is no
+    /// such batch, or it must wait for a batch in flight.
     pub fn due_ms(&self) -> Option<u64> {
         let open = self
             .open

@@ -120,7 +120,8 @@ impl Integrity<'_> {
         digests.is_some_and(|it| it.state().coverage() == Coverage::Complete)
     }
 
-    /// Answers `op` if it comes from a replica that has found damage.
+    /// Answers `op` if it is a request from a replica that has found damage on its own brick: a
+    /// fetch of blocks, or a verification of a directory. Returns `None` for any other operation.
     pub(crate) fn serve_repair(self, op: &Op) -> Option<data::Result> {
         let served = match op.op.as_ref()? {
             OpKind::FetchBlocks(request) => self.serve_blocks(request),
@@ -229,7 +230,9 @@ impl Integrity<'_> {
         }
     }
 
-    /// The work is repeated if it has lacked space or descriptors.
+    /// Handles the `outcome` of background work on checksums: a disk failure takes the brick
+    /// offline. Other errors, such as a lack of space or descriptors, are only logged, because the
+    /// work is repeated later.
     fn tolerate_full_disk(self, outcome: Result<(), BrickError>) {
         match outcome {
             Err(failure @ BrickError::Disk { .. })

@@ -17,8 +17,9 @@ pub enum SelfStopReason {
 }
 
 impl SelfStopReason {
-    /// A replica restarts automatically if `failure` is a lack of resources (such as a full disk)
-    /// or files missing from the brick, but not after any other failure.
+    /// Returns the reason for an automatic restart after `failure` has stopped a replica: a lack of
+    /// resources (such as a full disk), or files missing from the brick. Returns `None` for any
+    /// other failure, after which the replica does not restart by itself.
     pub(super) fn of(failure: &BrickError) -> Option<Self> {
         match failure {
             BrickError::Emptied(_) => Some(SelfStopReason::MissingFiles),

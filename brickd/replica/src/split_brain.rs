@@ -409,7 +409,8 @@ impl SplitBrain<'_> {
         self.replica.role().0 == super::core::Role::SplitBrain
     }
 
-    /// See [`crate::core::Core::first_change_missing_in_copy`].
+    /// Returns the number of the first change that this brick may lack, if it was restored from a
+    /// backup and is not in sync. Returns `None` otherwise.
     pub fn first_change_missing_in_copy(self) -> Option<u64> {
         self.replica.lock_core().first_change_missing_in_copy()
     }

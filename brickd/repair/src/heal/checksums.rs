@@ -107,8 +107,10 @@ pub fn by_object(records: Vec<FileSums>) -> BTreeMap<Gfid, Checksums> {
     objects
 }
 
-/// Returns the checksums that the file `gfid` had before a snapshot kept it under that gfid, as due.
-/// Both gfids have the same upper half. For any other file, the version does not match.
+/// Returns the checksums of a deleted file that a snapshot keeps under the new id `gfid`, marked as
+/// due for a scrub. They are looked up in `objects` under the file's original gfid, which has the
+/// same upper half. Returns `None` if there are none. Checksums of another file that match by
+/// accident are harmless, because their version differs.
 pub fn before_keep(objects: &BTreeMap<Gfid, Checksums>, gfid: Gfid) -> Option<Checksums> {
     let mut related = objects.range(
         Gfid { lo: 0, ..gfid }..=Gfid {

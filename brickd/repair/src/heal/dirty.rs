@@ -413,7 +413,9 @@ impl DirtyRecords {
             .map(|(range, _)| range.start.max(from)..range.end)
     }
 
-    /// Returns whether `bytes` of the file `gfid` have a record, sent or not, or may have had one.
+    /// Returns whether any of `bytes` in the file `gfid` are marked dirty, even if they were
+    /// already sent to the heal target. Also `true` if an overflow has dropped records, and the
+    /// scan that replaces them has not finished.
     pub fn may_list(&self, gfid: Gfid, bytes: &Range<u64>) -> bool {
         let object = self.objects.get(&gfid);
         self.has_overflowed && self.comparison_generation.is_some()

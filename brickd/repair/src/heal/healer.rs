@@ -356,7 +356,10 @@ impl<'a> Healer<'a> {
         Ok(())
     }
 
-    /// The part of [`Healer::ensure_on_target`] that follows [`Healer::cache_target_objects`].
+    /// Creates on the heal target each of `gfids` that is missing or has the wrong file type, and
+    /// marks its content dirty. [`Healer::cache_target_objects`] must have been called for them.
+    /// Skips objects that no longer exist on the source, and notes in `lacking_inode` those for
+    /// which the target has no free inode.
     fn create_on_target(&mut self, gfids: &[Gfid]) -> Result<(), HealError> {
         for gfid in gfids {
             self.lacking_inode.remove(gfid);
@@ -472,7 +475,8 @@ impl<'a> Healer<'a> {
         self.stat_on_target_during(gfids, &mut || ())
     }
 
-    /// Like [`Healer::stat_on_target`], and runs `meanwhile` while the target works.
+    /// Queries the heal target for the attributes of `gfids`, and runs `meanwhile` while the target
+    /// works. An element of the result is `None` if the target lacks that object.
     fn stat_on_target_during(
         &self,
         gfids: &[Gfid],

@@ -94,7 +94,9 @@ pub trait HealPort: Send + Sync {
     /// Returns [`TargetLost`] if the target is no longer available.
     fn query_target(&self, ops: Vec<Op>) -> Result<Vec<data::Result>, TargetLost>;
 
-    /// Like [`HealPort::query_target`], and runs `meanwhile` while the target works on the queries.
+    /// Sends read-only queries to the heal target, and runs `meanwhile` while the target works on
+    /// them. Returns one result per query, up to and including the first that fails, as
+    /// [`HealPort::query_target`] does.
     ///
     /// # Errors
     /// Returns [`TargetLost`] if the target is no longer available.

@@ -172,7 +172,8 @@ pub fn sum_query(gfid: Gfid, offset: u64, len: u64) -> Op {
     }
 }
 
-/// Builds one step of a scrub that gives checksums to objects. The reply is an offset.
+/// Builds the query that makes a replica run `step`, one stage of adding checksums to objects that
+/// have none. The reply is an offset: how far the object now has checksums.
 pub fn cover_query(step: data::Cover) -> Op {
     Op {
         op: Some(Ask::Cover(step)),

@@ -16,7 +16,8 @@ use super::version::PATH_XATTR;
 /// Marks a version whose copy has begun. The file is then incomplete, so no other choice is possible.
 const CHOSEN_XATTR: &[u8] = b"trusted.split-brain.chosen";
 
-/// Returns whether an earlier resolution has begun to copy the saved `version`.
+/// Returns whether `version`, a saved version of a file in split-brain conflict, is marked as the
+/// administrator's choice. An earlier resolution has then begun to copy it over the file.
 pub(super) fn is_chosen(survivor: SurvivorOps<'_>, version: &Object) -> Result<bool, FsError> {
     let mark = survivor.xattr(version.gfid.unwrap_or_default(), CHOSEN_XATTR)?;
     Ok(mark.is_some())

@@ -25,7 +25,8 @@ pub struct RoutedSurvivor<'a> {
 }
 
 impl<'a> RoutedSurvivor<'a> {
-    /// Uses the sessions of `router`.
+    /// Creates a handle that sends each split-brain operation to the replica set that stores its
+    /// object, through the sessions of `router`.
     pub fn new(router: &'a Router) -> Self {
         RoutedSurvivor {
             router,

@@ -121,7 +121,8 @@ impl FollowerState {
         self.lock().failed.as_ref().map(|it| it.number)
     }
 
-    /// Forgets that change, because a heal makes the replicas equal.
+    /// Clears the record of the first change that this replica failed to apply, because a heal
+    /// makes the replicas equal.
     pub(crate) fn forget_failed(&self) {
         self.lock().failed = None;
     }
@@ -481,7 +482,9 @@ impl Follower<'_> {
         }));
     }
 
-    /// Returns the changes that have waited for this one.
+    /// Applies the replicated change `numbered` and acknowledges the outcome to the primary.
+    /// `flush` says whether an ack of success may stay buffered. Returns the queued changes that
+    /// were waiting for this change and can now be applied.
     fn apply_and_ack(
         self,
         numbered: &Arc<OrderedChange>,
@@ -547,8 +550,10 @@ impl Follower<'_> {
         next
     }
 
-    /// Keeps this replica from staying in sync if its primary never gets `ack`, the answer to a
-    /// failed change.
+    /// Keeps this replica from staying in sync after it failed to apply a change, even if the
+    /// primary never gets `ack`, the report of that failure. A backup remembers its first failure.
+    /// The replica leaves the epoch at once if it is joining, or is a backup and the change came
+    /// from an earlier primary.
     fn record_failure(self, ack: &Ack) {
         // The join ends after the role has changed.
         let is_joining = self.state.lock().is_joining;
@@ -618,8 +623,9 @@ impl State {
     }
 }
 
-/// Returns the answer that declines the change `number`. A primary of an older release evicts its
-/// sender.
+/// Builds the ack by which a replica tells the primary that it applied nothing of change `number`,
+/// because its file system cannot store the change (`error`). A primary of an older release evicts
+/// the replica that sends this ack.
 fn declining(number: u64, error: FsError) -> Ack {
     Ack {
         number,

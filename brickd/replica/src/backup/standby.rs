@@ -30,7 +30,8 @@ struct State {
 }
 
 impl<F: Fn(&mut Input) -> Result<(), FrameError> + Send + Sync + 'static> Standby<F> {
-    /// `read_frame` handles one frame, and must not wait for the disk.
+    /// Creates a standby reader, which reads the replication stream while the main reader is stuck
+    /// in applying a change. `read_frame` handles one frame, and must not wait for the disk.
     pub fn new(read_frame: F) -> Arc<Self> {
         Arc::new(Standby {
             read_frame,
@@ -39,8 +40,9 @@ impl<F: Fn(&mut Input) -> Result<(), FrameError> + Send + Sync + 'static> Standb
         })
     }
 
-    /// Lends `input` while `apply` runs. If the standby has taken it, calls `before_wait` and waits for the
-    /// next frame.
+    /// Runs `apply`, and lets the standby thread read the replication stream `input` if that takes
+    /// long. Returns `input`, or the standby's read error. If the standby is still reading when
+    /// `apply` ends, calls `before_wait` and waits until the standby has read its next frame.
     pub fn cover(
         self: &Arc<Self>,
         input: Input,

@@ -35,7 +35,8 @@ pub struct CoveredSession {
 }
 
 impl CoveredSession {
-    /// Starts to cover a session with `replica`. Its client is called back through `summons`.
+    /// Creates the state through which a client's heartbeats keep its session with `replica` alive.
+    /// `summons` sends the message that makes the idle client poll for callbacks.
     pub fn new(replica: &Arc<Replica>, summons: Arc<dyn Summons>) -> Self {
         CoveredSession {
             replica: Arc::downgrade(replica),
@@ -44,8 +45,9 @@ impl CoveredSession {
         }
     }
 
-    /// Handles the session's part of a heartbeat. Also returns the pool's voting mode. Returns `None`
-    /// if the replica has stopped, or the session is another client's.
+    /// Handles a client's heartbeat `beat` for one session, and renews the session if this replica
+    /// is the serving primary. Returns the session's status for the reply, and the pool's voting
+    /// mode. Returns `None` if the replica has stopped, or the session is another client's.
     pub fn renew(
         &mut self,
         beat: &SessionHeartbeat,

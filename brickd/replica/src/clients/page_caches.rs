@@ -13,7 +13,9 @@ impl Replica {
         self.page_caches_of(self.streams.lock().values())
     }
 
-    /// Like [`Replica::page_caches`], but returns `None` instead of waiting for a replication stream.
+    /// Returns the ids of the page caches of this replica and its in-sync backups, by which clients
+    /// detect that unsynced writes may be lost. Unlike [`Replica::page_caches`], returns `None`
+    /// instead of waiting if the table of replication streams is locked.
     pub(super) fn try_page_caches(&self) -> Option<Vec<PageCache>> {
         Some(self.page_caches_of(self.streams.try_lock()?.values()))
     }

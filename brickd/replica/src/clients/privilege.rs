@@ -17,7 +17,9 @@ pub enum Privilege {
 }
 
 impl Privilege {
-    /// Checks `request`. If this fails, none of its operations may run.
+    /// Checks that this privilege level allows every operation of `request`. If not, none of them
+    /// may run. Fails with EPERM if only a peer may send the request, and with EROFS (EIO for a
+    /// retransmission) if it needs write access.
     pub fn check(self, request: &Request) -> Result<(), FsError> {
         if self == Privilege::Peer {
             return Ok(());

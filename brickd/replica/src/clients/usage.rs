@@ -155,7 +155,7 @@ impl Usage {
         }
     }
 
-    /// `sessions` must be sorted.
+    /// Drops the I/O statistics of all client sessions except `sessions`, which must be sorted.
     fn retain_sessions(&self, sessions: &[SessionId]) {
         self.clients()
             .retain(|session, _| sessions.binary_search(session).is_ok());

@@ -46,8 +46,10 @@ impl Core {
             && self.is_healthy(to, now_ms)
     }
 
-    /// Starts a handover if [`Core::may_hand_over`]. The registry should be known to have a quorum,
-    /// because the set serves nothing until the proposal is decided.
+    /// Starts to hand the primary role to the backup `to`, and returns the commands to execute.
+    /// Does nothing unless all bricks are in sync and responsive, and have been in this epoch for
+    /// `stable_ms`. The registry should be known to have a quorum, because the set serves nothing
+    /// until the proposal is decided.
     pub fn hand_over(&mut self, to: BrickId, stable_ms: u64, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         if self.may_hand_over(to, stable_ms, now_ms) {
@@ -62,7 +64,10 @@ impl Core {
         self.handover == Some(Handover::Proposed)
     }
 
-    /// Proposes, cancels or ends the handover. No epoch may be being stored.
+    /// Advances a planned transfer of the primary role to a backup. Proposes the new epoch once no
+    /// change is in flight, or cancels the transfer if a replica is unhealthy or that takes too
+    /// long. Ends the transfer once the proposal is decided. Must not be called while an epoch is
+    /// being written to disk.
     pub(super) fn advance_handover(&mut self, now_ms: u64, out: &mut Vec<Command>) {
         match self.handover {
             Some(Handover::Draining { to, since_ms }) => {

@@ -42,7 +42,9 @@ impl Core {
         })
     }
 
-    /// Takes over the lost epochs of a serving `partner`, from which this replica may be healed.
+    /// Copies from `partner` its lists of the epochs whose changes or locks the replica set may
+    /// have lost, because `partner` may heal this replica. Does nothing unless `partner` is serving
+    /// and this replica is out of sync.
     pub(super) fn adopt_lost_epochs(&mut self, partner: &PartnerState) {
         if partner.serving && !self.is_member() {
             let theirs = partner.lost_epochs.iter().copied();
@@ -52,16 +54,18 @@ impl Core {
         }
     }
 
-    /// Takes over the lost epochs of `primary` before it heals this replica. Returns `false` unless it
-    /// has reported them while serving in `epoch`.
+    /// Copies from `primary`, before it heals this replica, its list of the epochs whose changes
+    /// the replica set may have lost. Returns `false` unless `primary` has reported that list while
+    /// serving in `epoch`.
     pub fn inherit_lost_epochs(&mut self, primary: BrickId, epoch: EpochRef) -> bool {
         let state = self.states.get(&primary).map(|it| it.state.clone());
         let state = state.filter(|it| it.serving && it.epoch == Some(epoch));
         state.inspect(|it| self.adopt_lost_epochs(it)).is_some()
     }
 
-    /// Like [`Core::record_lost_epochs`], for an `epoch` from the registry. A forced start makes a replica
-    /// primary without a proposal of its own.
+    /// Records the epochs whose changes this replica may lack, if `epoch`, read from the registry,
+    /// makes it primary. `ancestry` lists the ancestors of `epoch`. This is needed because a forced
+    /// start makes a replica primary without a proposal of its own.
     pub(super) fn record_adoption(&mut self, epoch: &Epoch, ancestry: &[EpochRef]) {
         // A forced epoch has one member. One with more may name the incarnation before a restart.
         let is_listed = ancestry::member_incarnation(epoch, self.me) == Some(self.incarnation);

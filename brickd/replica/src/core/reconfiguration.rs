@@ -116,7 +116,9 @@ impl Core {
         self.postpone_liveness_timeouts(now_ms, now_ms);
     }
 
-    /// Like [`Core::restart_liveness_timeouts`], but by at most `delay_ms`.
+    /// Extends the liveness timeouts of all other replicas by `delay_ms`, but by no more than
+    /// restarting them at `now_ms` would. Also marks the states that those replicas reported as
+    /// stale.
     fn postpone_liveness_timeouts(&mut self, delay_ms: u64, now_ms: u64) {
         let postpone = |since_ms: &mut u64| *since_ms = (*since_ms + delay_ms).min(now_ms);
         postpone(&mut self.last_heartbeat_ms);
@@ -429,7 +431,8 @@ impl Core {
         self.propose_epoch(next, now_ms, out);
     }
 
-    /// Like [`Core::propose_members`], for a complete successor of the current epoch.
+    /// Proposes `next` to the registry as the successor of the current epoch. If the registry lags
+    /// behind, the proposal also carries the epochs that the registry has missed.
     pub(super) fn propose_epoch(&mut self, next: Epoch, now_ms: u64, out: &mut Vec<Command>) {
         let (expect, mut ancestors) = match self.stale_registry_epoch() {
             Some(expect) => {

@@ -32,13 +32,17 @@ impl Core {
         applied.saturating_add(has_last_change.into())
     }
 
-    /// Returns the mark with which this restarted replica must propose `next`, if it is a copy.
+    /// Returns the marker to add to the proposal of `next`, if that epoch makes this brick primary
+    /// although it was restored from a backup; otherwise `None`. The marker names the first change
+    /// that the backup may lack, so that the original brick is not overwritten if it returns.
     pub(super) fn mark_of_restore(&self, next: &Epoch) -> Option<Epoch> {
         let first_missing = self.first_change_missing_in_copy()?;
         (next.primary == self.me.0).then(|| RestoreMark::entry(next, first_missing))
     }
 
-    /// Returns the mark with which this replica must propose `next`, if it is the original, and has been chosen.
+    /// Returns the marker to add to the proposal of `next` when the administrator has chosen this
+    /// original brick over a restored backup that took its place. Returns `None` unless this brick
+    /// has changes that the replica set lost in that restore.
     pub(super) fn mark_of_return(&self, next: &Epoch) -> Option<Epoch> {
         self.is_ahead_of_restore()
             .then(|| RestoreMark::entry(next, u64::MAX))

@@ -126,9 +126,13 @@ impl Core {
         }
     }
 
-    /// Returns the last epoch in which other bricks were in sync, and those bricks. Returns `None` if
-    /// they still are, or if this disk has entered a later epoch. That does not count for a file-level
-    /// copy, whose files can be older than its `.mortar`.
+    /// Finds the evicted bricks that may have newer data than this disk, in case it was rolled
+    /// back. Returns the number of the last epoch in which other bricks were in sync, and those
+    /// bricks.
+    ///
+    /// Returns `None` if they still are in sync, or if this disk has entered a later epoch. A later
+    /// epoch proves nothing for a file-level copy of a brick, whose files can be older than its
+    /// `.mortar`.
     fn unproven_eviction(&self) -> Option<(u64, Vec<BrickId>)> {
         let all = self.view.as_ref()?.last_in_sync.iter();
         let others = all.filter(|(brick, _)| *brick != self.me);
@@ -155,7 +159,9 @@ impl Core {
         self.propose_epoch(yielded_epoch(&self.epoch, better), now_ms, out);
     }
 
-    /// Returns whether an earlier process of this brick has yielded its epoch, and has died before it stored the next.
+    /// Returns whether the registry's `view` shows that an earlier process of this brick gave up
+    /// the current epoch in favour of a replica with newer data, and died before it stored the next
+    /// epoch.
     pub(super) fn has_yielded_in(&self, view: &RegistryView) -> bool {
         let is_yielded = |it: &EpochRef| {
             it.number == self.epoch.number + 1 && it.id & YIELD_MARK_BITS == yield_mark(&self.epoch)
@@ -195,7 +201,8 @@ fn yield_mark(previous: &Epoch) -> u64 {
     xxh3_64(&previous.id.to_le_bytes()) & YIELD_MARK_BITS
 }
 
-/// An original brick beats one restored by copying its files; among equals, the newest change wins.
+/// Returns the sort key by which restarted replicas choose a primary; the highest wins. An original
+/// brick beats one restored by copying its files; among equals, the newest change wins.
 fn rank_of(state: &PartnerState) -> (bool, u64) {
     (!state.copied, state.takeover_rank)
 }

@@ -7,13 +7,16 @@ use mortar_proto::data::CleanStop;
 use super::HealTracker;
 
 impl HealTracker {
-    /// Returns how this replica has last stopped, if that was clean, and only before its first heal or service.
+    /// Takes the record of this replica's last clean shutdown. Returns `None` if that shutdown was
+    /// not clean, if the record was already taken, or if the replica has since served or been
+    /// healed.
     pub fn take_clean_stop(&self) -> Option<CleanStop> {
         self.lock().untouched_since.take()
     }
 
-    /// Cancels the comparison that the restart has made necessary, if the heal target `brick` has had the same
-    /// `stop` as this replica. Its heal log lists every change since.
+    /// Cancels the scan for differences that a restart has scheduled for the heal target `brick`,
+    /// if `stop`, that brick's record of its last clean shutdown, equals this replica's. The heal
+    /// log for `brick` then lists every change since the shutdown.
     pub fn match_clean_stop(
         &self,
         brick: BrickId,

@@ -19,7 +19,9 @@ pub struct Omission {
 }
 
 impl HealTracker {
-    /// Returns `None` if the partner `brick` may lack a change of `bytes` in the file `gfid`.
+    /// Returns evidence that the out-of-sync replica `brick` has missed no change to `bytes` of the
+    /// file `gfid`: its heal log lists none, and none is in flight. Returns `None` if `brick` may
+    /// lack such a change, or has no heal log.
     pub fn omission(&self, brick: BrickId, gfid: Gfid, bytes: &Range<u64>) -> Option<Omission> {
         let inner = self.lock();
         let partner = inner.partners.get(&brick)?;

@@ -45,7 +45,9 @@ impl Integrity<'_> {
         }
     }
 
-    /// Returns whether this round makes an attempt.
+    /// Returns whether the current periodic check should try to deal with this brick's damaged
+    /// directories. Always `true` on the only in-sync replica; otherwise `true` at random, in one
+    /// of `ROUNDS_PER_ATTEMPT` calls.
     pub(super) fn has_turn(self) -> bool {
         self.replica.role().1.in_sync.len() == 1
             || mortar_sys::random_below(ROUNDS_PER_ATTEMPT) == 0
@@ -60,8 +62,10 @@ impl Integrity<'_> {
             )
     }
 
-    /// Answers `COVER_VERIFY`. The last replica in sync must not leave, so one that may leave
-    /// refuses.
+    /// Confirms to another replica (`COVER_VERIFY`) that the local directory `gfid` matches its
+    /// checksum, so that the asker can go offline to be healed. Fails with EIO if it does not
+    /// match. Fails with EAGAIN if this replica is out of sync or may go offline too, because the
+    /// last in-sync replica must stay.
     pub(super) fn vouch_for_directory(self, gfid: Gfid) -> Result<data::Result, FsError> {
         let digests = self.replica.store.digests().ok_or(FsError::NotSupported)?;
         let is_verified = digests.check_directory(gfid).map_err(|it| it.fs_error())?;

@@ -69,7 +69,9 @@ impl Drop for TenureBinding {
 }
 
 impl KeyGuard<'_> {
-    /// Binds the keys to `tenure`, the replica's current one. See [`holds_outdated_keys`].
+    /// Records that the calling thread took these locks during `tenure`, this replica's current
+    /// term as primary, and returns the guard. [`holds_outdated_keys`] can then detect locks that
+    /// have outlived that term.
     pub fn in_tenure(mut self, tenure: Succession) -> Self {
         HELD.set(match HELD.get() {
             (0, _) => (1, tenure.number),

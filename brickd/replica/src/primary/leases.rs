@@ -125,7 +125,9 @@ impl Replica {
 }
 
 impl<'a> Leases<'a> {
-    /// Starts the lease table over, with all that `predecessor` may have granted.
+    /// Resets the table of client cache leases when this replica becomes primary. Assumes that
+    /// clients still hold every lease that `predecessor`, the previous primary, may have granted,
+    /// until it must have expired.
     pub(super) fn take_over(self, state: &mut SessionTable, predecessor: Predecessor, now_ms: u64) {
         let (known_ms, unknown_ms, writers_until_ms) = match predecessor {
             Predecessor::None => (0, 0, 0),
@@ -172,7 +174,9 @@ impl<'a> Leases<'a> {
         self.notify_holders(state);
     }
 
-    /// Records the acknowledgements in `request`, which is about to be executed.
+    /// Updates the lease table for `request`, which is about to be executed: notes the contact with
+    /// its client, and the lease recalls that it acknowledges. Returns the state from which the
+    /// lease part of the reply is built.
     pub(super) fn receive(self, request: &Request) -> Arrival<'a> {
         let session = SessionId(request.session);
         let mut state = self.replica.lock_session_state();

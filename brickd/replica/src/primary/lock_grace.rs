@@ -74,7 +74,8 @@ impl LockGrace {
         *self.0.lock() = Knowledge::Nothing;
     }
 
-    /// Returns `None` unless the replica has the locks of its set.
+    /// Returns the milliseconds left of the grace period in which no file lock is granted, or 0 if
+    /// it is over. Returns `None` unless this replica has the lock state of its replica set.
     pub fn left_ms(&self) -> Option<u64> {
         match *self.0.lock() {
             Knowledge::CompleteFrom { ms } => Some(ms.saturating_sub(now_ms())),

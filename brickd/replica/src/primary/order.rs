@@ -88,7 +88,12 @@ impl Replica {
         self.order_with(step_at, payload, provenance, wait, timeout)
     }
 
-    /// Like [`Replica::order`], for a step that may come from a change log or revoke other changes.
+    /// Starts replicating a change: assigns its sequence number and timestamp, and sends it to the
+    /// other replicas. Returns the change and a handle to wait for its acks. Retries for up to
+    /// `timeout` while the replica set is not ready.
+    ///
+    /// Unlike with [`Replica::order`], `provenance` can say that the change comes from a client's
+    /// change log, or that it voids earlier changes.
     pub(super) fn order_with(
         &self,
         step_at: &mut dyn FnMut(Time) -> Option<Step>,

@@ -74,7 +74,8 @@ impl State {
         self.tags.get(&quota.id).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns what all sets store under `quota`. A silent set may have used its reservations.
+    /// Returns the usage of `quota`, summed over all replica sets. For a set that has not answered,
+    /// its reservations count too, because it may have used them.
     fn stored(&self, quota: &Quota, store: &dyn Store) -> Usage {
         let tags = self.tags_of(quota);
         let sets = self.other_sets.values();
@@ -94,8 +95,9 @@ fn sum<'a>(tables: impl IntoIterator<Item = &'a UsageTable>, tags: &[ProjectId])
         .fold(Usage::default(), |sum, it| sum.plus(it.sum(tags)))
 }
 
-/// Returns the charges of the `removed` files. An outdated one admits nothing, because it stays
-/// reserved.
+/// Returns the project and the quota usage of each of the `removed` files. Calls `look_up` for the
+/// first `REPEATED_LOOKUPS_MAX` files, and prefers the cached value in `known` for the rest. An
+/// outdated value cannot let a change exceed the quota, because that amount stays reserved.
 fn charges_of(
     removed: &[Gfid],
     known: &Charges,

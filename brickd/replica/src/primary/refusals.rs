@@ -98,7 +98,8 @@ impl Refusal {
 }
 
 impl UndecidedRefusals {
-    /// Returns whether no refusal is undecided. Takes no lock.
+    /// Returns `true` unless some change that a replica's disk could not store still awaits the
+    /// primary's decision to void or keep it. Takes no lock.
     pub(crate) fn is_empty(&self) -> bool {
         !self.has_undecided.load(Ordering::Acquire)
     }
@@ -136,7 +137,8 @@ impl UndecidedRefusals {
         self.update(|state| state.undecided.remove(&number))
     }
 
-    /// Returns `number`, or the change before the first undecided refusal if that is lower.
+    /// Returns the highest change number, at most `number`, up to which no change that a disk has
+    /// refused still awaits the primary's decision to void or keep it.
     pub(crate) fn decided_up_to(&self, number: u64) -> u64 {
         let state = self.state.lock();
         let first = state.undecided.keys().next();
@@ -194,7 +196,9 @@ impl Refusals<'_> {
             .error_of(self.replica.setting.me)
     }
 
-    /// Declines `numbered` if it must follow one that this replica has declined.
+    /// Declines (does not apply) the change `numbered` if it conflicts with an earlier one that
+    /// this replica has declined and whose fate is still open. Returns that outcome, or `None` if
+    /// the change may be applied.
     pub(super) fn decline_if_dependent(self, numbered: &OrderedChange) -> Option<Applied> {
         let change = &numbered.change;
         if self.undecided.is_empty() || change.revocation.is_some() {
@@ -296,12 +300,13 @@ impl Refusals<'_> {
         });
     }
 
-    /// Decides the refusals among `changes`, which all in-sync replicas have answered. Each comes
-    /// with the operation, if any, whose retransmission must fail if that change is the first that
-    /// is void.
+    /// Decides whether to keep or void those of `changes` that some replica's disk could not store.
+    /// All in-sync replicas must have answered them. Each change number comes with the client
+    /// operation, if any, whose retransmission must fail if that change is the first void one.
     ///
     /// # Errors
-    /// [`ChangeError::Declined`] if some are void. The caller holds their conflict keys until then.
+    /// [`ChangeError::Declined`] if some are void. The caller holds their conflict keys (request
+    /// locks) until then.
     pub(super) fn decide(
         self,
         changes: impl Iterator<Item = (u64, Origin)>,
@@ -402,7 +407,9 @@ impl Refusals<'_> {
         self.replica.complete_change(&numbered, &waiter, None)
     }
 
-    /// Ends the refusals that the change `number` revokes.
+    /// Applies `revocation`, which change `number` carries to void earlier changes that a disk
+    /// could not store. Stops tracking those changes, records them again for heals, and drops their
+    /// cached replies.
     pub(super) fn apply_revocation(
         self,
         number: u64,

@@ -67,10 +67,12 @@ impl ReplicaClient {
         self.query_during(ops, &mut || ())
     }
 
-    /// Like [`ReplicaClient::query`], and runs `meanwhile` between the request and its reply.
+    /// Sends `ops` to the remote replica, and runs `meanwhile` before it waits for the reply.
+    /// Returns their results, plus the data payload of any read.
     ///
     /// # Errors
-    /// Same as [`ReplicaClient::query`].
+    /// [`TargetLost`] if the remote replica refuses the connection or does not reply, or the local
+    /// replica is stopped.
     pub fn query_during(
         &self,
         ops: Vec<Op>,

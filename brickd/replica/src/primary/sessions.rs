@@ -146,8 +146,8 @@ impl Sessions<'_> {
         Err(NotServed::new(ReplyStatus::ReplySessionEnded, reason))
     }
 
-    /// The first step of an eviction: makes the requests of `sessions` wait until their leases have
-    /// ended.
+    /// Begins the eviction of `sessions`: lets their clients flush buffered changes, then makes
+    /// their requests wait, so that their leases run out. [`Self::evict`] completes the eviction.
     pub fn suspend(self, sessions: &[SessionId]) {
         // A client that still responds keeps its logged changes and its buffered writes.
         let _ = self
@@ -169,7 +169,9 @@ impl Sessions<'_> {
             .for_each(|it| self.replica.lock_session_state().suspend(*it, now_ms()));
     }
 
-    /// The second step: ends the suspended `sessions`. Returns whether none of them is left.
+    /// Completes the eviction that [`Self::suspend`] began: waits until the leases of `sessions`
+    /// have run out, and ends those sessions. Skips any that is not suspended. Returns whether all
+    /// of them are gone.
     pub fn evict(self, sessions: &[SessionId]) -> bool {
         for &session in sessions {
             let Some(waited_ms) = self
@@ -192,7 +194,8 @@ impl Sessions<'_> {
             .all(|it| self.replica.lock_session_state().session_status(*it) != SessionStatus::Known)
     }
 
-    /// If this fails, the session expires later.
+    /// Ends the client `session` on all replicas. A failure is only logged; the session then
+    /// expires later.
     pub(super) fn end(self, session: SessionId) {
         if let Err(reason) = self.end_if(session, |_| true) {
             debug!(?reason, "session expiry postponed");

@@ -91,9 +91,9 @@ impl SilentSessions<'_> {
         }
     }
 
-    /// Revives the session of `request`, whose operation is `alive`. It stays silent if it has gone
-    /// silent again since the request was sent, or if its client does not know of all its broken
-    /// locks.
+    /// Revives the timed-out session of `request`, whose operation is the keepalive `alive`. The
+    /// session stays timed out if it has timed out again since the request was sent, or if its
+    /// client does not know of all the locks that it has lost meanwhile.
     pub(super) fn resume(self, request: &Request, alive: &KeepAlive) -> Result<(), NotServed> {
         let session = SessionId(request.session);
         let silences = request.silences;
@@ -134,7 +134,8 @@ impl SilentSessions<'_> {
         silence_ms.saturating_add(unnoticed_ms)
     }
 
-    /// Ends `session` if it is still silent.
+    /// Ends `session` if it has timed out and its client has not returned. `need` is the reason to
+    /// log.
     ///
     /// # Errors
     /// The status for a client if the replica set is not ready.
@@ -179,8 +180,10 @@ impl SilentSessions<'_> {
         }
     }
 
-    /// Takes from the silent sessions what would make `operation` fail. A lock test counts, because
-    /// some programs take only shared locks, and find their rivals with F_OFD_GETLK.
+    /// Takes from timed-out sessions what would make `operation` fail: breaks their conflicting
+    /// file locks, or ends the oldest of them if a new session finds the table full. A lock test
+    /// counts too, because some programs take only shared locks, and find their rivals with
+    /// F_OFD_GETLK.
     pub(super) fn end_rivals(self, operation: &Operation<'_>) -> Result<(), NotServed> {
         if let Some(
             Op::Setlock(SetLock {

@@ -154,8 +154,8 @@ impl Snapshots<'_> {
     }
 
     /// Durably records that this brick is about to serve although it was restored or out of sync.
-    /// Its files may be from different moments. So its checksums are put in doubt, and the next
-    /// load of the catalog marks all folders as damaged.
+    /// Its files may be from different moments. So its checksums are no longer trusted, and the
+    /// next load of the snapshot catalog marks the saved data of all snapshots as damaged.
     pub(crate) fn distrust_history(self) -> Result<(), BrickError> {
         self.replica
             .store
@@ -196,8 +196,9 @@ impl Snapshots<'_> {
         self.cache().is_some_and(|it| it.trims.is_busy()) && !self.replica.is_standalone()
     }
 
-    /// Returns ENOSPC for a change that needs a new version in the full folder `number`. Warns
-    /// unless the last warning was about the same folder.
+    /// Returns ENOSPC for a change that must first save an object's old state for snapshot
+    /// `number`, whose directory is full. Logs a warning unless the last one was about the same
+    /// snapshot.
     fn refuse_for_full_folder(self, number: u32) -> HistoryFailure {
         let is_new =
             |it: Arc<Tenure>| it.snapshots.full_folder.swap(number, Ordering::Relaxed) != number;
@@ -499,7 +500,8 @@ impl Snapshots<'_> {
         self.run_rounds(others, |it, _| it.give_up(name))
     }
 
-    /// Durably marks all folders as damaged, because they may have missed saves.
+    /// Durably marks all snapshots of this replica set as damaged, because objects may have changed
+    /// without their old state being saved.
     pub fn damage_folders(self) -> Outcome<()> {
         self.edit_catalog(None, |it| {
             it.damage();

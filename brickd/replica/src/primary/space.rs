@@ -267,7 +267,8 @@ impl<'a> SpaceManager<'a> {
         })
     }
 
-    /// Like [`Self::charge_plan`], for any steps.
+    /// Subtracts `space` from the cached free space of every replica, and requests new measurements
+    /// if they are due. The caller keeps the returned guard until its change is complete.
     pub(super) fn charge(self, space: DiskSpace) -> Charge<'a> {
         let charge = self.tracker.charge(space.bytes, space.objects);
         if charge.needs_measurement {

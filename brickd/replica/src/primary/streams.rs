@@ -92,7 +92,8 @@ impl Streams {
         self.table.lock()
     }
 
-    /// Like [`Streams::lock`], but returns `None` instead of waiting.
+    /// Takes the lock that serializes the numbering and sending of changes, and returns the table
+    /// of replication streams. Returns `None` instead of waiting if the lock is held.
     pub fn try_lock(&self) -> Option<MutexGuard<'_, HashMap<BrickId, OutgoingStream>>> {
         self.table.try_lock()
     }

@@ -35,7 +35,8 @@ impl Tenure {
         now_ms().saturating_sub(self.began_ms)
     }
 
-    /// Runs `take_over` at the first call. This is for the layer above the replica.
+    /// Runs `take_over` only at the first call in this term as primary. It lets the layer above the
+    /// replica do its own work once after each takeover.
     pub fn once(&self, take_over: impl FnOnce()) {
         self.first_turn.call_once(take_over);
     }

@@ -12,7 +12,9 @@ use super::super::query::if_exists;
 use super::{Healer, with_keys};
 
 impl Healer<'_> {
-    /// Looks `name` up on the source. Its absence counts only if the directory `parent` is intact.
+    /// Looks up `name` in the directory `parent` on the heal source, and returns the object, or
+    /// `None` if there is no such entry. Fails instead of returning `None` if `parent` does not
+    /// match its checksum, because the entry may have been lost.
     pub(super) fn look_up_verified(
         &self,
         parent: Gfid,
@@ -26,8 +28,9 @@ impl Healer<'_> {
         Ok(found)
     }
 
-    /// Fails if `object` would replace another one on the target, and `parent` is damaged. The source may have lost
-    /// that other one, and then taken its `name` for free.
+    /// Checks that the heal may link `object` as `name` in `parent` on the target. Fails if that
+    /// would replace a different object, and `parent` is damaged on the source. The source may have
+    /// lost that object's entry, and then reused the name.
     pub(super) fn check_replacement(
         &self,
         parent: Gfid,

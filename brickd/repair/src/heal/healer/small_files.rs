@@ -49,7 +49,9 @@ impl Healer<'_> {
         })
     }
 
-    /// Heals `entry` and its object, if that is a small file that the target is not known to have.
+    /// Tries to heal the directory entry `entry` and its file in a single message, and returns
+    /// whether it did. That requires a small file that the target is not known to have, and a
+    /// target that supports such messages and has the space.
     pub(super) fn try_send_small_file(&mut self, entry: &PendingEntry) -> Result<bool, HealError> {
         let object = entry.object.filter(is_small_and_dense).unwrap_or_default();
         let Some(gfid) = object.gfid.filter(|it| !self.target_cache.contains_key(it)) else {

@@ -119,8 +119,8 @@ impl Replica {
 }
 
 impl Delegations<'_> {
-    /// Runs `access` on the locked recalls of the tenure. Returns `None` unless this replica is
-    /// primary.
+    /// Runs `access` on this primary's record of delegation recalls, under its lock, and returns
+    /// the result. Returns `None` unless this replica is primary.
     fn with_recalls<T>(self, access: impl FnOnce(&mut Recalls) -> T) -> Option<T> {
         self.replica
             .tenure()
@@ -187,7 +187,9 @@ impl Delegations<'_> {
             && self.replica.write_leases().may_buffer_in(project)
     }
 
-    /// Lets the reply to a grant or a batch recall the delegations whose conditions no longer hold.
+    /// Recalls directory delegations from the sender of `request` if their conditions, such as
+    /// enough free space, no longer hold. Acts only after a request for a delegation, or a batch of
+    /// changes made under one. The recall travels in the reply.
     pub(super) fn review(self, request: &Request, results: &[data::Result]) {
         let session = SessionId(request.session);
         let recalled = if let [
@@ -219,8 +221,9 @@ impl Delegations<'_> {
         }
     }
 
-    /// Runs `execute`, the logged rmdir of `directory`. If its entry is a pointer, that sends a
-    /// request to this set, which must not wait for the log.
+    /// Runs `execute`, an rmdir of `directory` that a client has logged under a delegation, and
+    /// marks the directory as being removed meanwhile. If its entry points to another replica set,
+    /// the rmdir causes a request back to this set, which must not wait for that client's log.
     pub fn while_removing<T>(self, directory: Gfid, execute: impl FnOnce() -> T) -> T {
         self.with_recalls(|it| it.removing.push(directory));
         let outcome = execute();
@@ -263,8 +266,9 @@ impl Delegations<'_> {
             .collect()
     }
 
-    /// Waits until `operation` may use `objects`. Returns the number of delegations that had ended
-    /// by then.
+    /// Recalls the delegations that other sessions hold on `objects`, and waits until `operation`
+    /// may use them. Evicts a holder that is unresponsive. Returns the total number of delegations
+    /// that had ended by then. Fails if a holder takes too long.
     pub(in crate::primary) fn recall_for(
         self,
         operation: &Operation<'_>,
@@ -305,7 +309,9 @@ impl Delegations<'_> {
         .is_empty()
     }
 
-    /// Waits until only silent or stalled sessions hold any of `objects`.
+    /// Recalls the delegations on `objects`, and waits until they are returned. Ignores holders
+    /// that have timed out or have stopped sending their logged changes. Fails if another holder
+    /// takes too long.
     pub(in crate::primary) fn recall_from_responsive(
         self,
         objects: &[Gfid],
@@ -333,11 +339,12 @@ impl Delegations<'_> {
         .map(drop)
     }
 
-    /// Waits until all sessions but the silent and the stalled ones have sent their logs, and
-    /// returned their delegations.
+    /// Recalls all directory delegations, and waits until the clients have sent the changes that
+    /// they logged under them. Ignores sessions that have timed out or have stopped sending their
+    /// logs.
     ///
     /// # Errors
-    /// Fails if one takes too long.
+    /// Fails if a client takes too long.
     pub fn flush_change_logs(self) -> Result<(), NotServed> {
         self.flush_logs_of(|_| true)
     }
@@ -377,7 +384,9 @@ impl Delegations<'_> {
         }
     }
 
-    /// Like [`Self::flush_change_logs`], for the sessions for which `is_wanted` holds.
+    /// Recalls all directory delegations of the sessions for which `is_wanted` holds, and waits
+    /// until their clients have sent their logged changes. Grants no new delegation meanwhile.
+    /// Ignores unresponsive sessions, and fails if another one takes too long.
     pub(in crate::primary) fn flush_logs_of(
         self,
         is_wanted: impl Fn(SessionId) -> bool,
@@ -398,7 +407,9 @@ impl Delegations<'_> {
             .map(drop)
     }
 
-    /// Ends the delegations behind `fence`, which is raised. Their changes would pass it.
+    /// Recalls the delegations of the directories that `fence`, a job's ban on client changes,
+    /// covers, and waits until they are returned. The fence must already be in force. Changes made
+    /// under a delegation would bypass it.
     ///
     /// # Errors
     /// Fails if a holder takes too long.
@@ -426,8 +437,12 @@ impl Delegations<'_> {
         }
     }
 
-    /// Recalls what `held` lists for `request` until nothing is left. Calls `on_poll` before each
-    /// look.
+    /// Recalls the delegations that `held` lists as (directory, holder), and waits on behalf of
+    /// `request` until none is left. Calls `on_poll` before each check. Returns the total number of
+    /// delegations that have ended.
+    ///
+    /// `silent` says whether an unresponsive holder is evicted or makes the call fail. Also fails
+    /// on a timeout, or if this replica is no longer primary.
     fn await_returns(
         self,
         silent: SilentHolder,

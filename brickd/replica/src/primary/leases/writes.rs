@@ -237,16 +237,19 @@ impl<'a> WriteLeases<'a> {
         (state, now_ms)
     }
 
-    /// Blocks until all sessions but `session` have flushed `files`, or are passed over.
-    /// The caller must hold no conflict key.
+    /// Recalls the write leases on `files` from all sessions but `session`. Blocks until their
+    /// clients have flushed their buffered writes, or the wait for them has expired. The caller
+    /// must hold no conflict key (request lock).
     pub(in crate::primary) fn recall(self, files: &[Gfid], session: Option<SessionId>) {
         while self.await_flushes(files, session).is_some() {}
     }
 
-    /// Like [`Self::recall`], for the sender of `operation`.
+    /// Recalls the write leases on `files` from all sessions but that of `operation`, and waits for
+    /// their buffered writes. The caller must hold no conflict key (request lock).
     ///
     /// # Errors
-    /// Fails if a writer is stalled. The sender then logs its name, and sends the request again.
+    /// Fails if a writer makes no progress with its flush. The requesting client then logs the
+    /// writer's name, and sends the request again.
     pub(in crate::primary) fn recall_for(
         self,
         operation: &Operation<'_>,
@@ -261,7 +264,9 @@ impl<'a> WriteLeases<'a> {
             })
     }
 
-    /// Waits for the writers of `files`. If one is stalled, returns it after a while.
+    /// Recalls the write leases on `files` from all sessions but `session`, and waits for their
+    /// buffered writes. Returns a writer that has made no progress for `WAIT_MS_MAX`, or `None`
+    /// once there is nothing left to wait for or this replica stops.
     fn await_flushes(self, files: &[Gfid], session: Option<SessionId>) -> Option<SessionId> {
         assert_holds_no_keys();
         let began_ms = now_ms();

@@ -250,8 +250,9 @@ impl Drop for Admission<'_> {
 }
 
 impl QuotaEnforcer<'_> {
-    /// Waits briefly until the files that are now removed and closed have been freed.
-    /// Silent sessions give up those that count towards `full`.
+    /// Waits briefly until the files that are now unlinked and closed have been freed, to make room
+    /// in the exhausted quota `full`. First ends the timed-out sessions that keep unlinked files
+    /// open in that quota.
     pub fn wait_for_frees(self, full: ProjectId) {
         self.quotas().inspect(|it| {
             self.replica

@@ -31,7 +31,8 @@ pub(in crate::primary) fn undo_step(numbered: &OrderedChange) -> Option<Step> {
     }
 }
 
-/// Other replica sets act on the records in these directories as soon as they see them.
+/// Returns whether `parent` is one of the internal directories that record renames between replica
+/// sets. Other sets act on those records as soon as they see them, so they cannot be undone.
 fn is_record(parent: Option<Gfid>) -> bool {
     matches!(parent, Some(Gfid::RENAME_INTENTS | Gfid::DECISIONS))
 }
@@ -147,7 +148,9 @@ fn restore_xattr(store: &dyn Store, step: &SetXattrStep) -> Option<Step> {
     }))
 }
 
-/// The disk's quota for the new owner may be used up.
+/// Returns the step that undoes the chown `step` by restoring the object's present owner, mode and
+/// times. A disk may refuse a chown, because its quota for the new owner is used up. Returns `None`
+/// if `step` is no chown, also sets the size or drops capabilities, or the object cannot be read.
 fn restore_owner(store: &dyn Store, step: &SetAttrStep) -> Option<Step> {
     if step.uid.or(step.gid).is_none() || step.size.is_some() || step.drop_capability {
         return None;
@@ -164,7 +167,9 @@ fn restore_owner(store: &dyn Store, step: &SetAttrStep) -> Option<Step> {
     }))
 }
 
-/// A write that begins at or past the end of its file overwrites nothing.
+/// Returns the step that undoes the write `step` by restoring the file's present size and mtime.
+/// That suffices only for a write that begins at or past EOF, which overwrites nothing. Returns
+/// `None` for any other write, or one that drops capabilities.
 fn restore_size(store: &dyn Store, step: &WriteStep) -> Option<Step> {
     let old = store.object(step.gfid?).ok()?;
     (old.size <= step.offset && !step.drop_capability).then(|| {
@@ -178,8 +183,10 @@ fn restore_size(store: &dyn Store, step: &WriteStep) -> Option<Step> {
     })
 }
 
-/// Only an unlink that keeps its file needs room, for the orphan marker. Another replica set acts at once on
-/// the removal of a pointer or of its link.
+/// Returns the step that undoes the unlink `step` by linking the file again, or `None` if that is
+/// not needed or not safe. A disk can refuse only an unlink that keeps its file as an orphan, whose
+/// marker needs room. An unlink that concerns another replica set is not undone, because that set
+/// acts on it at once.
 fn restore_name(step: &UnlinkStep) -> Option<Step> {
     let is_local = !step.gfid?.is_pointer() && !step.parent?.is_link_dir();
     (step.orphan && !step.unseen && is_local).then(|| {

@@ -31,7 +31,7 @@ impl Scrubber<'_> {
         Ok(is_allowed && self.run_on_all(step_of(CoverStage::CoverBegin, None))? != COVERED)
     }
 
-    /// Tells the replicas that the pass has covered every object.
+    /// Tells all replicas that this scrub pass has given checksums to every object.
     pub(super) fn end_coverage(&self) -> Result<(), ScrubError> {
         self.run_on_all(step_of(CoverStage::CoverEnd, None))
             .map(drop)
@@ -45,7 +45,8 @@ impl Scrubber<'_> {
         self.run_on_all(step_of(CoverStage::CoverQuery, Some(gfid)))
     }
 
-    /// Covers `gfid` as far as the replicas agree. Returns whether that is all of it.
+    /// Makes all replicas store checksums for the file or directory `gfid`, as far as they agree on
+    /// its content. Returns whether the whole object now has checksums.
     pub(super) fn cover(&self, gfid: Gfid) -> Result<bool, ScrubError> {
         let mut covered = self.covered_bytes(gfid)?;
         while covered != COVERED {
@@ -68,7 +69,9 @@ impl Scrubber<'_> {
         Ok(true)
     }
 
-    /// Returns what all replicas have from `covered` on, or `None` if they differ.
+    /// Builds the request that gives checksums to the next part of `gfid`, whose first `covered`
+    /// bytes already have them. The request carries the checksum on which all replicas agree.
+    /// Returns `None` if they differ, the object is gone, or the brick keeps no checksums.
     fn next_step(&self, gfid: Gfid, covered: u64) -> Result<Option<Cover>, ScrubError> {
         let store = self.replica.store();
         let (Some(object), Some(digests)) = (if_exists(store.object(gfid))?, store.digests())
@@ -106,7 +109,9 @@ impl Scrubber<'_> {
         }))
     }
 
-    /// Returns the lowest of the replies. A replica whose disk is full gives 0.
+    /// Runs `step`, one stage of adding checksums to objects, on all replicas. Returns the lowest
+    /// offset up to which a replica reports that it has checksums. A replica whose disk is full
+    /// counts as 0.
     fn run_on_all(&self, step: Cover) -> Result<u64, ScrubError> {
         let own = match self.replica.store().digests().map(|it| it.cover(&step)) {
             None => COVERED,

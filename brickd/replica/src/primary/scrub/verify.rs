@@ -157,8 +157,8 @@ impl Verifier {
         self.scrubber(replica).data_of_any(gfid, range, 1)
     }
 
-    /// Like [`Verifier::verify`], for the primary's holes in `range` where another replica has
-    /// data.
+    /// Verifies, and repairs if needed, the parts of `range` in which the primary's file has a hole
+    /// but another replica has data. The caller must hold no conflict key (request lock).
     ///
     /// # Errors
     /// Fails if the replica set has changed or this brick has failed.
@@ -181,7 +181,8 @@ impl Verifier {
         Ok(())
     }
 
-    /// Makes the next call read its data again.
+    /// Forgets which file range was last verified, so that the next verification reads the data
+    /// again.
     pub fn forget_verified(&mut self) {
         self.verified = None;
     }

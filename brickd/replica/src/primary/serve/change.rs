@@ -253,8 +253,10 @@ impl Replica {
         }
     }
 
-    /// Plans a logged change if nothing is in its way. The caller has other changes in flight, so
-    /// this waits for no conflict key.
+    /// Plans `operation`, an entry of a client's change log, and returns the plan with the guards
+    /// to hold until it is applied. Returns `None` if the operation would have to wait, fails, or
+    /// needs other special handling. Waits for no conflict key (request lock), because the caller
+    /// has other changes in flight.
     pub(super) fn admit_at_once(
         &self,
         operation: &Operation<'_>,
@@ -326,7 +328,10 @@ impl Replica {
                 .has_other_writer(&planned.touched, operation.requester())
     }
 
-    /// Amends the steps of `next` for the snapshots. The result must live until they are applied.
+    /// Checks that the planned steps in `next` destroy nothing that a snapshot needs, and amends
+    /// them for the snapshots. Returns a guard, if one is needed, that holds off new snapshots and
+    /// must live until the steps are applied. The error says what must happen before the change can
+    /// proceed.
     fn admit_next(&self, next: &mut Next, context: &Context<'_>) -> Result<Option<Pass>, Delay> {
         let ((keeps, pass), steps) = match next {
             Next::Order(planned) => (
@@ -662,13 +667,17 @@ impl Replica {
         Ok(self.order_recalled(step, origin, guard)?)
     }
 
-    /// Like [`Replica::order_step`], for a step of no client whose keys are held and whose leases
-    /// are recalled. Returns its number.
+    /// Replicates `step`, which no client requested, and blocks until all in-sync replicas have
+    /// applied it. Returns its change number. The caller must hold the step's conflict keys
+    /// (request locks), and have recalled the client leases that it breaks.
     pub(crate) fn order_internal(&self, step: Step) -> Result<u64, ChangeError> {
         self.order_with_payload(step, Bytes::new())
     }
 
-    /// Like [`Replica::order_internal`], for a step that may be a write.
+    /// Replicates `step`, which no client requested, with `payload` as the data of a write. Blocks
+    /// until all in-sync replicas have applied it, and returns its change number. The caller must
+    /// hold the step's conflict keys (request locks), and have recalled the client leases that it
+    /// breaks.
     pub(crate) fn order_with_payload(
         &self,
         step: Step,

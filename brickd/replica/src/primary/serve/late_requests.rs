@@ -18,7 +18,9 @@ use crate::Replica;
 pub(super) struct LatePayload(Bytes);
 
 impl LatePayload {
-    /// Returns the payload of `request`, which has arrived with `received`.
+    /// Returns the write data to use for `request`: the data kept from the previous request, which
+    /// missed its deadline, if `request` asks to reuse that, and otherwise `received`. Clears the
+    /// kept data in either case.
     pub fn exchange(&mut self, request: &Request, received: Bytes) -> Bytes {
         let kept = std::mem::take(&mut self.0);
         match request.reuses_payload {
@@ -27,7 +29,9 @@ impl LatePayload {
         }
     }
 
-    /// Keeps `payload` and says so in `reply`, if that asks for a retry after the deadline of `request`.
+    /// Keeps `payload`, the write data of `request`, if the request has missed its deadline and
+    /// `reply` asks for a retry. Then also flags `reply`, so that the client need not send the data
+    /// again.
     pub fn keep_if_late(&mut self, request: &Request, payload: Bytes, reply: &mut Reply) {
         if reply.status() == ReplyStatus::ReplyNotReady && is_late(request) {
             (self.0, reply.is_late) = (payload, true);

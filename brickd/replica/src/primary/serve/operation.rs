@@ -57,7 +57,8 @@ impl<'a> Operation<'a> {
         }
     }
 
-    /// Returns the details of an entry of a change log.
+    /// Returns the extra details of this operation if the client made it locally, under a directory
+    /// delegation, and now sends it from its change log. Returns `None` otherwise.
     pub fn logged(&self) -> Option<&'a data::Logged> {
         self.request.logged.get(self.origin.index as usize)
     }
@@ -105,7 +106,8 @@ pub(super) struct Progress {
 }
 
 impl Progress {
-    /// Records an operation that was executed with `lease`.
+    /// Records that one operation of the request has run. `lease` says whether it was a replicated
+    /// change, which proves that this replica is still primary, or used only local state.
     pub fn record(&mut self, lease: PrimaryProof) {
         match lease {
             PrimaryProof::Confirmed => self.has_changed = true,

@@ -22,8 +22,10 @@ use crate::Replica;
 use crate::primary::order::ChangeError;
 
 impl Operation<'_> {
-    /// Returns the identity of its pieces in the reply cache. They count down from the last index,
-    /// so they meet no operation of the request, and replicas of any release store them.
+    /// Returns the reply cache key for the partial steps (pieces) of this truncation or hole punch,
+    /// or `None` if it has no session or no index is free. The key's index counts down from the
+    /// last one, so that it collides with no operation of the request, and replicas of any release
+    /// store it.
     fn origin_of_pieces(&self) -> Option<Origin> {
         let index = (OPS_PER_REQUEST_MAX - 1).checked_sub(self.origin.index)?;
         let is_free = index as usize >= self.request.ops.len() && self.requester().is_some();
@@ -33,7 +35,9 @@ impl Operation<'_> {
         })
     }
 
-    /// Returns what the sender gets for the `outcome` of an attempt that has lost a piece.
+    /// Adjusts the `outcome` of a truncation or hole punch that has already freed a part of its
+    /// file. A refusal of a user's request, except ESTALE, becomes a request to retry, so that the
+    /// call does not fail half done. An error is marked as having had a partial effect.
     pub(super) fn after_pieces(
         &self,
         outcome: Result<Attempt, NotServed>,
@@ -57,7 +61,8 @@ impl Operation<'_> {
 }
 
 impl Replica {
-    /// Returns whether an earlier transmission of `operation` has freed a piece of its file.
+    /// Returns whether an earlier transmission of `operation`, a truncation or hole punch that runs
+    /// in several steps, has already freed a part of its file.
     pub fn has_lost_piece(&self, operation: &Operation<'_>) -> bool {
         let is_recorded = |it: Origin| matches!(self.cached_outcome(it), Ok(Some(recorded)) if recorded.errno == 0);
         operation.request.again
@@ -65,7 +70,9 @@ impl Replica {
             && !is_planted("forget-pieces")
     }
 
-    /// Orders `piece`, whose keys are held and whose leases are recalled.
+    /// Replicates `piece`, one partial step of the truncation or hole punch `operation`, and
+    /// records it in the reply cache. The caller must hold the step's conflict keys (request
+    /// locks), and have recalled the client leases that it breaks.
     pub(super) fn order_piece(
         &self,
         piece: Step,

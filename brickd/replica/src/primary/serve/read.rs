@@ -165,7 +165,9 @@ impl Replica {
         self.read_once(operation, others, output)
     }
 
-    /// Waits for no client, because it may hold conflict keys.
+    /// Executes a read-only operation on the local brick, and appends any file data to `output`.
+    /// Does not wait for changes that other clients have buffered, because the caller may hold
+    /// conflict keys (request locks).
     fn read_once(
         &self,
         operation: &Operation<'_>,

@@ -79,8 +79,9 @@ impl Drop for Pass {
 }
 
 impl Pass {
-    /// Admits a change that was planned with `catalog`, unless that is outdated or changes are
-    /// held.
+    /// Lets a change through the snapshot barrier, and returns a guard that holds off the next
+    /// snapshot while it lives. Returns `None` if `catalog`, the list of snapshots with which the
+    /// change was planned, is outdated, or if changes are blocked for a snapshot.
     pub(super) fn for_change(tenure: Arc<Tenure>, catalog: &Arc<Catalog>) -> Option<Pass> {
         let mut state = tenure.snapshots.barrier.state.lock();
         state
@@ -150,7 +151,10 @@ impl Snapshots<'_> {
         self.pass_for_compound_change()
     }
 
-    /// Like [`Self::begin_compound_change`], for a caller that stores the pass in a field.
+    /// Admits an operation that may change two replica sets, and returns a guard that holds off new
+    /// snapshots while it lives. Blocks while a snapshot is being taken. Returns `None` unless this
+    /// replica is primary. Unlike the result of [`Self::begin_compound_change`], the guard can be
+    /// stored in a field.
     pub(super) fn pass_for_compound_change(self) -> Option<Pass> {
         let tenure = self.replica.tenure()?;
         tenure.snapshots.barrier.wait_while(|_| true).running[Phase::Quiesced as usize] += 1;

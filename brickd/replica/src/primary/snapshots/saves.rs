@@ -40,8 +40,9 @@ struct Pieces {
 }
 
 impl Saves {
-    /// Returns the step that frees the piece that has just been saved, if there is one. It must be
-    /// ordered before `planned` is planned again.
+    /// Returns the step that frees the part of a file that has just been copied for a snapshot,
+    /// when the truncation or hole punch `planned` proceeds piece by piece. Returns `None` if there
+    /// is no such part. The step must be replicated before the operation is planned again.
     pub fn take_piece(&mut self, planned: &Planned, context: &Context<'_>) -> Option<Step> {
         let pieces = self.pieces.as_mut()?;
         let gfid = Some(pieces.file);

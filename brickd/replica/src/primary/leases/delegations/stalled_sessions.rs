@@ -31,7 +31,8 @@ struct EvictedMount {
 }
 
 impl EvictedMounts {
-    /// Forgets the mount of the ended `session`, whose log has arrived at last.
+    /// Removes the evicted `session` from the list of mounts that are reported for not sending
+    /// their locally logged directory changes. Called when those changes arrive at last.
     pub fn forget(&mut self, session: SessionId) {
         self.0.retain(|it| it.session != session);
     }
@@ -50,7 +51,9 @@ impl EvictedMounts {
     }
 }
 
-/// Returns whether it is no use to wait for the log of `session`.
+/// Returns whether it is no use to wait for the directory changes that the client of `session` has
+/// logged locally: the session has timed out, or has sent none for `FLUSH_WAIT_MAX_MS` although
+/// they are awaited.
 pub(super) fn is_unresponsive(state: &SessionTable, session: SessionId) -> bool {
     let is_stalled = state.log_stall_ms(session, now_ms()) >= FLUSH_WAIT_MAX_MS;
     state.is_silent(session) || is_stalled && !mortar_sys::is_planted("wait-for-stalled-logs")
@@ -68,8 +71,10 @@ impl Delegations<'_> {
         (stall_ms >= STALLED_AFTER_MS).then_some(stall_ms / 1_000)
     }
 
-    /// Ends `session`, whose log is stalled. Unlike a silent one, it may still answer from its
-    /// cache, so its lease must run out first.
+    /// Evicts `session`, whose client responds but does not send the changes that it has logged
+    /// under a directory delegation. First blocks until its lease has run out, because the client
+    /// may still answer from its cache. Keeps the session if it has returned all delegations by
+    /// then.
     pub(super) fn evict_stalled(self, session: SessionId) -> Result<(), NotServed> {
         let name = self.replica.sessions().mount_name(session);
         let mut state = self.replica.lock_session_state();

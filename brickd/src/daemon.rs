@@ -449,7 +449,9 @@ fn default_host(listen: SocketAddr) -> String {
 /// Time allowed for a new connection's Hello. Equals the connect timeout of peer links.
 pub(crate) const HELLO_TIMEOUT: Duration = link::CONNECT_TIMEOUT;
 
-/// A new directory would make this host a new peer.
+/// Returns the data directory `path`, but fails if it ends in a carriage return and does not exist.
+/// Such a path comes from a file with Windows line endings, and a new directory would make this
+/// host a new peer.
 fn check_data_dir(path: PathBuf) -> Result<PathBuf, &'static str> {
     match path.as_os_str().as_encoded_bytes().ends_with(b"\r") && !path.exists() {
         true => {

@@ -168,7 +168,9 @@ impl SecurityService {
         .await
     }
 
-    /// Makes `caller` this host's introducer if it knows the secret of the token.
+    /// Redeems this host's one-time token for `peer probe`: if `request` has the token's secret,
+    /// `caller` may from now on invite this host into its pool. Fails if the secret is wrong, or if
+    /// this host has peers or volumes of another pool.
     async fn redeem(&self, caller: &Registration, request: Introduction) -> Result<(), Refusal> {
         let invalid = || {
             Refusal::new(

@@ -30,7 +30,9 @@ enum Consequence {
     Warning(String),
 }
 
-/// Runs `execute`, which is `command`, unless the user declines.
+/// Runs the future `execute`, which carries out `command`. If the command is irreversible or can
+/// cut off a client, an interactive user is warned or asked first, and may decline. A script only
+/// gets a warning, after the command has succeeded.
 pub async fn guard(
     command: &Command,
     session: &Session<'_>,
@@ -59,7 +61,8 @@ fn ask(what: &'static str, text: impl Into<String>) -> Option<Consequence> {
     Some(Consequence::Question(what, text.into()))
 }
 
-/// Also returns `None` for a command that will be refused.
+/// Returns the question or the warning for a `command` that is irreversible or can cut off a
+/// client. Returns `None` for a harmless command, and for one that will be refused.
 async fn of(command: &Command, session: &Session<'_>) -> Option<Consequence> {
     match command {
         Command::Volume(command) => volume::of(command, session).await,

@@ -60,7 +60,8 @@ pub async fn run(command: TokenCommand, session: &Session<'_>) -> Result<Report,
     }
 }
 
-/// The JSON form is `{tokens: [{name, uses_left, expires, rights}]}`, with `expires` in seconds since 1970.
+/// Returns the report that lists the pool's enrollment tokens. Its JSON form is `{tokens: [{name,
+/// uses_left, expires, rights}]}`, with `expires` in seconds since 1970.
 fn list(view: &View) -> Report {
     let now = mortar_sys::wall_clock()
         .duration_since(UNIX_EPOCH)

@@ -188,7 +188,9 @@ impl Command<'_> {
         ))
     }
 
-    /// Polls the session until it `is_done`. `afterwards` says what happens if it stalls.
+    /// Polls the geo-replication session, and prints its progress, until `is_done` holds. Returns
+    /// the volume and the session. Fails if the session is stalled for too long; the error then
+    /// ends with the sentence `afterwards`.
     async fn follow(
         &self,
         afterwards: &str,
@@ -220,7 +222,9 @@ impl Command<'_> {
         }
     }
 
-    /// Returns a note on what the demotion has kept.
+    /// Waits until the volume's demotion to a geo-replication secondary has ended. Returns a note
+    /// that names the snapshot of the volume's own last state, or "" if there is none. Fails if the
+    /// demotion was taken back.
     async fn await_demotion(&self) -> Result<String, Failure> {
         let (volume, known) = self
             .follow("The demotion continues", async |it| {

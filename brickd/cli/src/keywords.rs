@@ -337,7 +337,9 @@ fn unrecognized(words: &[String], known: &[&str]) -> Failure {
     unrecognized_after(0, words, known)
 }
 
-/// Like [`unrecognized`], if the first `accepted` arguments are names or were understood.
+/// Builds gluster's "unrecognized word" error for the first argument that is not one of the `known`
+/// keywords, or else for the last. Skips the first `accepted` arguments, which are names or were
+/// understood.
 fn unrecognized_after(accepted: usize, words: &[String], known: &[&str]) -> Failure {
     let wrong = (accepted..words.len()).find(|at| !known.contains(&words[*at].as_str()));
     let at = wrong.unwrap_or(words.len().saturating_sub(1));

@@ -84,7 +84,9 @@ pub async fn client(command: ClientCommand, session: &Session<'_>) -> Result<Rep
     }
 }
 
-/// The JSON form is `{tls_required, clients: [{name, key, rights: {VOLUME: RIGHT}}]}`.
+/// Returns the report of `client list`: the registered clients with their keys and rights. Fails if
+/// the pool is not secured. The JSON form is `{tls_required, clients: [{name, key, rights: {VOLUME:
+/// RIGHT}}]}`.
 fn list(security: &Security, view: &View) -> Result<Report, Failure> {
     if security.authorities.is_empty() {
         return Err(Failure(format!("client list: failed: {NOT_SECURED}")));

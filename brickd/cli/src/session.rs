@@ -66,7 +66,8 @@ impl<'a> Session<'a> {
         self.global
     }
 
-    /// Like [`Admin::call`], and shows a terminal that the request is still in progress.
+    /// Awaits the reply to a gRPC call for at most the timeout, and converts errors to user-facing
+    /// messages. Meanwhile a terminal shows that the request is still in progress.
     pub async fn call<T>(
         &self,
         call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,

@@ -124,8 +124,9 @@ async fn rates(session: &Session<'_>) -> Result<[u64; 3], Failure> {
     Ok(sums.map(|it| (it as f64 / (ended - began).as_secs_f64()) as u64))
 }
 
-/// The JSON form is `{pool, troubles, peers, peers_connected, registry, tls, volumes, bytes_read_per_s,
-/// bytes_written_per_s, operations_per_s}`. The exit status is 0 also if there are problems.
+/// Runs `mortar status`, which summarizes the pool on one screen. The exit status is 0 even if
+/// there are problems. The JSON form is `{pool, troubles, peers, peers_connected, registry, tls,
+/// volumes, bytes_read_per_s, bytes_written_per_s, operations_per_s}`.
 pub async fn run(session: &Session<'_>) -> Result<Report, Failure> {
     let mut client = session.client().await?;
     let (found, view, raft, [read, written, operations]) = tokio::try_join!(

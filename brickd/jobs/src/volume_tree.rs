@@ -215,7 +215,9 @@ impl Tree {
         Ok(self.exchange(node, op, &[])?.0)
     }
 
-    /// Like [`Tree::call`], with payloads.
+    /// Sends `op` with `payload` to the replica set that stores `node`, and returns the result with
+    /// the reply's payload. Fails with ESTALE if no set stores `node`, and with ETIMEDOUT if that
+    /// is unknown.
     fn exchange(
         &self,
         node: Node,
@@ -305,7 +307,8 @@ impl Tree {
         self.ensure_directory_near(parent, name, permissions, None)
     }
 
-    /// Like [`Tree::ensure_directory`], if possible in the replica set of `near`.
+    /// Durably creates the directory `name` in `parent`, owned by root, unless it exists, and
+    /// returns it. A new directory is placed in the replica set of `near`, if possible.
     pub fn ensure_directory_near(
         &self,
         parent: Node,
@@ -326,7 +329,9 @@ impl Tree {
         }
     }
 
-    /// Creates an object, if possible in the replica set of `slot`.
+    /// Creates the object `wanted` in `parent`, and returns its attributes. It is placed in the
+    /// replica set to which the hash `slot` maps, by default that of its name. If that set is down
+    /// or full, other slots are tried.
     fn create(&self, parent: Node, wanted: Create, slot: Option<Slot>) -> Result<Object, FsError> {
         let gfids = GfidGenerator::default();
         let by_name = name_slot(parent.gfid, &wanted.name);

@@ -134,7 +134,8 @@ fn treatment_of(key: &str) -> Option<Treatment> {
     (key.len() <= TEXT_BYTES_MAX && key.chars().all(is_name)).then_some(*treatment)
 }
 
-/// Returns whether `key`, in lower case, is one of these options.
+/// Returns whether `key`, in lower case, is a GlusterFS volume option that Mortar knows but has no
+/// counterpart for.
 pub(super) fn accepts(key: &str) -> bool {
     treatment_of(key).is_some()
 }

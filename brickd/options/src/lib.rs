@@ -320,7 +320,8 @@ pub struct RootOwner {
 }
 
 impl RootOwner {
-    /// Reads the stored `options`. Returns `None` if they set neither.
+    /// Returns the owner and group that the stored volume `options` set for the volume's root
+    /// directory, or `None` if they set neither.
     pub fn of(options: &HashMap<String, String>) -> Option<Self> {
         let id = |spec: &Spec| u32::try_from(spec.parse(options.get(spec.key)?).ok()?).ok();
         let (uid, gid) = (id(&OWNER_UID), id(&OWNER_GID));

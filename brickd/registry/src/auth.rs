@@ -141,7 +141,9 @@ impl Authenticator {
         self.install(self.lock(), policy, key)
     }
 
-    /// Callers are checked even if this host's own key is unusable.
+    /// Makes `policy` and this host's `key` the ones in force, and closes the connections whose
+    /// callers lose rights by that. If `key` is unusable, the error is returned, but callers are
+    /// still checked against `policy`.
     fn install(
         &self,
         mut state: MutexGuard<'_, State>,
@@ -190,7 +192,8 @@ impl Authenticator {
         Ok(())
     }
 
-    /// Skips an unreadable key, which is then fetched from another peer.
+    /// Loads the private key of the pool's newest CA for which this host has one, to sign its
+    /// certificate. Skips an unreadable key, which is then fetched from another peer.
     fn load_signer(&self) {
         let policy = self.policy();
         let authorities = security_of(&policy)
@@ -231,7 +234,9 @@ pub fn security_of(policy: &Option<Arc<Policy>>) -> Option<&Security> {
     policy.as_ref()?.security.as_ref()
 }
 
-/// An equal version counts, because a joining peer gets a policy without the clients.
+/// Returns whether the security settings in `view` must replace `policy`, the copy that this host
+/// enforces. Different settings of an equal registry version count, because a joining peer gets a
+/// policy without the clients.
 fn supersedes(view: &View, policy: Option<&Policy>) -> bool {
     view.security.is_some()
         && policy.is_none_or(|old| {

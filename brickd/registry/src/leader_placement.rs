@@ -22,7 +22,8 @@ const SILENCE: Duration = Duration::from_secs(2);
 const PROBE_TICKS_MAX: usize = 32;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Runs until the registry stops.
+/// Watches, while this peer is the Raft leader, for peers that do not acknowledge its heartbeats,
+/// and hands the leadership to a voter that reaches more peers. Runs until the registry stops.
 pub(super) async fn run(inner: Weak<LocalPeer>) {
     let (mut last_silent, mut ticks, mut probes) = (BTreeSet::new(), 0_usize, 0);
     loop {
@@ -55,7 +56,9 @@ pub(super) async fn run(inner: Weak<LocalPeer>) {
     }
 }
 
-/// Returns `None` unless `candidate` was asked to take over.
+/// Asks the voter `candidate` to take over the Raft leadership if it reaches all peers that this
+/// leader reaches, and more, including one of the unresponsive peers in `silent`. Returns `None`
+/// unless `candidate` was asked.
 async fn hand_over_if_better(
     inner: &LocalPeer,
     node: &Node,

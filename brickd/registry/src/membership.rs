@@ -272,7 +272,8 @@ fn voters_silent_for(metrics: &Metrics, silence: Duration) -> BTreeSet<u64> {
     &peers_silent_for(metrics, silence) & &current_membership(metrics).voters
 }
 
-/// Like [`voters_silent_for`], but includes the learners.
+/// Returns the other Raft members, voters and learners, that have not acknowledged a heartbeat
+/// within `silence`. Returns an empty set if this peer is not the leader.
 pub(super) fn peers_silent_for(metrics: &Metrics, silence: Duration) -> BTreeSet<u64> {
     let Some(heartbeat) = &metrics.heartbeat else {
         return BTreeSet::new();

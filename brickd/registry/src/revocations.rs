@@ -43,8 +43,10 @@ impl Registry {
 }
 
 impl LocalPeer {
-    /// Returns the evidence to propose, and what it would revoke. A member keeps its key: the
-    /// administrator has probed it since, and the quorum may need it.
+    /// Compares `policy`, another copy of the pool's security settings, with this registry. Returns
+    /// the policy to propose, and a description of each revocation in it that the registry lacks.
+    /// The keys of current members are not revoked: the administrator has probed them since, and
+    /// the quorum may need them.
     fn missed_revocations(&self, policy: &Policy) -> (Policy, Vec<String>) {
         let applied = self.instance().applied;
         let (mut view, members) = {
@@ -92,8 +94,9 @@ impl LocalPeer {
         }
     }
 
-    /// Applies to `view`, the first of a new generation, the revocations in `stored`, in this host's
-    /// policy, and in those of the reachable peers.
+    /// Applies all known revocations of keys and rights to `view`, the initial state of a recovered
+    /// or restored registry. They come from the security policies `stored` in bricks, from this
+    /// host's policy, and from those of the reachable peers.
     pub(super) async fn merge_known_revocations(&self, view: &mut View, stored: &[Policy]) {
         if view.security.is_none() {
             return;
@@ -116,8 +119,9 @@ impl LocalPeer {
         }
     }
 
-    /// Learns from the peers that have returned in another generation, even if nobody probes them.
-    /// `asked` lists those that have nothing more to tell.
+    /// Commits the revocations of keys and rights that the peers in `returned` know of. These are
+    /// reachable again, but a `registry recover` has separated them, and nobody may ever probe
+    /// them. Skips the peers in `asked`, and adds those whose revocations are now committed.
     pub(super) async fn learn_from_returned_peers(
         self: &Arc<Self>,
         returned: BTreeSet<u64>,
@@ -138,7 +142,9 @@ impl LocalPeer {
         }
     }
 
-    /// Learns from a probed host, which discards its own policy when it joins.
+    /// Commits the revocations of keys and rights that the probed `host` knows of, because it
+    /// discards its own security policy when it joins. Returns a notice for the administrator, or
+    /// `None` if there were no new ones.
     pub(super) async fn learn_from_invitee(
         self: &Arc<Self>,
         channel: Channel,

@@ -20,7 +20,8 @@ static SAMPLES: ProcessLocal<Mutex<VecDeque<Sample>>> = ProcessLocal::new(Mutex:
 /// The counters of each brick, by its id and incarnation: bytes read and written, operations, and their time.
 type Counters = BTreeMap<(u64, u64), [u64; 4]>;
 
-/// Takes samples until its runtime stops.
+/// Periodically samples the counters of this host's bricks, and keeps the latest samples in memory
+/// for the status page's charts. Runs until its runtime stops.
 pub async fn run(local: Arc<dyn LocalBricks>) {
     let (mut ticks, mut last) = (tokio::time::interval(INTERVAL), Counters::new());
     ticks.tick().await;

@@ -104,7 +104,9 @@ struct Client {
 }
 
 impl Client {
-    /// Waits for a heartbeat or a summons. Returns `None` when the client has ended the stream.
+    /// Returns the next message for the client: the reply to its next heartbeat, or a primary's
+    /// request that an idle session poll for callbacks (a summons). Returns `None` when the client
+    /// has ended the stream.
     async fn next_reply(&mut self) -> Result<Option<HeartbeatReply>, Status> {
         let heartbeat = tokio::select! {
             heartbeat = self.heartbeats.message() => heartbeat?,

@@ -81,7 +81,8 @@ pub(super) fn wait(connection: &TcpStream) -> Result<Opening, FrameError> {
     }
 }
 
-/// Returns the protocol if `received` starts with a complete opening, and `None` if it may yet.
+/// Returns the protocol of a connection if `received` starts with a complete first message, and
+/// `None` if more bytes are needed. Fails if the protocol is unknown or the message is too large.
 fn classify(received: &[u8]) -> Result<Option<Opening>, FrameError> {
     if received.first() == Some(&HANDSHAKE_RECORD) {
         return match Protocol::of_client_hello(received)? {

@@ -54,7 +54,9 @@ impl BrickHost {
         }
     }
 
-    /// Updates the older of the registry and `brick`. Returns whether `view` needs no further attempt.
+    /// Compares the definition of `volume` in the registry `view` with the copy stored in `brick`,
+    /// and updates the older one. Returns `true` if the brick's copy is now current, and `false` if
+    /// the call must be repeated later.
     fn sync_definition(&self, view: &View, volume: &Volume, brick: &reg::Brick) -> bool {
         let is_stopped = volume.status() != VolumeStatus::VolumeStarted;
         let is_readable = match is_stopped {

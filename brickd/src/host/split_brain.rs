@@ -360,8 +360,9 @@ impl BrickHost {
     }
 }
 
-/// Returns whether the standalone `log` of `replica` lists at most unlinked files that are freed. The
-/// other side's open files are freed when its sessions expire. The heal restores them.
+/// Returns whether `replica` has changed nothing worth merging while it served without quorum: its
+/// heal `log` lists at most unlinked files that it has freed. Those are the other side's open
+/// files, which are freed when that side's sessions expire. The heal restores them.
 fn has_nothing_to_keep(replica: &Replica, log: &HealLog) -> bool {
     let is_freed = |gfid| matches!(if_exists(replica.store().object(gfid)), Ok(None));
     let objects = log.objects_if_unmodified();

@@ -38,8 +38,9 @@ impl<'a> VolumePaths<'a> {
         }
     }
 
-    /// Converts `path` in the bricks of `set`. Returns `None` if a pointer is missing, or if its set
-    /// does not reply in time.
+    /// Converts `path` in the bricks of `set` to the path that a mount shows, by following the
+    /// directory entries in other replica sets (pointers) that lead to it. Returns `None` if a
+    /// pointer is missing, or if its set does not reply in time.
     pub fn convert(&mut self, mut set: SetIndex, path: &str) -> Option<String> {
         let mut path = path.to_owned();
         for _ in 0..POINTERS_FOLLOWED_MAX {
@@ -63,7 +64,9 @@ impl<'a> VolumePaths<'a> {
         String::from_utf8(path.into()).ok()
     }
 
-    /// Returns the set and the brick path of the directory entry that leads to `link` in `home`.
+    /// Returns the replica set and the brick path of the directory entry whose object is stored in
+    /// another set, `home`, under the internal hard link `link`. Returns `None` if no such entry is
+    /// found.
     fn entry_of(&self, home: SetIndex, link: &str) -> Option<(SetIndex, String)> {
         let link_dir = Gfid::link_dir_of(link.as_bytes());
         let object = self

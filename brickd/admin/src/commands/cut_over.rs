@@ -132,7 +132,9 @@ impl AdminService {
         }
     }
 
-    /// Returns the reply of every in-sync brick, with its replica set.
+    /// Queries every in-sync brick of `volume` for its newest gfid, once that brick has seen the
+    /// layout `version`. Returns each reply with the index of the brick's replica set. Fails if any
+    /// query fails.
     async fn query_bricks_in_sync(
         &self,
         volume: &Volume,

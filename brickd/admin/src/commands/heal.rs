@@ -271,7 +271,8 @@ fn summarize_launch(replies: &PeerHealReplies<'_>) -> Result<String, Refusal> {
     }
 }
 
-/// Returns the reply of the peer that has listed `path` as damaged.
+/// Returns, from the peers' `replies` to a request to accept the damaged file `path`, that of the
+/// peer whose primary had listed the file as damaged. Fails if there is no such peer.
 fn summarize_accept(
     volume: &str,
     path: &str,

@@ -58,7 +58,8 @@ impl Task {
         })
     }
 
-    /// Returns whether both tasks count against the same limit.
+    /// Returns whether both tasks count against the same limit on concurrent jobs. Only quota jobs
+    /// of the same kind do.
     fn competes_with(&self, other: &Task) -> bool {
         matches!((self, other), (Task::Quota(one), Task::Quota(other)) if one.has_kind_of(other))
     }
@@ -84,7 +85,8 @@ enum Status {
 struct Jobs(HashMap<Job, Status>);
 
 impl Jobs {
-    /// Marks `job` as running and returns its backoff, unless it is running, is done or has no room.
+    /// Marks `job` as running and returns its retry backoff. Returns `None` if the job is already
+    /// running or done, or if too many quota jobs of its kind are running.
     fn start(&mut self, job: &Job) -> Option<Retries> {
         if matches!(self.0.get(job), Some(Status::Running | Status::Done)) {
             return None;

@@ -131,7 +131,9 @@ impl AdminService {
             .and_then(|mut it| it.projects.remove(&id)))
     }
 
-    /// Waits for the walk of quota `id`, and until the reachable bricks enforce the settings.
+    /// Waits until the background scan or deletion of the tree of quota `id` has ended, and the
+    /// reachable bricks enforce the current quota settings. Returns `None` if the volume `name` no
+    /// longer exists.
     async fn settle(&self, name: &str, id: u32) -> Option<()> {
         let is_settled = |it: &&Quotas| it.of_tag(id).is_none_or(|it| !it.needs_walk());
         loop {
@@ -201,8 +203,9 @@ impl AdminService {
         }
     }
 
-    /// Applies a `change` that detaches a directory from its claim. The mark goes first, so that no
-    /// registry records a cancellation that its own rollback could undo.
+    /// Applies to the quota `old` a `change` that detaches its directory from its Kubernetes volume
+    /// (claim), which cancels any deletion. First removes the directory's mark that allows the
+    /// deletion, so that a rollback of the registry cannot undo a recorded cancellation.
     async fn release_claim(
         &self,
         volume: &Volume,
@@ -351,7 +354,9 @@ impl AdminService {
         })
     }
 
-    /// Returns the quota that limits the bytes of a claim now. An empty `path` is that of `own`.
+    /// Returns the quota that now limits the bytes of the Kubernetes volume at `path`: its `own`
+    /// quota, or else one that the administrator has set there. Returns `None` if neither does. An
+    /// empty `path` stands for the path of `own`.
     async fn quota_in_force(
         &self,
         volume: &Volume,
@@ -388,8 +393,9 @@ impl AdminService {
         Ok(refreshed)
     }
 
-    /// Records that the directory was renamed or removed, lies within another quota, or has lost its tag in a
-    /// restore or merge.
+    /// Updates the quota `old` in the registry from the state of its directory, and returns the new
+    /// record. Notices that the directory was renamed or removed, lies within another quota, or has
+    /// lost its quota id in a restore or a split-brain merge.
     async fn refresh(&self, volume: &Volume, old: &Quota) -> Result<Quota, Refusal> {
         let mut new = old.clone();
         // A restore passes through states that mean nothing.
@@ -525,7 +531,9 @@ impl AdminService {
     }
 }
 
-/// Pods mount a claim by its path, so a quota that the administrator has set there replaces its own.
+/// Returns the quota of the Kubernetes volume (claim) that `request` names, if there is one. Pods
+/// mount a claim by its path, so a quota that the administrator has set there replaces the claim's
+/// own.
 fn quota_of_claim<'a>(quotas: &'a Quotas, request: &VolumeQuotaRequest) -> Option<&'a Quota> {
     let own = quotas.projects.get(&request.project);
     own.filter(|it| request.path.is_empty() || it.path == request.path)
@@ -539,7 +547,8 @@ fn changed(old: &Quota, change: impl FnOnce(&mut Quota)) -> Option<Quota> {
     (new == *old || new.bytes.or(new.objects).is_some()).then_some(new)
 }
 
-/// Makes the directory outlive its claim, also if a deletion is in progress.
+/// Changes `quota` so that its directory is not deleted with its Kubernetes volume (claim). Also
+/// cancels a deletion that is in progress.
 fn detach_claim(quota: &mut Quota) {
     quota.is_provisioned = false;
     if quota.state() == QuotaState::QuotaDeleting {
@@ -547,7 +556,8 @@ fn detach_claim(quota: &mut Quota) {
     }
 }
 
-/// The cause and cure of the state `missing`.
+/// Returns the message for a quota of `volume` whose directory was removed (state `missing`), with
+/// the remedy.
 pub(super) fn missing_directory(volume: &str) -> String {
     format!(
         "the directory of this quota was removed, so the limit is not enforced, not even in a new \

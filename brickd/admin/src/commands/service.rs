@@ -425,7 +425,9 @@ impl AdminService {
         Ok(self.registry.recover().await? + &admitted(&self.registry.view()))
     }
 
-    /// Like [`Self::run_to_completion`], and records the command `what` for the status page if it succeeds.
+    /// Runs the mutating admin command `change` on a separate task, so that a cancelled RPC does
+    /// not interrupt it, and returns its result as a `Done` reply. On success, records the
+    /// description `what` as an event for the status page.
     async fn run_command<F>(
         &self,
         what: String,

@@ -55,7 +55,9 @@ impl AdminService {
         Ok(String::new())
     }
 
-    /// Merges the replies of all hosts. Also describes a replica set that has not completed the step.
+    /// Sends `request`, a lock listing or a step of a client's eviction, to all brick hosts of
+    /// `volume`, and returns their merged replies. The second value describes a replica set whose
+    /// primary has not executed the request, or is `None` if all have.
     pub(super) async fn on_all_primaries(
         &self,
         timeout: Duration,

@@ -56,7 +56,8 @@ impl SecurityService {
         })
     }
 
-    /// A peer fetches the key just after a probe or a rotation.
+    /// Returns whether `peer` still reports that it lacks the CA's key after several polls. A brief
+    /// lack is normal: a peer fetches the key just after a probe or a CA rotation.
     async fn keeps_lacking_authority_key(&self, peer: &Peer) -> bool {
         for _ in 0..FETCH_POLLS_MAX {
             tokio::time::sleep(FETCH_POLL_INTERVAL).await;
@@ -71,7 +72,8 @@ impl SecurityService {
         true
     }
 
-    /// Asks in plaintext, so the answer is only a hint.
+    /// Returns the key that the host at the address of `peer` says it has, or `None` if it does not
+    /// reply. Asks in plaintext, so the answer is only a hint.
     async fn claimed_key(&self, peer: &Peer) -> Option<String> {
         let channel = self
             .registry

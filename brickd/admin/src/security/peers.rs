@@ -19,7 +19,8 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl SecurityService {
-    /// Calls `peer`. The error is a message.
+    /// Runs the gRPC `call` against the `Security` service of `peer`, with a timeout, and returns
+    /// the reply. The error is a message.
     pub(super) async fn call<T, F>(
         &self,
         peer: &Peer,

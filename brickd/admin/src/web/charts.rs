@@ -4,8 +4,10 @@ use mortar_common::events::EVENTS_MAX;
 use mortar_proto::control::{Activity, Sample};
 use serde_json::{Value, json};
 
-/// Returns `{interval_s, bytes_read, bytes_written, operations, total_us, bytes_used, bytes_total, events:
-/// [{age_ms, host, kind, text}]}`. Each list begins with the latest entry. Clocks may differ, so nothing has a date.
+/// Merges the recent activity of `hosts` into the JSON for the status page's charts: `{interval_s,
+/// bytes_read, bytes_written, operations, total_us, bytes_used, bytes_total, events: [{age_ms,
+/// host, kind, text}]}`. Each list begins with the latest entry. Clocks may differ, so nothing has
+/// a date.
 pub fn to_json(hosts: &[(String, Activity)]) -> Value {
     let count = hosts.iter().map(|it| it.1.samples.len()).max().unwrap_or(0);
     let series = |of: fn(&Sample) -> u64| {

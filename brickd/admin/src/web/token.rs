@@ -8,7 +8,8 @@ use mortar_proto::registry::Security;
 
 use brickd_registry::auth::Transport;
 
-/// Returns the response to a request that may not proceed.
+/// Returns the HTTP error response for a request to a secured pool that uses plaintext (403) or
+/// lacks the web token (401). Returns `None` if the request may proceed.
 pub fn refusal(security: &Security, transport: Transport, headers: &HeaderMap) -> Option<Response> {
     if !security.required {
         return None;

@@ -30,7 +30,8 @@ pub struct Keepers {
 }
 
 impl Keepers {
-    /// Takes a share in the existing mounts, and in later ones.
+    /// Starts this pod's standby keeper, a process that holds a FUSE mount open, for each existing
+    /// mount. Spawns a thread that does the same for later mounts.
     pub fn start(state_dir: &Path, own: Role, other: Role) -> std::io::Result<Arc<Keepers>> {
         let [own, other] = [own, other].map(|it| Group {
             directory: state_dir.join("mounts"),
@@ -53,14 +54,18 @@ impl Keepers {
         Ok(this)
     }
 
-    /// Takes a share in the new mount with the number `device`. With `fuse-loop=fuser` it has no keeper.
+    /// Starts this pod's standby keeper, a process that holds a FUSE mount open, for the new mount
+    /// with the number `device`. Gives up after some attempts, because a mount with
+    /// `fuse-loop=fuser` has no keeper.
     pub fn cover(&self, device: &str) {
         (0..ATTEMPTS_MAX)
             .take_while(|_| self.scan(Some(device)) == 0)
             .for_each(|_| mortar_sys::sleep(RETRY_INTERVAL));
     }
 
-    /// Returns how many mounts have answered.
+    /// Starts this pod's standby keeper, a process that holds a FUSE mount open, for each mount
+    /// that lacks one, or only for the mount with the number `device`. Returns how many mounts have
+    /// answered.
     fn scan(&self, device: Option<&str>) -> usize {
         self.children
             .lock()

@@ -124,7 +124,8 @@ async fn serve(args: CsiArgs) -> Result<(), tower::BoxError> {
     Ok(tokio::task::spawn_blocking(move || keepers.iter().for_each(|it| it.leave())).await?)
 }
 
-/// Replaces the socket of a process that has exited.
+/// Listens on the Unix socket at the path `socket`, with mode 0600. Replaces a stale socket that an
+/// exited process has left there.
 fn listen(socket: &Path) -> io::Result<UnixListener> {
     if socket
         .symlink_metadata()

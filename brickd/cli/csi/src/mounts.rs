@@ -86,7 +86,8 @@ pub fn mounted_at(path: &Path) -> Result<Option<Mount>, Status> {
     }
 }
 
-/// Returns `None` if the mount's client has exited. Unlike a stat, this is never answered from a cache.
+/// Returns the statvfs(3) result of the mount on `path`, or `None` if its FUSE client has exited.
+/// Unlike a stat, this is never answered from a cache.
 pub fn sizes(path: &Path) -> Result<Option<StatVfs>, Status> {
     match rustix::fs::statvfs(path) {
         Err(Errno::NOTCONN | Errno::CONNABORTED) => Ok(None),
@@ -114,7 +115,8 @@ pub fn unmount(path: &Path) -> Result<(), Status> {
     Ok(())
 }
 
-/// Binds in one step. A later remount would not make the copies in other namespaces read-only.
+/// Bind-mounts the FUSE mount `from` on `to`, read-only if `protection` says so. It does both in
+/// one step, because a later remount would not make the copies in other namespaces read-only.
 pub fn bind(from: &Path, to: &Path, protection: Protection) -> io::Result<()> {
     let tree = rustix::mount::open_tree(
         CWD,

@@ -103,7 +103,9 @@ impl Pool {
             .and_then(|()| std::fs::rename(&staged, link))
     }
 
-    /// Stores each distinct set of keys once. The clients then keep its CA certificate current.
+    /// Reads the pool's servers, port and keys from a Kubernetes Secret, and writes the keys to a
+    /// directory in `state_dir`. Each distinct set of keys is written only once, because the mounts
+    /// then keep its CA certificate current.
     pub fn from_secret(secret: &HashMap<String, String>, state_dir: &Path) -> Result<Self, Status> {
         let hosts = entry(secret, "servers", "Secret")?
             .split(',')

@@ -19,7 +19,10 @@ pub struct Rewritten {
 }
 
 impl Rewritten {
-    /// `sets` is the number of replica sets that the volume has already. One arbiter for each adds no data brick.
+    /// Rewrites the command arguments `words` to `replica 2`, without GlusterFS's arbiter keyword
+    /// and arbiter bricks. Arguments without that keyword stay unchanged. `sets` is the number of
+    /// replica sets that the volume has already: exactly one brick for each means that only
+    /// arbiters are added.
     pub fn new(words: &[String], sets: usize) -> Result<Self, Failure> {
         let mut words = words.to_vec();
         let Some(at) = position(&words) else {
@@ -83,7 +86,8 @@ impl Rewritten {
         })
     }
 
-    /// Like [`Self::new`], for `add-brick`. As in GlusterFS, the new sets of a volume with arbiters need no keyword.
+    /// Rewrites the `add-brick` arguments `words` for `volume`, without GlusterFS's arbiter keyword
+    /// and arbiter bricks. As in GlusterFS, the new sets of a volume with arbiters need no keyword.
     pub fn for_volume(words: &[String], volume: &Volume) -> Result<Self, Failure> {
         let bricks = words.iter().filter(|it| it.contains(":/")).count();
         let has_triples = volume.replica == 2
@@ -105,7 +109,8 @@ impl Rewritten {
         }
     }
 
-    /// Returns whether all bricks were arbiters.
+    /// Returns whether all bricks on the command line were arbiters, so that no data brick is left
+    /// to add.
     pub fn adds_no_replica(&self) -> bool {
         !self.arbiters.is_empty() && !self.words.iter().any(|it| it.contains(":/"))
     }
@@ -122,7 +127,9 @@ impl Rewritten {
         Ok(())
     }
 
-    /// Says what has become of the arbiters, and marks the volume `name`.
+    /// Prints a note that the arbiter bricks are not used. If every third brick was an arbiter,
+    /// also records that in an option of the volume `name`, so that a later `add-brick` reads its
+    /// bricks the same way.
     pub async fn conclude(&self, name: &str, session: &Session<'_>) {
         let request = VolumeSetRequest {
             volume: name.to_owned(),
@@ -145,7 +152,7 @@ impl Rewritten {
     }
 }
 
-/// Returns the position of the keyword, if there is one.
+/// Returns the index of `arbiter` or `thin-arbiter` in `words`, if there is one.
 fn position(words: &[String]) -> Option<usize> {
     words
         .iter()

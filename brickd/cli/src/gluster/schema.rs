@@ -28,7 +28,7 @@ fn uuid_of_host<'a>(view: &'a View, host: &str) -> &'a str {
     peer.map_or("", |peer| &peer.uuid)
 }
 
-/// `peer status` and `pool list`.
+/// Returns GlusterFS's XML for `peer status` and `pool list`.
 pub fn peers<'a>(states: impl Iterator<Item = &'a PeerState>) -> Element {
     Element::new("peerStatus").children(states.map(|state| {
         let peer = state.peer.clone().unwrap_or_default();
@@ -47,7 +47,7 @@ pub fn peers<'a>(states: impl Iterator<Item = &'a PeerState>) -> Element {
     }))
 }
 
-/// `volume list`.
+/// Returns GlusterFS's XML for `volume list`.
 pub fn volume_list(names: &[&str]) -> Element {
     let volumes = names.iter().map(|name| Element::with_text("volume", name));
     Element::new("volList")
@@ -55,7 +55,7 @@ pub fn volume_list(names: &[&str]) -> Element {
         .children(volumes)
 }
 
-/// `volume get`.
+/// Returns GlusterFS's XML for `volume get`, from (key, value) pairs.
 pub fn volume_options<'a>(options: impl ExactSizeIterator<Item = (&'a str, &'a str)>) -> Element {
     let count = options.len();
     let option = |(key, value)| {
@@ -68,7 +68,7 @@ pub fn volume_options<'a>(options: impl ExactSizeIterator<Item = (&'a str, &'a s
         .children(options.map(option))
 }
 
-/// `volume info`.
+/// Returns GlusterFS's XML for `volume info`.
 pub fn volume_info(view: &View, volumes: &[&Volume]) -> Element {
     let each = volumes.iter().map(|volume| info_of(view, volume));
     let volumes = Element::new("volumes")
@@ -124,7 +124,7 @@ fn info_of(view: &View, volume: &Volume) -> Element {
         .child(Element::new("options").children(options.into_iter().map(option)))
 }
 
-/// `volume status`. Volumes that are not started are left out.
+/// Returns GlusterFS's XML for `volume status`. Volumes that are not started are left out.
 pub fn volume_status(view: &View, replies: &[VolumeStatusReply], shown: StatusView) -> Element {
     let volumes = replies.iter().filter_map(|reply| {
         let volume = started(reply)?;
@@ -160,7 +160,8 @@ pub fn volume_status(view: &View, replies: &[VolumeStatusReply], shown: StatusVi
     Element::new("volStatus").child(Element::new("volumes").children(volumes))
 }
 
-/// `pid` is `None` for a process that is offline.
+/// Returns the `node` element of `volume status` for a brick or a self-heal daemon. `pid` is `None`
+/// for a process that is offline.
 fn node((host, path): (&str, &str), uuid: &str, port: Option<u32>, pid: Option<u32>) -> Element {
     let port = pid
         .and(port)
@@ -221,7 +222,7 @@ fn with_status(element: Element, status: &str) -> Element {
     element.field("status", number).field("statusStr", status)
 }
 
-/// `volume heal … info`, with or without `summary` or `split-brain`.
+/// Returns GlusterFS's XML for `volume heal … info`, with or without `summary` or `split-brain`.
 pub fn heal_info(view: &View, reply: &VolumeHealReply, action: HealAction) -> Element {
     let bricks = reply.bricks.iter().map(|brick| {
         let element = Element::new("brick")
@@ -263,7 +264,8 @@ fn heal_of(element: Element, brick: &BrickHeal, action: HealAction) -> Element {
         .field("numberOfEntries", count(total))
 }
 
-/// `volume rebalance … status`. Mortar counts neither lookups nor failures: it retries.
+/// Returns GlusterFS's XML for `volume rebalance … status`. Mortar counts neither lookups nor
+/// failures: it retries.
 pub fn rebalance_status(view: &View, volume: &Volume, reply: &VolumeStatusReply) -> Element {
     let progress = |element, moved: &Relocations, status| {
         with_counts(element, moved, status, rebalance::elapsed_secs(volume))
@@ -286,7 +288,7 @@ pub fn rebalance_status(view: &View, volume: &Volume, reply: &VolumeStatusReply)
         .child(progress(Element::new("aggregate"), &total, status))
 }
 
-/// `volume create`.
+/// Returns GlusterFS's XML for `volume create`: the name and the id of the new volume.
 pub fn volume_create(view: &View, name: &str) -> Element {
     let id = view
         .volumes
@@ -296,7 +298,8 @@ pub fn volume_create(view: &View, name: &str) -> Element {
     Element::new("volCreate").child(Element::new("volume").field("name", name).field("id", id))
 }
 
-/// `volume remove-brick … status`. `moved` is the count of the set's primary, which does all the work.
+/// Returns GlusterFS's XML for `volume remove-brick … status`. `moved` has the counts of the set's
+/// primary, which does all the work.
 pub fn remove_brick_status(
     view: &View,
     set: &ReplicaSet,
@@ -332,7 +335,8 @@ fn with_counts(element: Element, moved: &Relocations, status: &str, secs: u64) -
     with_status(element, status).field("runtime", format!("{secs}.00"))
 }
 
-/// `volume profile … info`, for the last `interval_secs` or else since each brick started.
+/// Returns GlusterFS's XML for `volume profile … info`, for the last `interval_secs` or else since
+/// each brick started.
 pub fn profile(name: &str, bricks: &[BrickState], interval_secs: Option<u64>) -> Element {
     let online = Vec::from_iter(bricks.iter().filter(|it| it.online).map(|brick| {
         let operations = brick.operations.iter().map(|it| {

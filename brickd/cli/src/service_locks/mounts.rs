@@ -15,7 +15,7 @@ const VALUE_BYTES_MAX: usize = 64;
 /// The value of the xattr, or the error of the system call.
 pub type Answer = Result<Vec<u8>, Errno>;
 
-/// Returns the mount points.
+/// Returns the mount points of all Mortar mounts that this process sees.
 pub fn points() -> Vec<PathBuf> {
     let mut mounts = fuse_client::mounts::all().unwrap_or_default();
     mounts.retain(|it| it.is_mortar());
@@ -34,7 +34,8 @@ pub async fn ask(points: Vec<PathBuf>, name: &str) -> Vec<(PathBuf, Answer)> {
     answers
 }
 
-/// Uses a thread, because the system call can block.
+/// Starts to read the xattr `name` of the mount point `point`, and returns the channel that
+/// receives the result. Uses a thread, because the system call can block.
 fn read(point: PathBuf, name: String) -> oneshot::Receiver<Answer> {
     let (sender, answer) = oneshot::channel();
     // A failure drops the sender.

@@ -6,7 +6,8 @@ use rustix::io::Errno;
 use super::super::print_status;
 use super::mounts::{self, Answer};
 
-/// Prints one line for each such mount, for the lock `name` of `pool`.
+/// Prints a warning for each Mortar mount on which the command's writes would not be refused after
+/// it has lost the lock `name` of `pool`.
 pub async fn warn(name: &str, pool: u64) {
     for (point, answer) in mounts::ask(mounts::points(), &ServiceLockFencing::xattr(pool)).await {
         if let Some(problem) = problem_of(answer) {

@@ -69,8 +69,10 @@ impl Tree {
         }
     }
 
-    /// Returns whether the directory, now at `path`, is marked and has not passed to a later claim.
-    /// A renamed directory loses its mark, so that it is also kept if it is renamed back.
+    /// Returns whether the directory of `quota`, now at `path`, may be deleted with its Kubernetes
+    /// volume (claim): it has the mark that allows this, was not renamed, and has not passed to a
+    /// later claim. Removes the mark of a renamed directory, so that it is also kept if it is
+    /// renamed back.
     fn is_deletable(&self, quota: &Quota, path: Option<&str>) -> Result<bool, FsError> {
         let Some(path) = path else { return Ok(false) };
         let root = Node::new(quota.root());

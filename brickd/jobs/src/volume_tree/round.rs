@@ -263,7 +263,9 @@ impl Pass<'_> {
         self.finish_sparing()
     }
 
-    /// Runs the first pass, from the objects `nodes`.
+    /// Runs the first pass of a geo-replication transfer, which compares and copies the objects
+    /// `nodes` and those that it finds below them. If the target runs out of space, it removes the
+    /// files that an earlier attempt has left and the source lacks, and fails with ENOSPC.
     fn visit_all(&self, nodes: &[Node]) -> Result<(), FsError> {
         Tasks::run(
             nodes

@@ -66,7 +66,8 @@ impl Tree {
         join(&self.describe(parent.gfid), name)
     }
 
-    /// Like [`Tree::describe`], for each of `gfids`.
+    /// Returns a path for each of `gfids`, for messages. An object that a bounded search of the
+    /// volume does not find gets GlusterFS's notation `<gfid:…>`.
     pub(super) fn describe_all(&self, gfids: &BTreeSet<Gfid>) -> BTreeMap<Gfid, String> {
         let mut found = match gfids.iter().filter(|it| **it != Gfid::ROOT).count() {
             0 => BTreeMap::new(),

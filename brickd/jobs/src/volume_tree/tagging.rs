@@ -70,8 +70,9 @@ impl Tree {
         Ok(paths)
     }
 
-    /// Walks top-down, and returns the inner quotas at which it has stopped. `visit` returns whether to
-    /// enter an untagged directory.
+    /// Walks the tree of `quota` top-down, and calls `visit` for each object that still lacks the
+    /// quota's id (tag). For a directory, `visit` returns whether to enter it. Returns the ids of
+    /// the nested quotas at which the walk has stopped.
     fn each_untagged(
         &self,
         quota: &Quota,
@@ -114,7 +115,8 @@ impl Tree {
         Ok(inner)
     }
 
-    /// Fails with EINTR once the quota has left its state, or the volume has stopped.
+    /// Fails with EINTR if the walk over the tree of `quota` must stop: the registry no longer has
+    /// the quota in the same state, or the volume has stopped.
     pub(super) fn check_wanted(&self, quota: &Quota) -> Result<(), FsError> {
         let state = self.with_volume(|volume| {
             let quotas = volume

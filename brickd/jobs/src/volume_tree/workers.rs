@@ -28,7 +28,8 @@ struct State<T> {
 }
 
 impl<T: Send> Tasks<T> {
-    /// Like [`Tasks::run_on`], on many threads.
+    /// Calls `work`, on many threads, for the tasks `first` and for all tasks that `work` adds.
+    /// Stops at the first error, and returns it.
     pub fn run(
         first: Vec<T>,
         work: impl Fn(T, &Self) -> Result<(), FsError> + Sync,

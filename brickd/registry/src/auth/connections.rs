@@ -109,7 +109,7 @@ impl State {
 }
 
 impl Registration {
-    /// Returns who the caller is now.
+    /// Returns the identity that the key of this connection has under the current security policy.
     pub fn principal(&self) -> Principal {
         self.authenticator.principal(self.transport.key())
     }

@@ -27,7 +27,8 @@ pub enum Requirement {
 }
 
 impl Requirement {
-    /// Returns the requirement of the method with this HTTP path.
+    /// Returns the identity or right that a caller needs for the gRPC method with the HTTP `path`.
+    /// A method that is not listed is only for peers.
     pub fn of(path: &str) -> Self {
         match path
             .strip_prefix("/mortar.control.")

@@ -94,8 +94,9 @@ impl LocalPeer {
         }
     }
 
-    /// Warns if this host, named `me`, has security settings that the inviter's recovery has lost. The
-    /// inviter repeats only revocations.
+    /// Returns a warning if this host, named `me`, has newer security settings than the peer that
+    /// invites it with `request`, as after a `registry recover` there. Otherwise returns `None`.
+    /// The inviter adopts only the revocations, so the administrator must repeat other changes.
     pub(super) fn security_notice(&self, request: &JoinRequest, me: &str) -> Option<String> {
         let policy = self
             .authenticator

@@ -42,7 +42,10 @@ pub(super) struct Admitted {
 }
 
 impl Confirmations {
-    /// Admits a change under the service lock `id`, if that has a valid confirmation.
+    /// Returns the permission to execute a file system change under the service lock `id` (a lease
+    /// of `mortar lock`), if the registry has recently confirmed that the lock is held. Returns
+    /// `None` if there is no valid confirmation, or if the lock has since left the local registry
+    /// view (`is_in_view`).
     pub(super) fn admit(&mut self, id: u64, is_in_view: bool, now_ms: u64) -> Option<Admitted> {
         let known = self.by_id.get_mut(&id)?;
         if !known.pass.is_valid(now_ms) || known.was_in_view && !is_in_view {
@@ -67,7 +70,9 @@ impl Confirmations {
         }
     }
 
-    /// Records that `inquiry` has found `service_lock`, unless a takeover has overtaken the answer.
+    /// Records that the registry, in its answer to `inquiry`, has confirmed `service_lock` as held.
+    /// Does nothing if any lock has changed its holder since the inquiry began, because the answer
+    /// may then be stale.
     pub(super) fn record(
         &mut self,
         inquiry: Inquiry,

@@ -104,7 +104,9 @@ impl LocalPeer {
         Ok(found.is_some())
     }
 
-    /// Fences the predecessors of `successor`, which has been granted, on every peer with a primary.
+    /// Makes every peer with a primary refuse the changes of earlier holders of the lock that
+    /// `successor` has been granted. Waits a bounded time for each peer. The reply names the hosts
+    /// that still execute such a change, or are too old to refuse them.
     pub(super) async fn fence_former_holders(
         self: &Arc<Self>,
         successor: &ServiceLock,
@@ -171,7 +173,9 @@ impl LocalPeer {
     }
 }
 
-/// A later primary applies what its predecessor has ordered before it serves, and its view has the takeover.
+/// Returns the ids of the peers that host a primary brick of a started volume. Only these must
+/// fence a lock's former holder: a later primary applies what its predecessor has ordered before it
+/// serves, and its view of the registry has the new holder.
 fn peers_with_primaries(view: &View) -> BTreeSet<u64> {
     let mut peers = BTreeSet::new();
     for volume in view.volumes.values() {

@@ -83,7 +83,8 @@ pub fn is_later(stored: &View, view: &View, volume: &Volume) -> bool {
         || has_lost_quotas(stored, view, volume)
 }
 
-/// Returns whether `stored` is newer only in its quotas. Its brick can run meanwhile.
+/// Returns whether `stored`, the volume definition in a brick, is newer than the registry's
+/// `volume` only in its quotas. That brick can run while the registry catches up.
 pub fn has_lost_quotas(stored: &View, view: &View, volume: &Volume) -> bool {
     stored.generation == view.generation
         && has_later_quotas(stored, volume)
@@ -145,7 +146,9 @@ fn version_of(stored: &View, volume: &Volume) -> (u64, u64) {
     }
 }
 
-/// Like [`version_of`], for the options. A changed option must not make stale bricks look current.
+/// Returns the version of the options of `volume` in the registry copy `stored`, as (number of
+/// registry recoveries, counter). It is separate from [`version_of`], because a changed option must
+/// not make a stale list of bricks look current.
 fn options_version_of(stored: &View, volume: &Volume) -> (u64, u64) {
     volume
         .restored
@@ -160,7 +163,8 @@ fn options_version(origin: &Restored) -> (u64, u64) {
     }
 }
 
-/// Records a change of the options. The registry's index cannot: each restore sets it back.
+/// Raises the version of a restored volume's options in `origin`, after they have changed. The
+/// registry's index cannot serve as that version, because each restore sets it back.
 pub(super) fn raise_options_version(origin: &mut Restored, generation: u64) {
     let old = options_version(origin);
     origin.options_generation = old.0.max(generation);
@@ -345,7 +349,8 @@ fn adopt_bricks(volume: &mut Volume, theirs: &Volume, peers: &HashMap<u64, Peer>
     };
 }
 
-/// Returns the definition `theirs` with what changes in no revision: the status, peer ids and epochs.
+/// Returns the volume definition `theirs`, combined with the state that changes independently of a
+/// definition: the status and any newer epochs of `volume`, and the current peer ids in `peers`.
 fn with_state_of(volume: &Volume, theirs: &Volume, peers: &HashMap<u64, Peer>) -> Volume {
     let mut next = Volume {
         status: volume.status,

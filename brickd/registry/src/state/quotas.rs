@@ -95,8 +95,9 @@ pub(super) fn change(view: &mut View, command: &ChangeQuotas) -> Result<(), Stri
     Ok(())
 }
 
-/// A deletion in a backup, a brick or a minority's view may have been cancelled since, so it is no
-/// order to delete.
+/// Cancels the pending deletions of quota directories in `volume`, by making those quotas active
+/// again. A deletion recorded in a backup, a brick or a minority's view may have been cancelled
+/// since, so it must not be carried out.
 pub(super) fn cancel_deletions(volume: &mut Volume) {
     let quotas = volume.quotas.iter_mut();
     quotas

@@ -28,8 +28,9 @@ pub fn continues(stored: &View, volume: &Volume) -> bool {
         .is_some_and(|((_, earlier), ours)| earlier.contains(ours))
 }
 
-/// Begins new lists for a recovered or restored registry. The old pool may have gone on meanwhile, so
-/// neither side's definitions may count as later revisions of the other's.
+/// Resets each volume's list of revisions (the ids of its latest changes) to `id`, for a recovered
+/// or restored registry. The old pool may have gone on meanwhile, so neither side's volume
+/// definitions may count as later revisions of the other's.
 pub fn restart(view: &mut View, id: u64) {
     for volume in view.volumes.values_mut() {
         volume.revisions = vec![id];
@@ -88,7 +89,9 @@ fn changed_volume(what: &What) -> Option<&String> {
     }
 }
 
-/// Adopts a definition for which the proposer has seen [`continues`] hold.
+/// Replaces a volume in `view` with the later definition from a brick in `command`. The proposer
+/// has checked with [`continues`] that it is later, so this fails if the registry has changed
+/// since.
 pub(super) fn roll_forward(view: &mut View, command: &RollForward) -> Result<(), String> {
     let stored = command
         .stored

@@ -17,7 +17,8 @@ use super::security::{remove_client, retire_key, set_peer_key};
 /// The name of the web token in `Security.stamps`. The other names are the keys of clients.
 pub(super) const WEB_TOKEN: &str = "web-token";
 
-/// Records that the administrator has just set the entry `name`.
+/// Raises the version stamp of the security entry `name`, which the administrator has just set. The
+/// stamps tell which of two copies of the settings has the later entry.
 pub(super) fn stamp(security: &mut Security, name: &str, generation: u64) {
     let stamp = security.stamps.entry(name.to_owned()).or_default();
     // A merge can have brought a stamp from a longer ancestry.
@@ -80,7 +81,8 @@ struct OtherCopy<'a> {
 }
 
 impl OtherCopy<'_> {
-    /// Returns whether the copy's entry `name` was set after that in `ours`.
+    /// Returns whether this copy of the security settings has set the entry `name` later than the
+    /// registry's settings, `ours`.
     fn is_later(&self, ours: &Security, name: &str) -> bool {
         let order = |it: &Stamp| (it.generation, it.version);
         match (ours.stamps.get(name), self.security.stamps.get(name)) {
@@ -126,7 +128,8 @@ fn merge_clients(ours: &mut Security, copy: &OtherCopy<'_>) -> Vec<String> {
     done
 }
 
-/// Returns `ours` with only the access that `theirs` has too, or `None` if it has no other.
+/// Returns the client record `ours`, reduced to the access that `theirs` grants too. Returns `None`
+/// if that would take nothing away.
 fn reduce(ours: &Client, theirs: &Client) -> Option<Client> {
     let default = ours.right_on(ALL_VOLUMES).min(theirs.right_on(ALL_VOLUMES));
     let (mut rights, mut projects, mut is_reduced) = (HashMap::new(), HashMap::new(), false);

@@ -263,7 +263,8 @@ pub(super) fn set_peer_key(view: &mut View, id: u64, key: Option<&str>) {
     }
 }
 
-/// A later volume with the same name must not inherit the rights.
+/// Removes the rights that clients and enrollment tokens have on the deleted volume `name`. A later
+/// volume with the same name must not inherit them.
 pub(super) fn forget_volume(view: &mut View, name: &str) {
     let Some(security) = &mut view.security else {
         return;

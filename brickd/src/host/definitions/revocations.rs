@@ -8,8 +8,9 @@ use tracing::debug;
 use super::{BrickHost, stored};
 
 impl BrickHost {
-    /// Commits the revocations that only `brick` knows of. After a failure they stay in its
-    /// definition, and the definition writer tries again.
+    /// Commits to the registry the revocations of keys and rights that only the volume definition
+    /// stored in `brick` knows of. After a failure they stay in that definition, and the thread
+    /// that writes the definitions tries again.
     pub(super) fn adopt_revocations(&self, brick: &reg::Brick) {
         let Some(policy) = stored(brick).ok().as_ref().and_then(policy_of) else {
             return;
@@ -20,7 +21,8 @@ impl BrickHost {
         }
     }
 
-    /// Returns whether overwriting the definition `stored` would readmit somebody.
+    /// Returns whether `stored`, the volume definition in a brick, has revocations or security
+    /// settings that the registry lacks. Overwriting it would then readmit somebody.
     pub(super) fn has_unadopted_revocations(&self, stored: &View) -> bool {
         self.has_lost_security(stored)
             || policy_of(stored).is_some_and(|it| self.registry.lacks_revocations(&it))

@@ -86,7 +86,9 @@ impl BrickHost {
         Ok(())
     }
 
-    /// Merged objects keep the project that they had on their side, which may not be their directory's.
+    /// Orders a new scan of all quotas of `volume` after a split-brain merge. Merged objects keep
+    /// the quota id that they had on their side, which may not be their directory's. A failure is
+    /// only logged.
     pub(super) fn rescan_quotas(&self, volume: &str) {
         let view = self.registry.view();
         let quotas = view.volumes.get(volume).and_then(Volume::enabled_quotas);

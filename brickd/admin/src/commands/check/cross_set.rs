@@ -256,7 +256,9 @@ impl<'a> CrossSetCheck<'a> {
         Ok(())
     }
 
-    /// Returns whether a migration or a rename may explain that a pointer of `entry_set` has no link.
+    /// Returns whether a migration or a rename in progress may explain why the pointer `name` has
+    /// no hard link in its object's replica set. A pointer is a directory entry, here in
+    /// `entry_set`, whose object is in another set.
     async fn may_be_in_transit(
         &self,
         name: &PointerKey,
@@ -362,7 +364,9 @@ impl<'a> CrossSetCheck<'a> {
         Ok(path)
     }
 
-    /// Returns the set and the path of the pointer to the `link` of `home`.
+    /// Returns the replica set and the brick path of the directory entry whose object is stored in
+    /// another set, `home`, under the internal hard link `link`. Returns `None` if no such entry is
+    /// found.
     async fn pointer_path(
         &self,
         home: &SetBrick,
@@ -422,8 +426,9 @@ impl<'a> CrossSetCheck<'a> {
     }
 }
 
-/// Returns whether the intent called `record` may involve `object`. Only a migration is not named after
-/// its object.
+/// Returns whether the record of an unfinished cross-set operation, whose file name is `record`,
+/// may involve `object`. Each record is named after its object's gfid, except that of a migration,
+/// which may therefore involve any object.
 fn may_concern(record: &str, object: Gfid) -> bool {
     record.parse::<Gfid>().ok().is_none_or(|it| it == object)
 }

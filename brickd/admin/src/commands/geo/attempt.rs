@@ -157,7 +157,8 @@ impl Attempt<'_> {
             == Some(true)
     }
 
-    /// Reports the progress until the attempt is no longer wanted, and then cancels it.
+    /// Periodically reports the progress of this geo-replication attempt. Once the attempt is no
+    /// longer wanted, cancels its work and returns.
     async fn supervise(&self) {
         for tick in (1..=REPORT_TICKS).cycle().take_while(|_| self.is_wanted()) {
             if tick == REPORT_TICKS {

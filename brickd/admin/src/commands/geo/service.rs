@@ -103,7 +103,9 @@ impl GeoService {
         }
     }
 
-    /// Like [`GeoService::admit`], with a view that a quorum has confirmed.
+    /// Returns the volume and the geo-replication session that `call` names, if `caller` is that
+    /// session's other site. Unlike [`GeoService::admit`], it repeats the check on registry state
+    /// that a quorum has confirmed.
     async fn admit_current(
         &self,
         call: &GeoCall,

@@ -40,7 +40,8 @@ pub(super) fn adopt(session: &mut GeoSession, other: &Result<GeoDescription, Ref
     }
 }
 
-/// Returns whether a secondary must begin a round, if the last one began `idle` ago.
+/// Returns whether a geo-replication secondary must begin a new transfer (round), if its last
+/// transfer began `idle` ago.
 fn is_round_due(session: &GeoSession, idle: Duration) -> bool {
     let settings = session.settings();
     let report = session.report();

@@ -8,7 +8,8 @@ use mortar_proto::registry::{Quota, View, Volume, VolumeStatus};
 use crate::commands::{AdminService, Refusal};
 use brickd_jobs::volume_tree::Node;
 
-/// Only in a pool of two peers do both sides of a partition serve.
+/// Returns whether a network partition can cause a split-brain. Only in a pool of two peers do both
+/// sides of a partition serve.
 fn can_split(view: &View) -> bool {
     view.peers.len() == 2
 }
@@ -29,9 +30,11 @@ pub(super) fn is_in_sync(volume: &Volume, states: &[BrickState]) -> bool {
 }
 
 impl AdminService {
-    /// Removes the directory of a provisioned quota with all its files.
+    /// Removes the directory of a Kubernetes volume (claim), whose quota is `quota`, with all its
+    /// files. Returns `None` once it is gone.
     ///
-    /// A directory that was renamed or has lost its mark stays, and its path is returned.
+    /// A directory that was renamed, or has lost the mark that allows its deletion, stays, and its
+    /// path is returned.
     pub(super) async fn delete_claim(
         &self,
         volume: &Volume,
@@ -61,7 +64,8 @@ impl AdminService {
         .await
     }
 
-    /// Removes the mark from every replica of a claim's directory, or fails.
+    /// Removes the mark that allows the deletion of a Kubernetes volume's (claim's) directory.
+    /// Fails unless the removal reaches every replica.
     pub(super) async fn unmark_claim(&self, volume: &Volume, quota: &Quota) -> Result<(), Refusal> {
         let root = Node::new(quota.root());
         self.check_replicas_follow(volume, quota).await?;
@@ -71,7 +75,8 @@ impl AdminService {
         self.check_replicas_follow(volume, quota).await
     }
 
-    /// Fails if a replica of a claim's directory would miss a change.
+    /// Fails if a replica of the directory of `quota`, a Kubernetes volume, would miss a change:
+    /// the Mortar volume is stopped, or a brick that may store the directory is not in sync.
     async fn check_replicas_follow(&self, volume: &Volume, quota: &Quota) -> Result<(), Refusal> {
         let (name, view) = (&volume.name, self.registry.view());
         let refusal = |cause: &str, cure: &str| {
@@ -101,7 +106,9 @@ impl AdminService {
         )
     }
 
-    /// Fails if a brick may know of a cancellation that the primaries or the registry lack.
+    /// Checks that the deletion of a Kubernetes volume's directory may proceed in the volume
+    /// `name`. Fails if a brick may know of a cancellation of the deletion that the primaries or
+    /// the registry lack, as after a split-brain or a rollback of the registry.
     async fn check_bricks_agree(&self, name: &str, replicas: Replicas) -> Result<(), Refusal> {
         let (view, volume) = (self.registry.view(), self.volume(name)?);
         let states = Vec::from_iter(self.brick_states(&view, name).await.into_values());

@@ -11,7 +11,8 @@ use crate::commands::{AdminService, Refusal};
 const PATROL_INTERVAL: Duration = Duration::from_secs(30);
 const PATROL_INTERVAL_PER_QUOTA: Duration = Duration::from_millis(100);
 
-/// Returns whether `peer` is responsible for `volume`, or would be after a failover.
+/// Returns whether `peer` may have to run the quota jobs of `volume`, now or after a failover: the
+/// volume is started, and `peer` hosts a brick of its first replica set.
 fn is_candidate(volume: &Volume, peer: u64) -> bool {
     let first = volume.sets.first().map_or(&[][..], |it| &it.bricks);
     let mut bricks = volume.bricks.iter();
@@ -54,7 +55,8 @@ impl QuotaJob {
             .collect()
     }
 
-    /// Returns whether one success suffices, although the job stays due.
+    /// Returns whether this job needs no further run after one success, even though
+    /// [`QuotaJob::due`] keeps listing it.
     pub fn runs_once(&self) -> bool {
         match self {
             QuotaJob::Refresh(_) | QuotaJob::ConfirmReplicas(_) => true,
@@ -89,7 +91,9 @@ impl AdminService {
         outcome.inspect_err(|why| log_failure(volume, "a quota job", why))
     }
 
-    /// Notices removed directories, so that monitoring reports their limits as not enforced.
+    /// Waits for one polling interval, and then updates the quotas of the volume `name` from their
+    /// directories. This notices removed directories, so that monitoring reports their limits as
+    /// not enforced. Also forgets removed quotas whose id no object has any more.
     async fn patrol(&self, name: &str) -> Result<(), Refusal> {
         let count = self.volume(name)?.quotas.map_or(0, |it| it.projects.len());
         tokio::time::sleep(PATROL_INTERVAL + PATROL_INTERVAL_PER_QUOTA * count as u32).await;
@@ -97,8 +101,9 @@ impl AdminService {
         self.drop_unused_tags(name).await
     }
 
-    /// Forgets the removed inner quotas whose tag no object has. A scan misses open files without a name, and
-    /// those whose last link is in another tree.
+    /// Drops the registry's records of removed nested quotas, once no brick counts an object that
+    /// is tagged with their id. A scan alone cannot tell that: it misses open files without a name,
+    /// and those whose last link is in another tree.
     async fn drop_unused_tags(&self, name: &str) -> Result<(), Refusal> {
         let volume = self.volume(name)?;
         let Some(quotas) = volume.quotas.as_ref().filter(|it| !it.heirs.is_empty()) else {
@@ -131,7 +136,8 @@ impl AdminService {
         Ok(())
     }
 
-    /// Removes the quotas whose directories were deleted with the claim `id`.
+    /// Removes the quotas nested in quota `id`, that of a Kubernetes volume, whose directories were
+    /// deleted with that volume.
     async fn drop_missing_inner_quotas(&self, name: &str, id: u32) -> Result<(), Refusal> {
         let quotas = self.volume(name)?.quotas.unwrap_or_default();
         let mut inner = self

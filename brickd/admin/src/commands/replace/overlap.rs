@@ -26,7 +26,8 @@ const FINISH_INTERVAL: Duration = Duration::from_secs(3);
 /// How long a finished replacement waits for an absent brick of its set, as during a reboot.
 const ABSENCE_MAX: Duration = Duration::from_secs(10 * 60);
 
-/// Returns the brick that replaces another in `set`, if it is in sync.
+/// Returns the new brick of a `replace-brick` that is in progress in `set`, once that brick is in
+/// sync. Returns `None` otherwise.
 fn filled_brick(set: &ReplicaSet) -> Option<u64> {
     set.bricks
         .last()
@@ -34,8 +35,9 @@ fn filled_brick(set: &ReplicaSet) -> Option<u64> {
         .filter(|new| set.replaced != 0 && set.is_in_sync(*new))
 }
 
-/// Returns the brick that could leave `set` instead of the replaced one. It has failed, and all others are
-/// healthy and on different hosts.
+/// Returns the failed brick that could leave `set` in place of the brick that `replace-brick` is
+/// replacing. Returns `None` unless exactly one brick has failed, and all others are healthy and on
+/// different hosts.
 fn absent_brick(
     volume: &Volume,
     set: &ReplicaSet,
@@ -61,8 +63,9 @@ fn absent_brick(
 }
 
 impl AdminService {
-    /// Returns whether `outgoing` is healthy, and its set can have one more replica for a while. Fails
-    /// if the brick must wait for a replacement that is in progress.
+    /// Returns whether the brick `outgoing` can keep serving while its replacement is healed: it is
+    /// healthy, and its set can have one more replica for a while. Fails if the brick must wait for
+    /// a replacement that is in progress.
     pub(super) async fn can_overlap(&self, outgoing: &OutgoingBrick) -> Result<bool, Refusal> {
         let (volume, id, view) = (&outgoing.volume, outgoing.brick.id, self.registry.view());
         let Some(set) = volume.set_with(id) else {
@@ -92,7 +95,9 @@ impl AdminService {
             && !matches!(self.damage_of(volume, set).await, Damage::Files(_)))
     }
 
-    /// Adds the initialized brick `incoming`. Returns what remains to be said to the administrator.
+    /// Adds the initialized brick `incoming` to the replica set of `outgoing` as an extra replica.
+    /// Removes `outgoing` too if the heal finishes soon; otherwise that happens later. Returns the
+    /// text to append to the command's success message.
     pub(super) async fn replace_with_overlap(
         &self,
         outgoing: &OutgoingBrick,

@@ -44,7 +44,9 @@ pub fn check_name(name: &str) -> Result<(), Refusal> {
     }
 }
 
-/// Returns the tags within the quota `id`, beginning with its own, and the quotas around it.
+/// Returns two lists of quota ids for a snapshot of the directory with quota `id`: `id` followed by
+/// the quotas nested in it, and the enclosing quotas. Both are empty if `id` is `None`. Fails if
+/// there are too many, or if one of the first list is being scanned or removed.
 pub(super) fn scope_of(volume: &Volume, id: Option<u32>) -> Result<(Vec<u32>, Vec<u32>), Refusal> {
     let (Some(id), quotas) = (id, volume.quotas.clone().unwrap_or_default()) else {
         return Ok(Default::default());
@@ -79,7 +81,9 @@ pub(super) fn scope_of(volume: &Volume, id: Option<u32>) -> Result<(Vec<u32>, Ve
     }
 }
 
-/// Returns whether all `replies` are successes. Fails if another attempt would not help.
+/// Returns whether all replica sets have succeeded in their `replies` to a snapshot command;
+/// `false` means that the attempt should be repeated. Fails if another attempt would not help,
+/// because a set is full or unavailable.
 fn check(volume: &str, replies: &Replies) -> Result<bool, Refusal> {
     // ESTALE: the set has been removed.
     match replies.iter().find_map(|(set, it)| {
@@ -126,7 +130,9 @@ impl AdminService {
         quota.map(|it| Some(it.id)).ok_or_else(|| Refusal(format!("only a directory with a quota can have snapshots of its own: run 'mortar volume quota {} limit-usage {path} SIZE' first", volume.name)))
     }
 
-    /// Checks that the volume `name` can have snapshots, unless it has had one.
+    /// Checks that the volume `name` can take its first snapshot: all peers support snapshots and,
+    /// without `force`, no brick is on an ext4 without a journal. Succeeds at once if the volume
+    /// has had a snapshot before.
     pub(in crate::commands) async fn check_first_snapshot(
         &self,
         name: &str,
@@ -179,7 +185,8 @@ impl AdminService {
         self.apply_soft_limit(name, &taken).await
     }
 
-    /// Keeps `round` under the name, description and schedule of `wanted`.
+    /// Registers and returns a regular snapshot (an alias) that shares the data of the internal
+    /// geo-replication snapshot `round`. It gets the name, description and schedule of `wanted`.
     pub(in crate::commands) async fn add_alias(
         &self,
         name: &str,

@@ -487,8 +487,9 @@ impl Attempt<'_> {
         }
     }
 
-    /// Like [`Attempt::walk`], and then syncs the volume. Fails if a replica set has changed its
-    /// epoch meanwhile, because unsynced writes may have been lost.
+    /// Runs `work` on the restore job's directory trees through [`Attempt::walk`], and then syncs
+    /// the volume. Returns the result of `work` and the final progress. Fails if a replica set has
+    /// changed its epoch meanwhile, because unsynced writes may have been lost.
     async fn walk_durably<T: Send + 'static>(
         &mut self,
         open_files: BTreeSet<Gfid>,

@@ -27,12 +27,14 @@ pub(super) type Secret = HashMap<String, String>;
 pub(super) struct Refused(pub String);
 
 impl Refused {
-    /// For a refusal that may have left something, or that will pass.
+    /// Converts the refusal to UNAVAILABLE, so that Kubernetes repeats the call. Use it if the
+    /// command may have had an effect, or if the cause is temporary.
     pub fn retry(self) -> Status {
         Status::unavailable(self.0)
     }
 
-    /// For a refusal that has left nothing.
+    /// Converts the refusal to FAILED_PRECONDITION, which Kubernetes treats as final. Use it only
+    /// if the command has had no effect.
     pub fn finally(self) -> Status {
         Status::failed_precondition(self.0)
     }
@@ -102,7 +104,8 @@ impl Provisioner {
         Ok(Err(Refused(refusals.join("; "))))
     }
 
-    /// Returns the quota that `request` concerns.
+    /// Sends the quota command `request` to the pool, and returns the quota that it concerns, if
+    /// any.
     pub(super) async fn quota_command(
         &self,
         secret: &Secret,
@@ -158,7 +161,8 @@ impl Provisioner {
         .map_err(Refused::retry)
     }
 
-    /// Returns the code for a `refused` command, which is final if the volume `name` then `is_unchanged`.
+    /// Returns the gRPC status for a `refused` command. The status is final if `is_unchanged` holds
+    /// for the current definition of the volume `name`. Otherwise it makes Kubernetes retry.
     pub(super) async fn judge(
         &self,
         secret: &Secret,

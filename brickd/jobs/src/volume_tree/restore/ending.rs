@@ -27,8 +27,9 @@ impl Walk {
         self.end(Method::Takeover)
     }
 
-    /// Like [`Walk::end_by_takeover`], but exchanges the staging copy and the directory as a whole.
-    /// Mounts of that directory then stay with the old files.
+    /// Ends a restore by exchanging the finished copy of the snapshot with the target directory as
+    /// a whole. Unlike with [`Walk::end_by_takeover`], mounts of that directory then stay with the
+    /// old files.
     pub fn end_by_exchange(&mut self) -> Result<(), FsError> {
         self.end(Method::Exchange)
     }

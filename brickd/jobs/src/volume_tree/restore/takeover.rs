@@ -184,8 +184,9 @@ impl Walk {
         Ok(())
     }
 
-    /// Starts on the subdirectory `name` of `above`, which is `from` in the snapshot. Returns
-    /// `None` unless both the staging copy and the live directory have it.
+    /// Prepares to move the restored files into the subdirectory `name` of `above`, which is `from`
+    /// in the snapshot, and returns the walk's state for it. Returns `None` unless both the
+    /// restored (staging) copy and the live directory have that subdirectory.
     fn level_below(
         &mut self,
         above: &Level,

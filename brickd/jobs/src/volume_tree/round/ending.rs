@@ -21,8 +21,9 @@ use crate::volume_tree::workers::Workers;
 const DEPTH_MAX: usize = 1 << 20;
 
 impl Pass<'_> {
-    /// Completes a round after all data is copied: adds the postponed links and directory moves,
-    /// removes the entries that the source lacks, sets the directories' attributes, and syncs.
+    /// Completes a geo-replication transfer (round) after all data is copied: makes the hard links
+    /// and directory moves that the first pass has left for later, removes the entries that the
+    /// source lacks, sets the directories' attributes, and syncs.
     pub(super) fn end(&self) -> Result<(), FsError> {
         let Later {
             names,

@@ -74,7 +74,9 @@ impl Pass<'_> {
         }
     }
 
-    /// Like [`Pass::blame`], for an `error` from giving the existing `object` a new name.
+    /// Records `object` for the status report, if `error` means that the secondary cannot give it
+    /// the new `name` in `parent`. Returns the error with which the geo-replication round fails, as
+    /// [`Pass::blame`] does.
     pub(super) fn blame_name(
         &self,
         error: FsError,

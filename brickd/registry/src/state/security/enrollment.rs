@@ -50,7 +50,9 @@ pub(super) fn revoke(security: &mut Security, name: &str) -> Result<(), String> 
         .ok_or_else(unknown)
 }
 
-/// Succeeds without adding the client if the token has expired. Its removal makes the expiry final.
+/// Adds the client in `command` to the pool, and counts one use of its enrollment token. If the
+/// token has expired, removes the token, which makes the expiry final, and succeeds without adding
+/// the client.
 pub(super) fn enroll(
     security: &mut Security,
     command: &EnrollClient,

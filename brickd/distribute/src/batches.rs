@@ -15,7 +15,9 @@ impl Distributor {
         self.replica.leases().expect_cached_names(directory);
     }
 
-    /// Executes one entry. Unless it is the last or fails, it may stay in flight in `pipeline`.
+    /// Executes `entry`, one of a batch of changes that a mount has made under a directory
+    /// delegation. Unless it fails or is the last of the batch, its replication may still be in
+    /// flight in `pipeline` on return.
     pub(super) fn execute_logged(
         &self,
         entry: &Operation<'_>,

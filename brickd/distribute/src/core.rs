@@ -122,7 +122,8 @@ fn order_planned(
     }
 }
 
-/// Like [`Site::confirm`]. On a deposed primary, a false precondition is no bug: its successor may have
+/// Fails unless `holds`, the precondition for destroying `subject`, is true, and reports a
+/// violation as a bug at `site`. A deposed primary only fails with EAGAIN: its successor may have
 /// changed the brick.
 fn confirm(set: &Distributor, site: Site, holds: bool, subject: Gfid) -> Result<(), FsError> {
     match holds || set.is_current() {

@@ -110,7 +110,8 @@ impl Distributor {
         self.object_locks.acquire(objects)
     }
 
-    /// Like [`Distributor::lock_objects`], but returns `None` instead of blocking.
+    /// Acquires the locks on `objects`, which may be held while another replica set is asked.
+    /// Returns `None` instead of blocking if one is taken.
     pub(crate) fn try_lock_objects(&self, objects: Keys) -> Option<KeyGuard<'_>> {
         self.object_locks.try_acquire(objects)
     }
@@ -121,7 +122,9 @@ impl Distributor {
         self.replica.leases().recall_for_migration(&objects)
     }
 
-    /// Waits until none of `objects` is delegated. Only a drain evicts a silent holder.
+    /// Recalls the clients' delegations of `objects`, and waits for their return. Fails with EBUSY
+    /// if that fails. An unresponsive holder is evicted only while this replica set is being
+    /// emptied.
     pub(crate) fn recall_delegations(&self, objects: &[Gfid]) -> Result<(), FsError> {
         if mortar_sys::is_planted("migrate-without-recall") {
             return Ok(());
@@ -194,7 +197,8 @@ impl Distributor {
         self.ports.raise_generation(generation).is_ok()
     }
 
-    /// Returns the folders of the snapshots. The caller must hold no conflict key.
+    /// Returns the catalog of the directories in which this replica set saves data for each
+    /// snapshot. The caller must hold no conflict key.
     pub(crate) fn catalog(&self) -> Result<Arc<brickd_snapshots::Catalog>, HistoryFailure> {
         self.replica.snapshots().catalog()
     }
@@ -219,7 +223,8 @@ impl Distributor {
             .read_history(None, ProjectId::NONE, |it| it.place(name))
     }
 
-    /// Has the blocks of `file` freed that no snapshot shows, if it is a kept file.
+    /// If `file` is a removed file that a snapshot keeps as `name`, queues it for a background pass
+    /// that frees the blocks that no snapshot shows.
     pub(crate) fn trim_later(&self, name: HistoryName, file: &data::Object) {
         if let Some(cache) = self.replica.snapshots().cache() {
             cache.trims.add(name, file);

@@ -12,7 +12,8 @@ use mortar_proto::data::op::Op;
 use super::Distributor;
 
 impl Distributor {
-    /// Applies the volume option.
+    /// Applies the volume option `features.read-only`: sets whether clients' changes fail with
+    /// EROFS.
     pub fn set_access(&self, access: Access) {
         let is_read_only = access == Access::ReadOnly;
         self.is_read_only.store(is_read_only, Ordering::SeqCst);

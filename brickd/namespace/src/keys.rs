@@ -352,7 +352,10 @@ pub fn keys_of_step(change: &Change) -> Keys {
     keys
 }
 
-/// Like [`keys_of_op`], for an entry of a change log. The session's delegations do not end under these keys.
+/// Returns the conflict keys (locks that order conflicting changes) for `op`, a change that a
+/// client has already acknowledged under a directory delegation. These are the keys of the
+/// operation itself, and those of any rename or open that is merged into a create. The session is
+/// locked too, so that its delegations cannot end meanwhile.
 pub fn keys_of_logged(op: &Op, logged: &Logged, session: Option<SessionId>) -> Keys {
     let mut keys = keys_of_op(op, session, None);
     keys.add_session(session, Mode::Use);

@@ -94,12 +94,14 @@ struct Holder {
 }
 
 impl Holder {
-    /// Returns whether the session has settled since its last lease ended.
+    /// Returns whether the session has reported all its opens and flushed its buffered writes since
+    /// its last lease ended.
     fn is_idle(&self) -> bool {
         self.lease_ms < self.settled_ms
     }
 
-    /// Returns the recalls for other sessions' changes that have not reached `stage`.
+    /// Returns the lease recalls that this session has not yet acknowledged up to `stage`. Omits
+    /// those caused by its own changes, and those for which it owes nothing any more.
     fn awaited(&self, stage: RecallStage) -> impl Iterator<Item = &Outstanding> {
         let acked = match stage {
             RecallStage::Dropped => self.acked.dropped,
@@ -132,7 +134,8 @@ pub struct LeaseTable {
 }
 
 impl LeaseTable {
-    /// Forgets all leases at the end of a tenure. Changes in flight still end here.
+    /// Forgets all leases, as when this replica stops being primary. Keeps the record of changes,
+    /// because those in flight have yet to report their end.
     pub fn clear(&mut self) {
         *self = LeaseTable {
             changes: std::mem::take(&mut self.changes),
@@ -141,7 +144,8 @@ impl LeaseTable {
         };
     }
 
-    /// Starts over when this replica has become primary.
+    /// Resets the lease table when this replica has become primary. Assumes that every session in
+    /// `takeover` may still hold any lease from the previous primary, and recalls them all.
     pub fn take_over(&mut self, takeover: &Takeover) {
         self.clear();
         self.last_id = takeover.seed;

@@ -304,7 +304,7 @@ impl Planned {
         self.step().into_iter().chain(&self.next_steps)
     }
 
-    /// Like [`Planned::steps`], for amending them.
+    /// Returns mutable references to all steps that the replicas must apply, in sequence.
     pub fn steps_mut(&mut self) -> impl Iterator<Item = &mut Step> {
         let first = match &mut self.work {
             Work::Disk(step) | Work::MemoryOnly(step) => Some(step),
@@ -410,7 +410,9 @@ pub fn plan(op: &Op, context: &Context<'_>) -> Result<Plan, PlanError> {
     Ok(plan)
 }
 
-/// Like [`plan`], for a change that a mount has logged. It may exceed the limit of orphans by the size of a log.
+/// Validates and plans `op` without enforcing the limit on orphans (unlinked but open files). A
+/// change that a mount has already acknowledged under a delegation may exceed that limit, by at
+/// most the size of the mount's log.
 fn plan_acknowledged(op: &Op, context: &Context<'_>) -> Result<Plan, PlanError> {
     match plan_op(op, context) {
         Err(PlanError::Prerequisite(prerequisite)) => {

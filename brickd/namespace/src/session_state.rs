@@ -472,12 +472,14 @@ impl SessionTable {
         Vec::from_iter(self.unsynced.of(directory.pointer_dir()).map(|it| it.0))
     }
 
-    /// Returns whether [`Self::pointers_to_unsynced`] lists any.
+    /// Returns whether `directory` has new entries whose objects, in other replica sets, may not be
+    /// durable yet.
     pub fn has_pointers_to_unsynced(&self, directory: Gfid) -> bool {
         self.unsynced.of(directory.pointer_dir()).next().is_some()
     }
 
-    /// Returns whether the other half of `pointer` may not be durable yet.
+    /// Returns whether `pointer`, a new directory entry for an object in another replica set, may
+    /// still need a sync in the other set.
     pub fn is_unsynced(&self, pointer: Gfid) -> bool {
         self.unsynced.contains(pointer)
     }
@@ -549,7 +551,9 @@ impl SessionTable {
         orphans.filter(|it| !self.opens.is_open(*it))
     }
 
-    /// Returns the orphans for which [`Self::frees_soon`] holds, including the deferred unlinks.
+    /// Returns the orphans (unlinked objects) that will be freed without waiting for a client's
+    /// close, including the removed entries whose target in another replica set is still to be
+    /// unlinked. During the grace period after a failover, every orphan counts.
     pub fn pending_frees(&self) -> impl Iterator<Item = Gfid> {
         let orphans = self.orphans.iter().copied();
         orphans.filter(|gfid| self.reclaim == Reclaim::Running || !self.opens.is_open(*gfid))

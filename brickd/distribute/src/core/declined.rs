@@ -24,8 +24,9 @@ pub(super) fn must_complete(
     ) || sent.any(|it| matches!(it, RemoteRequest::Rename(..)))
 }
 
-/// Removes the object or the link that another set has made for a create or a link, which fails with
-/// `error` because its pointer was refused. If that set does not reply, it is quarantined later.
+/// Undoes the half of a create or link that another replica set has completed, after the local
+/// directory entry was refused with `error`. First caches `error` for retransmissions. If the other
+/// set does not reply, the leftover object or link is quarantined later.
 pub(super) fn remove_remote_part(
     set: &Distributor,
     layout: Option<&Layout>,

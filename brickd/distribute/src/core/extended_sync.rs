@@ -92,7 +92,9 @@ pub(super) fn sync_replacements(
     }
 }
 
-/// Syncs the pointers `names` in their sets, and the objects of the local pointers `entries`.
+/// Fsyncs the remote ends of recent cross-set directory entries. `names` are entries in other
+/// replica sets that point to local files; `entries` are local ones that point to remote objects.
+/// The inner error is the errno of a sync that has failed.
 fn sync_halves(
     set: &Distributor,
     layout: Option<&Layout>,
@@ -124,7 +126,8 @@ fn sync_halves(
     Ok(Ok(()))
 }
 
-/// Returns the other sets in which `object` may have an unsynced half that a restart has made this set forget.
+/// Returns the other replica sets that may hold an unsynced entry for the local `object`, or an
+/// unsynced child of it, which this set has forgotten in a restart.
 fn unknown_sets(set: &Distributor, layout: &Layout, object: Gfid) -> Vec<SetIndex> {
     let is_unknown = |other: &SetIndex| {
         *other != set.index() && set.sessions(|it| it.may_have_forgotten_pointers(object, *other))
@@ -132,7 +135,9 @@ fn unknown_sets(set: &Distributor, layout: &Layout, object: Gfid) -> Vec<SetInde
     Vec::from_iter(layout.sets().filter(is_unknown))
 }
 
-/// Has the other sets sync all their changes once, if a restart may have made this one forget a half of `synced`.
+/// Makes other replica sets sync all their changes, if a restart may have made this set forget that
+/// they hold an unsynced entry or child of the local object `synced`. Each set is asked only until
+/// it has done so once. The inner error is the errno of a sync that has failed.
 fn sync_forgotten(
     set: &Distributor,
     layout: &Layout,

@@ -66,12 +66,14 @@ impl Generation {
         self.lock().registered
     }
 
-    /// Records that a handover has changed this set. Recovery then raises the generation.
+    /// Records that a migration, rename or link between replica sets has changed this set. Recovery
+    /// then raises the set's generation, the number that reveals a restore from an older backup.
     pub(super) fn outdate(&self) {
         self.lock().is_outdated = true;
     }
 
-    /// Returns whether a handover has changed this set since its generation was raised.
+    /// Returns whether a migration, rename or link between replica sets has changed this set since
+    /// its generation number was last raised.
     fn is_outdated(&self) -> bool {
         self.lock().is_outdated
     }
@@ -81,7 +83,9 @@ impl Generation {
     }
 }
 
-/// Assumes that the previous primary has left a handover unrecorded, if the set has ever had one.
+/// On a new primary, schedules a raise of the set's generation (the number that reveals a restore
+/// from a backup) if the set has ever taken part in a migration, rename or link between sets. The
+/// previous primary may have failed before raising it.
 pub fn on_takeover(set: &Distributor) {
     let traces = [Gfid::RENAME_INTENTS, Gfid::STAGED_POINTERS, Gfid::DECISIONS];
     if stored(set).is_ok_and(|it| it > 0) || traces.iter().any(|it| set.store().object(*it).is_ok())
@@ -101,7 +105,9 @@ pub fn is_behind(set: &Distributor) -> bool {
     found < state.registered
 }
 
-/// Lets `op` pass unless the set is behind. Such a set only settles migrations that have begun.
+/// Refuses `op` while this replica set, restored from a backup, has yet to be reconciled with the
+/// other sets. Only the messages that start no new migration, and the opening and closing of
+/// sessions, pass meanwhile.
 ///
 /// # Errors
 /// The status that makes the sender retry.
@@ -136,7 +142,8 @@ pub(super) fn needs_recovery(set: &Distributor) -> bool {
             && set.pool_level() >= LEVEL_MIGRATIONS
 }
 
-/// Returns whether the attempt of the current interval has succeeded, if there was one.
+/// Returns whether the last attempt to raise the set's generation number succeeded. Returns `None`
+/// if there was none within the minimum interval, so that another may begin.
 fn recent_outcome(set: &Distributor) -> Option<bool> {
     let sets = set.layout().map_or(1, |it| it.sets().count() as u32);
     let (at, has_succeeded) = set.generation.lock().attempt?;

@@ -119,7 +119,8 @@ fn authorities(set: &Distributor, layout: &Layout) -> Result<Vec<SetIndex>, Skip
     }
 }
 
-/// Returns each authority's epoch, and its number of renamed pointers into this set.
+/// Queries `authorities`, the replica sets that are up to date. Returns each one's epoch, and how
+/// many renames it has made of entries that point into this set.
 fn count_renames(
     set: &Distributor,
     authorities: &[SetIndex],

@@ -69,7 +69,9 @@ impl CompletedRmdirs {
     }
 }
 
-/// Marks `pointer`, and calls `remove`, which asks the other set to remove its directory.
+/// Calls `remove`, which asks another replica set to remove the directory that the entry `pointer`
+/// refers to, and returns its result. First durably marks the entry, so that recovery can finish an
+/// interrupted rmdir. Clears the mark if the other set refuses.
 pub(super) fn with_intent(
     set: &Distributor,
     pointer: &Pointer,
@@ -91,7 +93,8 @@ pub(super) fn with_intent(
     Ok(reply)
 }
 
-/// Has recovery remove the entry of a directory that one of the `replies` has removed, because its operation may not.
+/// Requests a recovery pass if one of `replies` shows that another replica set has removed a
+/// directory. The pass removes the directory's local entry, in case the operation itself does not.
 pub(super) fn complete_later(set: &Distributor, replies: &[(RemoteRequest, RemoteResult)]) {
     if replies
         .iter()
@@ -101,7 +104,8 @@ pub(super) fn complete_later(set: &Distributor, replies: &[(RemoteRequest, Remot
     }
 }
 
-/// Returns whether `attributes` are those of a marked pointer.
+/// Returns whether `attributes`, those of a cross-set directory entry, have the special mtime that
+/// marks an rmdir in progress.
 pub(super) fn is_marked(attributes: &Object) -> bool {
     attributes.mtime == Some(MARKED)
 }

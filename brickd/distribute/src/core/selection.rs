@@ -181,7 +181,9 @@ pub fn survey(
     continue_survey(Survey::default(), set, goal, is_wanted)
 }
 
-/// Like [`survey`], but adds to a `survey` that may watch files.
+/// Walks this replica set's tree, adds the candidates for migration to `survey`, and returns it.
+/// Also adds unlinked files, in a drain or if `survey` watches them. Returns `None` once
+/// `is_wanted` is false.
 fn continue_survey(
     mut survey: Survey,
     set: &Distributor,

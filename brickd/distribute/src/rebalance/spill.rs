@@ -121,7 +121,9 @@ impl State {
         grown.map(|(file, _)| *file).collect()
     }
 
-    /// Makes writers wait for at most `wait_ms`, unless that has been decided. Returns whether it has begun.
+    /// Starts a period of `wait_ms` in which writes that do not fit wait for a migration instead of
+    /// failing. Returns `false`, and does nothing, if they are already waiting or must fail for
+    /// now.
     fn begin_wait(&mut self, now_ms: u64, wait_ms: u64) -> bool {
         let begins = match self.writers {
             Writers::MayWait => true,

@@ -144,7 +144,8 @@ impl Granting<'_> {
             .is_stable(key, self.served.author, self.served.began)
     }
 
-    /// A session that still holds a contended key is its only writer, and keeps it.
+    /// Grants the session a lease on `key`, unless the key is contended. Returns whether it was
+    /// granted. A session that still holds a contended key is its only writer, and keeps it.
     fn grant_uncontended(&mut self, key: LeaseKey) -> bool {
         let is_held = || {
             self.table

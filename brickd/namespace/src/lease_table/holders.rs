@@ -14,7 +14,8 @@ impl HolderSet {
             .is_some_and(|word| word >> (index % 64) & 1 == 1)
     }
 
-    /// Returns whether `index` is new.
+    /// Adds the session with the number `index` to this set. Returns `false` if it was already
+    /// there.
     pub fn insert(&mut self, index: usize) -> bool {
         let is_new = !self.contains(index);
         *self.word_mut(index) |= 1 << (index % 64);

@@ -9,7 +9,8 @@ use mortar_proto::lease::{KeyKind, LeaseKey};
 use super::{KEYS_MAX, LeaseTable, RecallStage};
 
 impl LeaseTable {
-    /// Ends the lease of a session that has gone silent.
+    /// Ends the lease of `session`, which has timed out but may still resume. Remembers the files
+    /// that it had cached, because it may have opened them without telling this primary.
     pub fn silence(&mut self, session: SessionId) {
         if let Some(&index) = self.indexes.get(&session)
             && !self.holders[index].is_idle()
@@ -33,7 +34,8 @@ impl LeaseTable {
         self.remove_holder(session);
     }
 
-    /// Makes frees wait until a session that has resumed has registered its opens.
+    /// Handles the return of the timed-out `session`. If it may have unreported opens, recalls all
+    /// its leases, so that unlinked files are not freed until it has reported them.
     pub fn resume(&mut self, session: SessionId) {
         if self.silent.remove(&session).is_some() {
             let index = self.index_of(session);
@@ -41,14 +43,16 @@ impl LeaseTable {
         }
     }
 
-    /// Returns whether a silent session may have an unregistered open of `file`.
+    /// Returns whether a timed-out session may have opened `file` from its cache, without telling
+    /// this primary.
     pub fn is_presumed_open(&self, file: Gfid) -> bool {
         self.silent
             .values()
             .any(|it| it.contains(&LeaseKey::object(file)))
     }
 
-    /// Lets those files be freed, because space is short. Their sessions keep everything else.
+    /// Forgets which files the timed-out sessions may have opened without telling this primary, so
+    /// that unlinked ones can be freed when space is short. The sessions keep everything else.
     pub fn forget_presumed_opens(&mut self) {
         self.silent.clear();
     }

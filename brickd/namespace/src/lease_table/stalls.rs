@@ -71,8 +71,8 @@ impl LeaseTable {
 }
 
 impl SessionTable {
-    /// Asks `session` to return the delegation of `directory`, and starts to measure the wait. The root stands
-    /// for all.
+    /// Asks `session` to return its delegation of `directory`, and starts to measure the wait. If
+    /// `directory` is the root, asks for all of the session's delegations.
     pub fn await_return(&mut self, session: SessionId, directory: Gfid, now_ms: u64) {
         self.leases.recall_delegation(session, directory);
         self.forget_returned(session);

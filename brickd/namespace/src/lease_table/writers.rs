@@ -97,7 +97,8 @@ impl LeaseTable {
         self.holders[self.writers.get(&file)?.index].session
     }
 
-    /// Asks `session` to return the delegation of `directory`. The root stands for all.
+    /// Asks `session` to return its delegation of `directory`, or all of its delegations if
+    /// `directory` is the root.
     pub fn recall_delegation(&mut self, session: SessionId, directory: Gfid) {
         let index = self.index_of(session);
         self.push(index, recall_of(directory, RecallCause::RecallRevoked));

@@ -115,7 +115,9 @@ impl Context<'_> {
         }
     }
 
-    /// For an object that is new, or may be in another replica set.
+    /// Fails with EACCES if `gfid` is an internal object, or is outside the quota to which the
+    /// client is confined. An object that is not on this brick passes: it may be new, or in another
+    /// replica set.
     fn check_inside_if_here(&self, gfid: Option<Gfid>) -> Result<(), PlanError> {
         let Some(gfid) = gfid else { return Ok(()) };
         match self.check_inside(gfid) {

@@ -308,7 +308,9 @@ pub(super) fn bytes_allocated(object: &Object, offset: u64, len: u64) -> u64 {
 }
 
 impl Dentry {
-    /// Like [`Context::local_entry`], for a name that has been looked up.
+    /// Returns the gfid and attributes of this entry's local object. Fails with ENOENT if there is
+    /// no entry, EXDEV if it points to another replica set, and ESTALE if `expected` is given and
+    /// is not the object's gfid.
     pub fn into_local(self, expected: Option<Gfid>) -> Result<(Gfid, Object), PlanError> {
         let (gfid, object) = match self {
             Dentry::Local(gfid, object) => (gfid, object),

@@ -50,11 +50,13 @@ fn holds_more_than(limit: usize, context: &Context<'_>) -> bool {
     context.session_is(|table, it| table.delegations.count(it) > limit)
 }
 
-/// Like [`plan`], for an entry of a change log. It has been acknowledged, so it may use the part of the
-/// reserve that pointers may.
+/// Validates and plans `op`, a change that a mount has made under a directory delegation and sends
+/// only now. The application has already seen it succeed, so it may use as much of the disk's
+/// reserved space as a cross-set directory entry may.
 ///
 /// # Errors
-/// Also EIO if the delegation has ended: another mount may have used the directory since.
+/// Those of [`plan`], and EIO if the delegation has ended: another mount may have used the
+/// directory since.
 pub fn plan_logged(op: &Op, logged: &Logged, context: &Context<'_>) -> Result<Plan, PlanError> {
     let directory = logged.directory.unwrap_or_default();
     if !context.session_is(|table, it| table.delegations.holder(directory) == Some(it))
@@ -115,8 +117,9 @@ pub fn plan_logged(op: &Op, logged: &Logged, context: &Context<'_>) -> Result<Pl
     }
 }
 
-/// Adds what has followed a create to its plan. After an interrupted attempt the object exists, and the
-/// other steps are repeated.
+/// Extends the plan `create` with what the mount has since done to the new object under its
+/// delegation, as recorded in `logged`, such as writes, new attributes and a rename. After an
+/// interrupted attempt the object exists, and only the other steps are repeated.
 fn amend(
     create: &Planned,
     op: &Create,

@@ -171,7 +171,10 @@ impl Context<'_> {
         Ok(())
     }
 
-    /// Keeps an untagged object from moving behind the cursor of a scan.
+    /// Ensures that the entry `name` in `parent` has the quota tag `project` before it is renamed,
+    /// or it could evade the scan that tags the tree. For an untagged local file, returns a
+    /// `Prerequisite` error that tags it. Fails with EXDEV for an untagged directory or remote
+    /// object.
     fn tag_before_rename(&self, parent: Gfid, name: &Bytes, project: u32) -> Result<(), PlanError> {
         let dentry = self.dentry(parent, name)?;
         // A rename with an intent may be committed already.
@@ -215,8 +218,9 @@ impl Context<'_> {
         Ok(self.outer_project(moved).unwrap_or(own))
     }
 
-    /// Gives the `version` that `op` renames over its file the project of that file, whose quota may
-    /// be newer than the conflict.
+    /// If `op` resolves a split-brain by renaming the saved `version` over its file, returns a
+    /// `Prerequisite` error that first gives the version the file's quota project. The quota may be
+    /// newer than the conflict.
     pub(super) fn tag_winning_version(
         &self,
         op: &Rename,
@@ -235,7 +239,8 @@ impl Context<'_> {
         }
     }
 
-    /// The destination's half of [`Self::check_rename_project`].
+    /// Fails with EXDEV unless the destination directory of `op`, a rename from another replica
+    /// set, is in the quota project that the source set requires.
     pub(super) fn check_arrival_project(&self, op: &Arrive) -> Result<(), PlanError> {
         if self.quotas.is_none() && op.project == 0 {
             return Ok(());

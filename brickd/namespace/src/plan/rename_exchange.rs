@@ -74,7 +74,9 @@ fn is_stale(expected: Option<Gfid>, end: &End<'_>) -> bool {
     expected.is_some() && expected != end.dentry.object()
 }
 
-/// Excludes an rmdir of the target of `at`, which removes the directory before its pointer.
+/// If the entry `at` points to a directory in another replica set, checks that the directory still
+/// exists: an rmdir removes it before its entry. Returns a `Prerequisite` error if the caller must
+/// first query that set, or unlink the dangling entry.
 fn check_target_exists(
     at: &PointerEntry,
     end: &End<'_>,

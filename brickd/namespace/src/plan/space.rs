@@ -34,7 +34,8 @@ pub enum ReserveUse {
 }
 
 impl ReserveUse {
-    /// Returns how many quarters of [`HALF_OF_QUARTER`] this work must leave.
+    /// Returns how much of the disk's reserve this kind of work must leave free, in quarters of
+    /// [`HALF_OF_QUARTER`]. The lower the number, the more of the reserve the work may use.
     fn quarters_left(self) -> u64 {
         match self {
             ReserveUse::Pointer | ReserveUse::Removal => 4,
@@ -45,7 +46,8 @@ impl ReserveUse {
         }
     }
 
-    /// Returns what this work may take if heals may take `for_heal`, on a disk with `inodes` in all.
+    /// Returns the bytes and inodes that this kind of work may use, given `for_heal`, the space
+    /// that a heal may use. `inodes` is the disk's total number of inodes.
     fn share_of(self, for_heal: DiskSpace, inodes: u64) -> DiskSpace {
         let objects = HALF_OF_QUARTER.objects.min(inodes / HALF_OF_QUARTER_SHARE);
         let above = |free: u64, half: u64| free.saturating_sub(half * self.quarters_left() / 4);
@@ -99,7 +101,8 @@ impl Context<'_> {
         })
     }
 
-    /// Like [`Context::check_space`], for `work` that may use a part of the reserve.
+    /// Checks that every in-sync replica has the `needed` space, counting the part of the disk's
+    /// reserve that this kind of `work` may use.
     ///
     /// # Errors
     /// ENOSPC, or the failure to measure the local disk.

@@ -133,7 +133,8 @@ impl DeferredUnlinks {
         Vec::from_iter(oldest.map(|(object, name, it)| it.of(object, name)))
     }
 
-    /// Records that the pointer of `unlink` was not back at `now_ms`.
+    /// Records that the removed directory entry of `unlink`, in another replica set, was still gone
+    /// at `now_ms`. Schedules the next check, at growing intervals.
     pub fn record_check(&mut self, unlink: &PendingUnlink, now_ms: u64) {
         let names = self.pending_unlinks.get_mut(&unlink.object);
         if let Some(it) = names.and_then(|it| it.get_mut(&unlink.name)) {
@@ -141,13 +142,15 @@ impl DeferredUnlinks {
         }
     }
 
-    /// Returns the objects that have [`Self::pending_unlinks`].
+    /// Returns the local objects that have a link whose directory entry another replica set has
+    /// recently removed, and which is still to be unlinked.
     pub fn unlinking(&self, now_ms: u64) -> impl Iterator<Item = Gfid> {
         let objects = self.pending_unlinks.keys().copied();
         objects.filter(move |it| self.pending_unlinks(*it, now_ms) > 0)
     }
 
-    /// Returns all links that [`Self::pending_unlinks`] counts.
+    /// Returns the local links whose directory entry another replica set has recently removed, and
+    /// which are still to be unlinked.
     pub fn lost_names(&self, now_ms: u64) -> Vec<LostName> {
         let mut lost = Vec::new();
         for (object, names) in &self.pending_unlinks {

@@ -138,7 +138,7 @@ impl Sessions {
         self.known.iter().map(|(id, session)| (*id, session))
     }
 
-    /// Returns the sessions that are not silent.
+    /// Returns the open sessions, except those that have timed out and may still resume.
     pub(super) fn active(&self) -> impl Iterator<Item = (SessionId, &Session)> {
         self.iter().filter(|it| !self.silent.contains_key(&it.0))
     }

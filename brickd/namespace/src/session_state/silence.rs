@@ -65,7 +65,9 @@ impl SessionTable {
         }
     }
 
-    /// Returns the step that describes the present state of `id`, if a client may resume it.
+    /// Returns the step that replicates the timeout state of the session `id`: whether and how
+    /// often it has timed out, and which locks it has lost. Returns `None` if the session is not
+    /// open, or no client could resume it.
     pub fn silence_of(&self, id: SessionId) -> Option<SilenceStep> {
         let session = self.sessions.get(id).filter(|it| it.mount != 0)?;
         let key = match session.owner {
@@ -94,35 +96,40 @@ impl SessionTable {
         }
     }
 
-    /// Returns the locks that `session` has lost in its present silence.
+    /// Returns the file locks that were taken from `session` during its present timeout, because
+    /// others needed them.
     pub fn broken_locks(&self, session: SessionId) -> &[HeldLock] {
         self.sessions
             .get(session)
             .map_or(&[], |it| &it.broken_locks)
     }
 
-    /// Returns whether `session` can list another broken lock.
+    /// Returns whether another lock may be taken from the timed-out `session`. The list of its lost
+    /// locks has a size limit.
     pub fn can_break_lock(&self, session: SessionId) -> bool {
         self.broken_locks(session).len() < BROKEN_LOCKS_MAX
     }
 
-    /// Returns the length of the present silence of `session`, or else of its last.
+    /// Returns for how long `session` has been timed out or, if it has resumed, how long its last
+    /// timeout lasted. Returns 0 if it has never timed out.
     pub fn silence_ms(&self, session: SessionId) -> u64 {
         let present = self.sessions.silent.get(&session).copied();
         present.unwrap_or_else(|| self.sessions.get(session).map_or(0, |it| it.lasted_ms))
     }
 
-    /// Returns whether `session` is silent.
+    /// Returns whether `session` is silent: it has timed out, but keeps its locks, opens and reply
+    /// cache so that its client can resume it.
     pub fn is_silent(&self, session: SessionId) -> bool {
         self.sessions.silent.contains_key(&session)
     }
 
-    /// Returns how often `session` has gone silent.
+    /// Returns how many times `session` has timed out, or 0 if it is not open.
     pub fn silences(&self, session: SessionId) -> u64 {
         self.sessions.get(session).map_or(0, |it| it.silences)
     }
 
-    /// Advances the ages of the silent sessions. Every replica does so, for the time after a failover.
+    /// Adds the time since the previous call to the age of every timed-out session. Every replica
+    /// does so, so that a new primary knows the ages after a failover.
     pub fn age_silences(&mut self, now_ms: u64) {
         let passed_ms =
             now_ms.saturating_sub(self.sessions.aged_ms.replace(now_ms).unwrap_or(now_ms));
@@ -132,14 +139,16 @@ impl SessionTable {
             .for_each(|it| *it = it.saturating_add(passed_ms));
     }
 
-    /// Returns the silent sessions, oldest first.
+    /// Returns the sessions that have timed out but may still resume, in the order of their
+    /// timeouts.
     pub fn silent_sessions(&self) -> Vec<SessionId> {
         let mut sessions = Vec::from_iter(self.sessions.silent.keys().copied());
         sessions.sort_by_key(|it| Reverse(self.sessions.silent[it]));
         sessions
     }
 
-    /// Returns the sessions that have been silent for `limit_ms`, or that nobody will resume.
+    /// Returns the timed-out sessions that should be ended: those that timed out at least
+    /// `limit_ms` ago, and those that no client will resume.
     pub fn expired_silences(&self, limit_ms: u64) -> Vec<SessionId> {
         // A mount abandons a session whose setup has failed, and opens another.
         let active = std::cell::LazyCell::new(|| {
@@ -158,7 +167,8 @@ impl SessionTable {
             .collect()
     }
 
-    /// Returns a lock of a silent session on `file` that conflicts with `lock`.
+    /// Returns a lock on `file` that conflicts with `lock` and is held by a timed-out session, if
+    /// there is one.
     pub fn silent_rival(&self, file: Gfid, lock: &Lock) -> Option<Lock> {
         self.locks
             .on(file)
@@ -167,7 +177,8 @@ impl SessionTable {
             .copied()
     }
 
-    /// Returns the unlinked files that only silent sessions have open, those of the oldest session first.
+    /// Returns the unlinked files that only timed-out sessions have open, each paired with such a
+    /// session. The session that timed out first comes first.
     pub fn silent_orphans(&self) -> Vec<(SessionId, Gfid)> {
         let is_unused = |file: &Gfid| self.openers(*file).iter().all(|it| self.is_silent(*it));
         let of_session = |id| {

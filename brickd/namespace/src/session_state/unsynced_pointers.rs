@@ -64,7 +64,8 @@ impl UnsyncedPointers {
         }
     }
 
-    /// Returns whether `object` may have a half in `set` that is not durable, and that this table lacks.
+    /// Returns whether this table may have missed, as after a restart, that the local `object`
+    /// depends on an unsynced directory entry or object in the replica set `set`.
     pub fn may_lack(&self, object: Gfid, set: SetIndex) -> bool {
         match &self.coverage {
             Coverage::Partial(gap) => !gap.synced.contains(&set) && !gap.created.contains(&object),
@@ -124,7 +125,8 @@ impl UnsyncedPointers {
         }
     }
 
-    /// Returns whether this table may lack `pointer`, although it would lack no other one in `directory`.
+    /// Returns whether the cross-set entry `pointer` may predate this table's records, as after a
+    /// restart, whereas `directory` is known to have been created since.
     fn is_older_than(&self, pointer: Gfid, directory: Gfid) -> bool {
         match &self.coverage {
             Coverage::Partial(gap) => {
@@ -153,7 +155,9 @@ impl UnsyncedPointers {
         }
     }
 
-    /// An empty `record` stands for the pointers that another replica lacks.
+    /// Adds `record`, a new cross-set directory entry that may not be durable yet. An empty
+    /// `record` means that the exporting replica's table was incomplete, and marks this one as
+    /// incomplete too.
     pub fn add(&mut self, record: UnsyncedPointer) {
         let (Some(half), Some(pointer)) = (record.object, record.pointer) else {
             self.coverage = Coverage::default();
@@ -176,7 +180,9 @@ impl UnsyncedPointers {
         self.all.contains_key(&pointer)
     }
 
-    /// Returns the pointers of the local `half`.
+    /// Returns the possibly unsynced cross-set entries, with their gfids, that an fsync of `half`
+    /// must cover. `half` is their local end: the file that they point to, or the directory that
+    /// holds them.
     pub fn of(&self, half: Gfid) -> impl Iterator<Item = (Gfid, &UnsyncedPointer)> {
         let pairs = self.by_half.range((half, Gfid::default())..);
         let pairs = pairs.take_while(move |it| it.0 == half);

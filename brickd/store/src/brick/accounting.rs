@@ -244,7 +244,8 @@ impl OpenBrick {
         self.accounting.change_ended.notify_all();
     }
 
-    /// Does not fill the inode cache, which a recount would flush.
+    /// Returns the quota project and the usage of `gfid`, or `Absent` if it does not exist. Does
+    /// not fill the inode cache, which a recount of all objects would flush.
     fn measure(&self, gfid: Gfid) -> Result<Measured, Errno> {
         if gfid.is_in_every_set() || gfid.is_pointer() {
             return Ok(Measured::Present(ProjectId::NONE, Usage::default()));

@@ -22,7 +22,8 @@ impl Brick {
             .retry_with_ballast(BallastUse::Metadata, replace)?)
     }
 
-    /// Like [`Self::store_definition`], for the closed brick at `path`.
+    /// Atomically and durably replaces `.mortar/definition.json`, the copy of the volume
+    /// definition, with `bytes` on the closed brick at `path`.
     ///
     /// # Errors
     /// Fails on a full disk or a disk I/O error.

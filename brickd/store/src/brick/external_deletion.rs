@@ -272,7 +272,9 @@ impl OpenBrick {
         self.lacks_entry_locked(gfid, &self.link_locks.of(gfid))
     }
 
-    /// Like [`OpenBrick::lacks_entry`], for a caller that holds the link lock of `gfid`.
+    /// Returns whether the file `gfid` has unexpectedly lost all its directory entries: its handle
+    /// is its only link, and it is neither an orphan nor being created or freed. The caller holds
+    /// the link lock of `gfid`, which guards `in_transition`.
     pub(super) fn lacks_entry_locked(
         &self,
         gfid: Gfid,

@@ -14,7 +14,8 @@ use super::recover::names_in;
 use super::xattr::{self, ACL_ACCESS, ACL_DEFAULT, XattrTarget};
 
 impl OpenBrick {
-    /// Ensures that the directories in which objects are created pass nothing on.
+    /// Clears setgid bits and default ACLs from the directories of `.mortar` in which objects are
+    /// created, so that new objects do not inherit a group or an ACL from the host.
     pub(super) fn clear_inheritance(&self) -> Result<(), Errno> {
         if !passes_on(self.handle.as_fd())? && !passes_on(self.txn.as_fd())? {
             return Ok(());

@@ -67,7 +67,9 @@ impl InodeIndex {
 }
 
 impl OpenBrick {
-    /// See [`super::Store::find_inode`].
+    /// Returns the object whose inode number, as clients see it, is `ino`, or `None` if none is
+    /// found. The object may have been freed since. A miss in the in-memory index searches the
+    /// disk, unless `freshness` is `Indexed`.
     pub fn find_inode(&self, ino: u64, freshness: Freshness) -> Result<Option<Gfid>, Errno> {
         let indexed = || self.inode_index.get(ino, self.now_ms());
         if freshness == Freshness::Indexed || indexed().is_some() {

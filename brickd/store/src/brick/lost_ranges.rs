@@ -191,7 +191,8 @@ impl<'a> FileLosses<'a> {
         self.record_all(vec![range])
     }
 
-    /// Like [`FileLosses::record`], for any number of ranges in ascending order.
+    /// Durably records the byte ranges `lost`, in ascending order, so that reads of them fail with
+    /// EIO. The data on disk is not modified.
     pub fn record_all(self, lost: Vec<Range<u64>>) -> Result<(), Errno> {
         let (Some(first), Some(last)) = (lost.first(), lost.last()) else {
             return Ok(());
@@ -213,7 +214,9 @@ impl<'a> FileLosses<'a> {
         self.clear_all(&[range])
     }
 
-    /// Like [`FileLosses::clear`], for any number of ranges.
+    /// Removes the overwritten or truncated ranges `regained` from the file's record of lost data.
+    /// Does nothing if none was lost. Otherwise syncs the new data first, so that a crash cannot
+    /// expose the old content as valid, and then syncs the record.
     pub fn clear_all(self, regained: &[Range<u64>]) -> Result<(), Errno> {
         let mut ranges = self.ranges()?;
         if !regained.iter().any(|it| ranges.overlaps(it)) {
@@ -226,7 +229,8 @@ impl<'a> FileLosses<'a> {
         durable::sync_file(self.fd.as_fd())
     }
 
-    /// Merges ranges if the disk has too little space for them.
+    /// Writes `ranges` to the file's xattr of lost data, or removes the xattr if there are none.
+    /// Does not sync. Merges ranges if the disk has too little space for them all.
     fn store(self, mut ranges: LostRanges) -> Result<(), Errno> {
         let of = XattrTarget::Fd(self.fd.as_fd());
         if ranges.0.is_empty() {

@@ -202,7 +202,8 @@ impl OpenBrick {
         }
     }
 
-    /// Like [`OpenBrick::fail`], for an error that may also be a lack of space, descriptors or memory.
+    /// Marks the disk as permanently failed if `error` indicates a disk failure. Ignores other
+    /// errors, such as a lack of space, descriptors or memory.
     pub fn fail_unless_transient(&self, what: &str, error: Errno) {
         if is_disk_failure(error) {
             self.fail(what, error);

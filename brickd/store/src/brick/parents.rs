@@ -16,13 +16,14 @@ use super::read::gfid_of_name;
 use super::recover::names_in;
 
 impl OpenBrick {
-    /// See [`super::Store::name_of_dir`].
+    /// Returns the name of the directory `gfid` in its parent on this brick.
     pub fn name_of_dir(&self, gfid: Gfid) -> Result<Bytes, Errno> {
         Ok(Bytes::copy_from_slice(self.locate_dir(gfid)?.name.bytes()))
     }
 
-    /// See [`super::Store::directory_of_pointer`]. Fails with ENOENT if the pointer is not here, or is
-    /// renamed during the search.
+    /// Returns the directory in which clients see `pointer`, an entry for an object in another
+    /// replica set. Directories whose new links go to `hint` are searched first. Fails with ENOENT
+    /// if the pointer is not here, or is renamed during the search.
     pub fn directory_of_pointer(&self, pointer: Gfid, hint: LinkDir) -> Result<Gfid, Errno> {
         let ino = self.stat_handle(&HandleName::of(pointer))?.st_ino;
         let (_, pointers) = self.dir(Gfid::POINTERS)?;

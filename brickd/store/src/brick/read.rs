@@ -122,7 +122,8 @@ impl OpenBrick {
         Err(Errno::NOENT)
     }
 
-    /// Fails with ENOENT if the entry `name` is missing or has no gfid.
+    /// Returns the gfid of the entry `name` in `dir`. Fails with ENOENT if the entry is missing or
+    /// has no gfid.
     pub fn gfid_of_entry(
         &self,
         (inode, dir): (&CachedInode, &OwnedFd),
@@ -216,8 +217,10 @@ impl OpenBrick {
             .map(Bytes::from)
     }
 
-    /// A lost range counts as data, and so does a hole that has a checksum. Otherwise they would be copied
-    /// as zeros.
+    /// Returns the offset of the next hole if `hole` is set, and otherwise of the next data, at or
+    /// after `offset` in the file `gfid`. Fails with ENXIO if there is none. A range that this
+    /// replica has lost counts as data, and so does a hole that has a checksum. Otherwise they
+    /// would be copied as zeros.
     pub fn seek(&self, gfid: Gfid, offset: u64, hole: bool) -> Result<u64, Errno> {
         let (inode, fd) = self.file(gfid)?;
         let (file, lost) = (

@@ -20,7 +20,8 @@ fn content(id: u64) -> String {
     format!("{TEXT}{id:016x}\n")
 }
 
-/// Creates the seal of the stop `id`. It needs no sync, because its absence proves nothing.
+/// Creates `.mortar-stopped` in `root`, the file which proves that a copy of the brick was begun
+/// after the clean stop `id`. It needs no sync, because its absence proves nothing.
 pub(super) fn create(root: &OwnedFd, id: u64) -> Result<(), Errno> {
     keeping_mtime(root, || {
         let flags = OPEN | OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
@@ -29,7 +30,8 @@ pub(super) fn create(root: &OwnedFd, id: u64) -> Result<(), Errno> {
     })
 }
 
-/// Removes the seal, if any. Returns whether it was that of the stop `id`.
+/// Removes `.mortar-stopped`, the marker of a clean stop, from `root` if it is there. Returns
+/// whether it named the stop `id`.
 pub(super) fn remove(root: &OwnedFd, id: u64) -> Result<bool, Errno> {
     let seal = match rustix::fs::openat(root, STOP_SEAL, OPEN | OFlags::NONBLOCK, Mode::empty()) {
         Err(Errno::NOENT | Errno::LOOP | Errno::NXIO) => return Ok(false),

@@ -457,7 +457,8 @@ impl StateFile {
         }
     }
 
-    /// Raises the format version, so that releases that would miss the files in a folder's groups reject the brick.
+    /// Raises the format version before a snapshot's saved files are spread over subdirectories.
+    /// Older releases, which would miss those files, then reject the brick.
     pub fn allow_divided_folders(&mut self, private: BorrowedFd<'_>) -> Result<(), Errno> {
         match self.file.has_divided_folders {
             true => Ok(()),
@@ -505,8 +506,9 @@ impl StateFile {
     }
 
     /// Records a clean shutdown and the last applied change number in `.mortar/volume`. The caller
-    /// must have synced the brick first. Returns the id for its seal, unless the brick is not
-    /// one image, or may return to a release that knows no seal.
+    /// must have synced the brick first. Returns the id to write to the marker file
+    /// `.mortar-stopped`. Returns `None` if the brick has lost files, may be an inconsistent copy,
+    /// or may return to a release that knows no such marker.
     pub fn close(
         &mut self,
         private: BorrowedFd<'_>,

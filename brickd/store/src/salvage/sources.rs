@@ -205,7 +205,9 @@ impl Sources {
         self.remote_links.get(&object).into_iter().flatten()
     }
 
-    /// Returns the target of `pointer`. An interrupted migration leaves it under another name.
+    /// Finds the object to which the cross-set entry `pointer` leads, and returns its link on one
+    /// of the bricks, or `None` if there is none. Accepts a link of another name than the recorded
+    /// one, as an interrupted migration leaves.
     pub fn resolve(&self, pointer: &Pointer) -> Option<&RemoteLink> {
         let links = self.links_of(pointer.object);
         let current = links.filter(|link| !self.is_superseded(pointer.object, link));

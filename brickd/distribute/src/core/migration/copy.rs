@@ -98,7 +98,8 @@ impl<'a> Copier<'a> {
             .map(|it| it + time.max(super::cutover::TIME_PER_LINK));
     }
 
-    /// Leaves little of the copy of `file` for the fsync of the cutover.
+    /// Fsyncs the target set's copy of `file` now if the file is large, so that the final fsync,
+    /// during which clients wait, has little to flush.
     pub fn sync_if_large(&mut self, file: &Object) -> Result<(), SkipReason> {
         if file.size > SINGLE_FSYNC_BYTES_MAX {
             self.push(Item::Sync(file.gfid.unwrap_or_default()))?;

@@ -30,7 +30,9 @@ const BUSY_QUERIES_MAX: u32 = 4;
 const BUSY_QUERY_INTERVAL: Duration = Duration::from_millis(10);
 
 impl<'a> Run<'a> {
-    /// Returns the object locks, for which frozen requests wait, and the objects that are committed.
+    /// Recalls the leases on the batch's objects, freezes them, completes their copies and commits
+    /// the migration. Returns the object locks, for which clients' requests wait, and the committed
+    /// objects.
     pub(super) fn cut_over(
         &mut self,
         copier: &mut Copier<'_>,
@@ -165,7 +167,9 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Checks the frozen `root`. Detaches the entries of a directory that can no longer accompany it.
+    /// Checks during the cutover that `root`, a top-level object of the batch, can still migrate,
+    /// and fails with EAGAIN or EBUSY if not. In a directory, turns each child that can no longer
+    /// migrate with it into a cross-set entry.
     fn recheck(&self, root: &mut Root) -> Result<(), SkipReason> {
         let (set, store) = (self.set, self.set.store());
         let object = store.object(root.gfid)?;

@@ -66,7 +66,8 @@ pub(super) fn is_removed(set: &Distributor, gfid: Gfid) -> bool {
         .is_err_and(|it| it.fs_error() == FsError::NotFound)
 }
 
-/// Moves the saved snapshot file `file` from the migration record `id` into its snapshot folder.
+/// Moves `file`, which a snapshot has saved as `name`, out of the directory of the migration `id`
+/// and into that snapshot's directory in this replica set.
 pub(super) fn release(
     set: &Distributor,
     id: Gfid,
@@ -101,8 +102,8 @@ pub(super) fn release(
     Ok(())
 }
 
-/// Returns the snapshot folder, or its subdirectory, that contains the saved file `name`. Fails if
-/// neither does.
+/// Returns the directory on the brick that contains `name`, a file saved for a snapshot: that
+/// snapshot's directory or one of its subdirectories. Fails if the file is in neither.
 fn directory_of(set: &Distributor, name: HistoryName) -> Result<Gfid, BrickError> {
     let find = |directory| {
         let found = set.store().lookup(directory, name.entry().as_bytes());

@@ -75,7 +75,9 @@ pub fn receive(set: &Distributor, message: &Migrate, payload: Bytes) -> data::Re
     }
 }
 
-/// Fails with [`SkipReason::Unreferenced`] if the message needs a record that does not exist.
+/// Executes a migration `message` from another replica set, and returns the data of the reply.
+/// Fails with [`SkipReason::Unreferenced`] if the message needs a migration record that does not
+/// exist.
 fn execute(set: &Distributor, message: &Migrate, payload: Bytes) -> Result<Bytes, SkipReason> {
     let id = message
         .id

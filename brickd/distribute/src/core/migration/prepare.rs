@@ -29,7 +29,9 @@ pub(super) fn can_accompany(object: &Object) -> bool {
 }
 
 impl Run<'_> {
-    /// Turns the batch's units into roots. A unit that is not ready is skipped.
+    /// Prepares each object of the batch for its migration, and adds it to `self.roots`. An object
+    /// that is not ready is skipped. Fails only if the brick fails or the target set is
+    /// unavailable.
     pub(super) fn prepare(&mut self) -> Result<(), SkipReason> {
         for unit in self.batch.units {
             if unit.links.is_empty()
@@ -209,7 +211,8 @@ pub(super) fn has_link_count(object: &Object, links: usize) -> bool {
 }
 
 impl Root {
-    /// Returns the names of its links in the record. An unlinked file gets one.
+    /// Returns the names under which this object is linked in the migration's record directory. An
+    /// unlinked file gets one generated name.
     pub(super) fn record_links(&self) -> Vec<Bytes> {
         match self.links.is_empty() && self.gfid != Gfid::ROOT {
             true => vec![pointer::orphan_link_name(self.gfid).into()],

@@ -25,7 +25,8 @@ pub fn list_records(set: &Distributor) -> Result<Vec<Record>, BrickError> {
         .collect())
 }
 
-/// Reads the record `id` from the brick. Its key excludes a rename, during which a listing misses it.
+/// Reads the record of the migration `id` from the brick, or returns `None` if there is none. Locks
+/// the record meanwhile, because a listing could miss it while a change of phase renames it.
 pub(super) fn find(set: &Distributor, id: Gfid) -> Result<Option<Record>, BrickError> {
     let _guard = set.lock_keys(key_of(id));
     Ok(list_records(set)?.into_iter().find(|it| it.id == id))

@@ -44,8 +44,10 @@ pub(super) fn settle(set: &Distributor, id: Gfid) -> Result<(), SkipReason> {
     }
 }
 
-/// Ends the freeze of the migration `id`. Returns its record, which is then sent or, if the migration
-/// is aborted, empty. The caller must hold the record's object lock.
+/// Decides the outgoing migration `id`, which ends the freeze of its objects: a committed one is
+/// activated in the target set if possible, and any other is aborted. Returns its record, which is
+/// then in the phase `Sent` or empty, or `None` if there is no record. The caller must hold the
+/// record's object lock.
 pub(super) fn decide(set: &Distributor, id: Gfid) -> Result<Option<Record>, SkipReason> {
     // The local brick of a deposed primary may lack the commit.
     if !set.is_current() {

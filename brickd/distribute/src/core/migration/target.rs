@@ -80,7 +80,8 @@ fn clear_root(set: &Distributor, record: Record) -> Result<KeyGuard<'_>, SkipRea
     Ok(lock)
 }
 
-/// Returns the record `id` if its copies may still be changed.
+/// Returns the record of the incoming migration `id`. Fails with EAGAIN unless the migration is
+/// still copying, and its copies have lost no writes.
 fn staging(set: &Distributor, id: Gfid) -> Result<Record, SkipReason> {
     let found = record::find(set, id)?;
     let intact = found.filter(|it| it.phase == Phase::Staging && set.migrations.is_intact(id));
@@ -149,7 +150,8 @@ fn copy_of(set: &Distributor, id: Gfid, gfid: Option<Gfid>) -> Result<Gfid, FsEr
     gfid.filter(is_copy).ok_or(FsError::Again)
 }
 
-/// Plans creating a copy, and hides it.
+/// Returns the steps that create the copy of a migrating object, as `step` describes it. Registers
+/// the copy with the migration `record`, which hides it from clients.
 fn create(
     set: &Distributor,
     record: Record,

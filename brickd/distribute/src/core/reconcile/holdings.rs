@@ -46,7 +46,8 @@ pub fn query(set: &Distributor, other: SetIndex, gfids: &[Gfid]) -> Result<Holdi
     Ok(all)
 }
 
-/// Answers a [`query`]. Fails with EAGAIN while the owner of an object is being decided.
+/// Returns this replica set's state and which of `gfids` it owns, for a set that was restored from
+/// a backup. Fails with EAGAIN while a migration is deciding the owner of one of them.
 pub fn describe(set: &Distributor, gfids: &[Gfid]) -> Result<Holdings, SkipReason> {
     let mut holdings = Holdings {
         generation: generation::stored(set)?,

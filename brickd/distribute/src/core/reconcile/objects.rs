@@ -139,8 +139,9 @@ impl Reconciler<'_> {
         Ok(false)
     }
 
-    /// Gives the object of `entry`, which stays in this set, the links that pointers claim. `entry`
-    /// becomes one of them if it cannot stay beside them.
+    /// Recreates the internal links through which directory entries in other replica sets refer to
+    /// the object of `entry`, which stays in this restored set. If `entry` cannot stay beside them,
+    /// as for a directory, it becomes such a link or is removed.
     fn link_claims(&mut self, entry: &Entry) -> Result<(), SkipReason> {
         let Entry {
             parent,

@@ -83,7 +83,8 @@ impl Reconciler<'_> {
         Ok(())
     }
 
-    /// Copies from the end, and truncates the original after each piece. So it resumes after a crash.
+    /// Moves the data of the file `from`, of `size` bytes, into the file `to`. Copies from the end
+    /// and truncates `from` as pieces become durable, so that it can resume after a crash.
     fn move_data(&self, from: Gfid, to: Gfid, size: u64) -> Result<(), SkipReason> {
         let store = self.set.store();
         let resize = |file, size| {

@@ -88,7 +88,8 @@ impl Reconciler<'_> {
         Ok(())
     }
 
-    /// Makes `local` lead to its link, and returns whether an authority has that link.
+    /// Redirects `local`, a cross-set entry restored from a backup, to the link that an up-to-date
+    /// replica set holds for it. Returns `false` if no such set has that link.
     fn follow_link(&self, local: &LocalPointer) -> Result<bool, SkipReason> {
         let mut links = self
             .inventory

@@ -298,7 +298,8 @@ pub fn gfids_named_in(
     Ok(entries.filter_map(|entry| std::str::from_utf8(&entry.name).ok()?.parse().ok()))
 }
 
-/// Finds every pointer that is behind a local object, leads to one, or is marked by an rmdir.
+/// Returns an intent for each cross-set directory entry that needs cleanup: one that a local object
+/// of the same name hides, one whose object is in this set, or one whose rmdir was interrupted.
 fn needless_pointers(set: &Distributor) -> Result<Vec<Intent>, BrickError> {
     let (mut found, store, layout) = (Vec::new(), set.store(), set.layout());
     let is_local = |it: &Pointer| {
@@ -370,7 +371,8 @@ fn collapse(
     })
 }
 
-/// An entry that has changed or migrated needs nothing more.
+/// Converts the `result` of cleaning up a directory entry into its progress. An entry that has
+/// changed or migrated (ENOENT, ESTALE) needs nothing more; any other error means a later retry.
 fn progress_of(result: Result<(), PlanError>) -> Progress {
     match result.map_err(|error| error.fs_error()) {
         Ok(()) | Err(FsError::Stale | FsError::NotFound) => Progress::Settled,

@@ -55,7 +55,10 @@ pub fn select(
     Ok(choose(survey, relief, candidates.stuck, history_of))
 }
 
-/// `history_of` returns the space that snapshots use for a file, which migrates with it.
+/// Chooses files from `survey` to free `relief.bytes` in a nearly full replica set, and assigns
+/// each to the target set with the most room. Takes growing files first, then large ones, and none
+/// in `stuck`. `history_of` returns the space that snapshots use for a file, which migrates with
+/// it.
 fn choose(
     survey: Survey,
     relief: Relief,

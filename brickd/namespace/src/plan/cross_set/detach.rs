@@ -30,8 +30,10 @@ pub fn unseen_rename(object: &Object, from: (Gfid, &Bytes), to: (Gfid, &Bytes)) 
 }
 
 impl Context<'_> {
-    /// Returns the steps that detach the entry `name` in `parent`, if it is local. `nonce` makes the
-    /// pointer's gfid unique, and `entry_set` is where the pointer is expected to be afterwards.
+    /// Returns the steps that turn the entry `name` in `parent` into a pointer (a symlink that
+    /// locates its object), so that the entry and the object can change replica sets independently.
+    /// Returns none if the entry is missing or already a pointer. `nonce` makes the pointer's gfid
+    /// unique, and `entry_set` is where the pointer is expected to be afterwards.
     ///
     /// # Errors
     /// A `Prerequisite` if the object is being renamed, or an internal directory is missing.
@@ -49,8 +51,8 @@ impl Context<'_> {
         }
     }
 
-    /// Returns the steps that detach the `entry` of the local `object` for a rename, and the pointer
-    /// that they create.
+    /// Returns the steps that turn the `entry` of the local `object` into a pointer (a symlink that
+    /// locates the object) for a rename, and that pointer. Clients see no change.
     pub(in crate::plan) fn detach_for_rename(
         &self,
         entry: (Gfid, &Bytes),
@@ -113,8 +115,9 @@ impl Context<'_> {
         Ok((steps, entry))
     }
 
-    /// Returns the two steps that collapse the pointer `name` in `parent`, or none if its object is
-    /// not in this set.
+    /// Returns the two steps that turn the pointer `name` in `parent` (a symlink that locates an
+    /// object) back into an ordinary directory entry. Returns none if that is not possible, as when
+    /// the object is in another replica set.
     ///
     /// # Errors
     /// If the directory or the object is migrating, or the object is being renamed.

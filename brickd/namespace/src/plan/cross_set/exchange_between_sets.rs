@@ -22,7 +22,9 @@ use crate::plan::context::{METADATA_BYTES, gfid_of, lookup};
 use crate::plan::{Context, PlanError, Planned, PlannedReply};
 
 impl Context<'_> {
-    /// Returns the pointer `name` in `parent`. Detaching a local entry is a `Prerequisite`.
+    /// Returns the entry `name` in `parent` as a pointer (a symlink that locates an object in any
+    /// replica set). For an ordinary entry, returns a `Prerequisite` error, which makes the caller
+    /// convert it and plan again. Fails with EAGAIN if the pointer has a second name.
     pub(in crate::plan) fn detached(
         &self,
         parent: Gfid,
@@ -39,7 +41,9 @@ impl Context<'_> {
     }
 }
 
-/// Plans the destination's part of an exchange.
+/// Plans the destination set's part of a `RENAME_EXCHANGE` between replica sets: swaps its entry
+/// with the one that the source set has sent, or records a refusal. A repeated request gets the
+/// recorded outcome.
 pub(in crate::plan) fn decide(op: &Arrive, context: &Context<'_>) -> Result<Planned, PlanError> {
     let decision = Decision::of(op).ok_or(FsError::Invalid)?;
     let incoming = op.pointer.ok_or(FsError::Invalid)?;

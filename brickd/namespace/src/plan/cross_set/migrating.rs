@@ -166,7 +166,8 @@ impl Migrations {
         self.lock().intact.remove(&id);
     }
 
-    /// Returns whether `number` is the next message of the intact migration `id`, and counts it.
+    /// Returns whether `number` is the next expected message of the incoming migration `id`, and if
+    /// so advances the count. Returns `false` if the migration's copies may have lost writes.
     pub fn accept_message(&self, id: Gfid, number: u64) -> bool {
         let mut table = self.lock();
         let next = table.intact.get_mut(&id).filter(|next| **next == number);

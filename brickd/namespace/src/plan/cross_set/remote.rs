@@ -253,14 +253,16 @@ impl Context<'_> {
         }
     }
 
-    /// Returns the home that a new pointer to `gfid` records, if the layout assigns the right one.
-    /// Once directories migrate, every pointer names its set, so that layouts need not be kept.
+    /// Returns the replica set to record in a new cross-set entry for `gfid`, an object that is
+    /// where the layout places it. Returns `None` if no set need be recorded. Once directories
+    /// migrate, every such entry names its set, so that old layouts need not be kept.
     pub(in crate::plan) fn pointer_home(&self, gfid: Gfid) -> Option<SetIndex> {
         let layout = self.others?.layout;
         layout.moves_directories().then(|| layout.home_of(gfid))
     }
 
-    /// Returns the home that a new pointer to the local object `gfid` records.
+    /// Returns the replica set to record in a new cross-set entry for the local object `gfid`, or
+    /// `None` if the entry can leave it to the layout to locate the object.
     pub(in crate::plan) fn home_override(&self, gfid: Gfid) -> Option<SetIndex> {
         match self.is_placed_here(gfid) {
             true => self.pointer_home(gfid),

@@ -81,7 +81,9 @@ impl Decision {
         }))
     }
 
-    /// Returns the decision that `op` requests. Peers below `LEVEL_MIGRATIONS` request none.
+    /// Returns the identity under which this set records its decision on `op`, a rename from
+    /// another replica set. Returns `None` if `op` names no rename intent, as from a peer below
+    /// `LEVEL_MIGRATIONS`.
     pub(in crate::plan) fn of(op: &Arrive) -> Option<Self> {
         let source = SetIndex(op.intent_set);
         op.intent.map(|intent| Decision { intent, source })
@@ -124,8 +126,9 @@ impl Decision {
         Err(Prerequisite::Local(steps).into())
     }
 
-    /// Must precede any work on an undecided request. Fails with ESTALE for a late duplicate, whose
-    /// intent is gone.
+    /// Checks that the source replica set still has the intent record of this rename, and that the
+    /// directory for the decision exists. Must precede any work on an undecided request. Fails with
+    /// ESTALE for a late duplicate, whose intent is gone.
     pub(in crate::plan) fn begin(self, context: &Context<'_>) -> Result<(), PlanError> {
         match self.has_intent(context)? {
             true => context.ensure_decision_dir(),
@@ -150,8 +153,9 @@ impl Context<'_> {
         self.ensure_pointers_subdir("decisions", Gfid::DECISIONS)
     }
 
-    /// Returns whether this set has the pointer `id`. An obsolete decision that holds it is
-    /// a `Prerequisite` to remove, and a current one fails with EAGAIN.
+    /// Returns whether this replica set stores the pointer (cross-set directory entry) `id`. If the
+    /// pointer serves as the recorded decision on an earlier rename, fails instead: with EAGAIN
+    /// while that rename is unfinished, and afterwards with a `Prerequisite` that removes it.
     pub(in crate::plan) fn has_pointer(&self, id: Gfid) -> Result<bool, PlanError> {
         if self.store.object(id).is_err() {
             return Ok(false);

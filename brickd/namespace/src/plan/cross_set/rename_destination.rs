@@ -103,7 +103,8 @@ impl Arrival<'_> {
         decision.record(verdict, context)
     }
 
-    /// Plans a request that names no intent. A duplicate is recognized only by the entry it created.
+    /// Plans the destination half of a rename for an older peer, whose request names no intent
+    /// record. A duplicate request is recognized only by the entry that it has created.
     fn plan_for_older_peer(&self) -> Result<Plan, PlanError> {
         let is_aborting = self
             .staged
@@ -211,7 +212,9 @@ impl Arrival<'_> {
         crate::plan::rename::rename(&rename, context)
     }
 
-    /// Staging the pointer is a `Prerequisite`.
+    /// Plans moving the new cross-set entry from the staging directory to the rename's destination
+    /// name. If it has not been prepared there yet, returns a `Prerequisite` error, which makes the
+    /// caller create it and plan again.
     fn move_staged_pointer(&self) -> Result<Plan, PlanError> {
         let Arrival {
             op,
@@ -254,7 +257,9 @@ impl Arrival<'_> {
         Ok(plan)
     }
 
-    /// Returns the staged pointer, and the attributes of its target if that is a file.
+    /// Returns the rename's new cross-set entry, which waits in the staging directory, and the
+    /// attributes of its target unless that is a directory. Returns a `Prerequisite` error if the
+    /// caller must first add the target's link or create the entry, and then plan again.
     fn staged_pointer(&self) -> Result<(&PointerEntry, Option<Object>), PlanError> {
         let Arrival {
             op,
@@ -308,7 +313,9 @@ impl Arrival<'_> {
         Ok(planned)
     }
 
-    /// Plans removing the staged pointer, if any. The link that was added for it is removed first.
+    /// Plans undoing the preparation of a rename: removes the new entry from the staging directory,
+    /// if it is there. The link that the object's replica set has added for that entry is removed
+    /// first.
     fn roll_back(&self) -> Result<Planned, PlanError> {
         let Arrival { op, context, .. } = *self;
         let Some(staged) = &self.staged else {

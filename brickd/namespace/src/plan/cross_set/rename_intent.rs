@@ -113,7 +113,8 @@ impl RenameIntent {
         self.object().pointer(self.nonce())
     }
 
-    /// Returns the name of the link to which that pointer, in the set `destination`, leads.
+    /// Returns the name of the internal link through which the rename's new directory entry, in the
+    /// replica set `destination`, reaches the renamed object.
     pub fn new_link(&self, destination: SetIndex) -> Bytes {
         let parent = self.attempt.and(self.rename.to_parent);
         let dir = parent.map_or(LinkDir::Top, LinkDir::for_entry_of);

@@ -58,7 +58,8 @@ impl Ledger {
         }
     }
 
-    /// Begins a change or a visit of `objects`, unless one of them has another in flight.
+    /// Reserves `objects` for a change, or for measuring them in a recount of quota usage. Returns
+    /// `false`, and reserves nothing, if one of them is already reserved.
     pub fn try_begin(&mut self, objects: &[Gfid]) -> bool {
         let is_free = !objects.iter().any(|it| self.in_flight.contains(it));
         self.in_flight.extend(objects.iter().filter(|_| is_free));
@@ -81,7 +82,8 @@ impl Ledger {
         self.freed.contains(&object)
     }
 
-    /// Ends a change. A visit is a change without an effect.
+    /// Releases `object`, and replaces its charge `before` with `after` in the quota usage and in
+    /// any running recount. A recount that has only measured the object passes equal charges.
     pub fn end(&mut self, object: Gfid, before: Charge, after: Charge) {
         self.in_flight.retain(|it| *it != object);
         self.freed.retain(|it| *it != object);
@@ -123,7 +125,8 @@ impl Ledger {
             .for_each(|it| it.pending.extend(buckets));
     }
 
-    /// Returns the step after the one that was carried out, or `None` if the recount is void.
+    /// Advances the recount of quota usage, and returns what the caller must do next. Returns
+    /// `None` if no recount is running, as after one was invalidated.
     pub fn advance_recount(&mut self) -> Option<RecountStep> {
         let recount = self.recount.as_mut()?;
         let is_missed = |it: &&Gfid| {

@@ -43,13 +43,16 @@ impl OpenBrick {
             })
     }
 
-    /// The quotas of btrfs limit the whole brick, and its free space does not show them. They count as a full disk,
-    /// so that removals get the emergency space.
+    /// Returns whether EDQUOT may come from the quota of a single owner, which holds except on
+    /// btrfs. The quotas of btrfs limit the whole brick, and its free space does not show them.
+    /// They count as a full disk, so that removals get the emergency space.
     fn may_have_owner_quotas(&self) -> bool {
         is_btrfs(&self.root) == Ok(false)
     }
 
-    /// See [`crate::brick::Store::take_back`].
+    /// Removes what the failed `step` had prepared, if its `failure` comes from a limit of a
+    /// healthy file system that is not full. Returns whether that is so and the brick is as it was
+    /// before.
     pub(in crate::brick) fn take_back(&self, step: &Step, failure: &BrickError) -> bool {
         let BrickError::Refused { error, .. } = failure else {
             return false;
@@ -186,8 +189,8 @@ impl OpenBrick {
         }
     }
 
-    /// Returns whether the first system call of `step` has failed. It sets the size, the owner, the mode
-    /// and the times in this order.
+    /// Returns whether the failed setattr `step` has changed nothing, because its first system call
+    /// failed. A setattr sets the size, the owner, the mode and the times in this order.
     fn has_failed_at_first_part(&self, step: &SetAttrStep) -> Result<bool, Errno> {
         let object = self.object(required_gfid(step.gfid)?)?;
         let differs = |wanted: Option<u32>, found| wanted.is_some_and(|it| it != found);

@@ -294,8 +294,8 @@ impl OpenBrick {
         Ok(())
     }
 
-    /// Applies the rename that revokes another. What it replaces is the whiteout of that one, which only some
-    /// replicas have.
+    /// Applies `step`, a rename that reverses an earlier one. First removes any whiteout that the
+    /// earlier rename left at the old name, which only some replicas have.
     pub(super) fn undo_rename(&self, stamp: ChangeStamp, step: &RenameStep) -> Result<(), Errno> {
         if let Some(whiteout) = step.replaced {
             let at = RenameEnd::open(self, step.to_shown_in.or(step.to_parent), &step.to_name)?;

@@ -16,7 +16,8 @@ use crate::brick::open_brick::OpenBrick;
 use crate::brick::xattr;
 
 impl OpenBrick {
-    /// Writes the tag through: unlike a timestamp, a killed process could not reconstruct it.
+    /// Sets an object's quota project, and writes it to the disk at once. Unlike a cached
+    /// timestamp, it could not be reconstructed after the process is killed.
     pub(super) fn set_project(&self, stamp: ChangeStamp, step: &SetAttrStep) -> Result<(), Errno> {
         let inode = self.cached_inode(required_gfid(step.gfid)?)?;
         self.update(&inode, |state| {

@@ -93,7 +93,8 @@ impl Arrays {
         }
     }
 
-    /// Like [`Arrays::open`], on a disk that may be read-only.
+    /// Opens the checksum file of `gfid` without writing to the disk, which may be read-only.
+    /// Returns `None` if there is no such file. `private` is the brick's `.mortar`.
     pub(super) fn open_read_only(
         private: BorrowedFd<'_>,
         gfid: Gfid,

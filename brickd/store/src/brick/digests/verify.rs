@@ -45,8 +45,9 @@ impl OpenBrick {
         }
     }
 
-    /// Like [`OpenBrick::read_verified`], but repairs nothing: any checksum mismatch is EIO. A
-    /// concurrent change can cause one.
+    /// Appends the bytes in `range` of `file` to `into`, and verifies their checksums without
+    /// repairing anything. A mismatch, which a concurrent change can also cause, fails with EIO and
+    /// appends nothing.
     pub(super) fn try_read(
         &self,
         file: File<'_>,

@@ -65,8 +65,9 @@ impl OpenBrick {
         self.write_back_attributes(inode, state)
     }
 
-    /// Like [`OpenBrick::write_back`], but leaves the array of checksums for later. Syncing that too would double
-    /// the cost of an fsync.
+    /// Writes an inode's cached timestamps and version counters to the disk, without syncing.
+    /// Leaves its file of block checksums for later, because syncing that too would double the cost
+    /// of an fsync.
     pub fn write_back_attributes(
         &self,
         inode: &CachedInode,

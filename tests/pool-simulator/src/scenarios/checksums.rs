@@ -28,6 +28,7 @@ scenarios! {
     a_block_that_is_damaged_during_a_crash_is_not_adopted {}
     a_read_during_a_write_is_no_damage { seeds: 3 }
     a_false_hole_is_not_copied {}
+    a_removal_leaves_no_handle_of_a_stray { seeds: 3 }
     a_change_evicts_no_damaged_backup {}
     a_scrub_covers_no_replicas_that_differ { parts: &[WITHOUT_CHECKSUMS], ending: Ending::Damaged }
     a_truncation_that_removes_the_checksums_survives_a_kill {}
@@ -290,4 +291,26 @@ fn a_new_file_does_not_replace_one_that_the_primary_has_lost(world: &World, _: &
     sleep(Duration::from_secs(30));
     let kept = fs::read(replicas[1].path.join("top/f"));
     assert_eq!(kept.unwrap(), b"precious");
+}
+
+/// A directory or a file loses its gfid on the backup. It is removed, while still open, before that is noticed.
+fn a_removal_leaves_no_handle_of_a_stray(world: &World, _: &mut Random) {
+    let app = &world.apps()[0];
+    for damaged in ["top/outer/inner", "top/outer/inner/file"] {
+        app.mkdir("/top/outer").unwrap();
+        app.mkdir("/top/outer/inner").unwrap();
+        app.store("/top/outer/inner/file", b"data").unwrap();
+        sleep(Duration::from_secs(35));
+        let backup = world.pool.replicas_of(0).swap_remove(1);
+        world.pool.while_stopped(&[backup.host], || {
+            NameDamage::LostGfid.inflict(&backup.path, &backup.path.join(damaged));
+        });
+        world.pool.wait_healed();
+        let file = app.open("/top/outer/inner/file", O_RDWR).unwrap();
+        for path in ["/top/outer/inner/file", "/top/outer/inner", "/top/outer"] {
+            app.remove(path).unwrap();
+        }
+        world.pool.wait_healed();
+        file.close().unwrap();
+    }
 }

@@ -28,7 +28,7 @@ impl OpenBrick {
         let (parent_inode, dir) = self.dir(parent)?;
         let occupant = match self.occupant(dir.as_fd(), &name)? {
             Occupant::Object(there) if !self.entry_matches_handle(there, dir.as_fd(), &name)? => {
-                match self.move_stray(parent, dir.as_fd(), &name) {
+                match self.move_stray_for_heal(parent, dir.as_fd(), &name) {
                     Ok(()) => Occupant::Nothing,
                     // A full disk has no space to move the entry to `.mortar/stray`.
                     Err(error) if is_full(error) => Occupant::Object(there),
@@ -39,7 +39,7 @@ impl OpenBrick {
         };
         match occupant {
             Occupant::Nothing => {}
-            Occupant::Stray => self.move_stray(parent, dir.as_fd(), &name)?,
+            Occupant::Stray => self.move_stray_for_heal(parent, dir.as_fd(), &name)?,
             // A crash may have prevented the removal of the orphan marker.
             Occupant::Object(there) if Some(there) == step.gfid => {
                 let _names = self.link_locks.of(there);
@@ -75,7 +75,7 @@ impl OpenBrick {
     /// Returns whether the entry `name` in `dir` and the handle of `gfid` in `.mortar/handle` refer
     /// to the same inode. They do not if the handle is missing or stale; changes made by gfid would
     /// then not reach the entry's inode.
-    fn entry_matches_handle(
+    pub(super) fn entry_matches_handle(
         &self,
         gfid: Gfid,
         dir: BorrowedFd<'_>,

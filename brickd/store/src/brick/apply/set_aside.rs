@@ -1,4 +1,4 @@
-//! Moves the orphans of a partly healed brick to `.mortar/stray`.
+//! Takes objects out of the volume without deleting them: moves them to `.mortar/stray`.
 //!
 //! A heal removes the old name of a renamed object and adds the new one separately. If the brick is
 //! forced to serve in between, the object is an orphan, which a primary would free.
@@ -16,7 +16,34 @@ use crate::brick::durable::OPEN_DIR;
 use crate::brick::handle::each_entry;
 use crate::brick::open_brick::OpenBrick;
 
+/// A directory tree that leaves the volume.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Tree {
+    /// It has no name, and all its objects belong to the volume.
+    Orphan,
+    /// Its top has no valid gfid. It may be a copy, whose gfids are those of other inodes.
+    Stray,
+}
+
 impl OpenBrick {
+    /// Moves the stray `name` in `dir` to `.mortar/stray` during a heal. If it is a directory, the files
+    /// below it lose their handles, or their links there would count as names. The heal copies those
+    /// that the volume still has.
+    pub(super) fn move_stray_for_heal(
+        &self,
+        parent: Gfid,
+        dir: BorrowedFd<'_>,
+        name: &EntryName,
+    ) -> Result<(), Errno> {
+        match rustix::fs::openat(dir, name.c_str(), OPEN_DIR, Mode::empty()) {
+            Ok(_) if mortar_sys::is_planted("keep-handles-of-strays") => {}
+            Ok(top) => self.detach_tree(top, Tree::Stray)?,
+            Err(Errno::NOTDIR | Errno::LOOP) => {}
+            Err(error) => return Err(error),
+        }
+        self.move_stray(parent, dir, name)
+    }
+
     /// Moves each orphan that has content to `.mortar/stray`, and returns their number. It can
     /// be repeated after a crash.
     pub(in crate::brick) fn set_aside_orphans(&self) -> Result<usize, Errno> {
@@ -27,7 +54,7 @@ impl OpenBrick {
             match rustix::fs::openat(&self.orphan, name, OPEN_DIR, Mode::empty()) {
                 Ok(dir) => {
                     self.listings.invalidate(gfid);
-                    self.detach_tree(dir)?;
+                    self.detach_tree(dir, Tree::Orphan)?;
                     self.move_to_strays(self.orphan.as_fd(), name, gfid)?;
                 }
                 Err(Errno::NOTDIR) if self.is_unlinked_data(&handle)? => {
@@ -65,7 +92,7 @@ impl OpenBrick {
 
     /// Removes the handles of everything below the orphan directory `top`. A file that has another
     /// name stays in the volume, and loses its entry here instead.
-    fn detach_tree(&self, top: OwnedFd) -> Result<(), Errno> {
+    fn detach_tree(&self, top: OwnedFd, tree: Tree) -> Result<(), Errno> {
         let mut pending = vec![(Rc::new(top), EntryName::unchecked(b"."))];
         while let Some((parent, name)) = pending.pop() {
             let dir = Rc::new(rustix::fs::openat(
@@ -81,13 +108,22 @@ impl OpenBrick {
             })?;
             for name in &names {
                 let stat = rustix::fs::statat(&dir, name.c_str(), AtFlags::SYMLINK_NOFOLLOW)?;
-                if stat.st_mode & libc::S_IFMT == libc::S_IFDIR {
+                let is_dir = stat.st_mode & libc::S_IFMT == libc::S_IFDIR;
+                if is_dir {
                     pending.push((Rc::clone(&dir), EntryName::unchecked(name.bytes())));
-                } else if stat.st_nlink > 2 {
-                    unlinkat(&dir, name.c_str(), AtFlags::empty())?;
-                    continue;
                 }
-                if let Some(child) = self.gfid_at(dir.as_fd(), name.c_str())? {
+                let child = self.gfid_at(dir.as_fd(), name.c_str())?;
+                if tree == Tree::Stray {
+                    match child.filter(|_| !is_dir) {
+                        Some(file) if self.entry_matches_handle(file, dir.as_fd(), name)? => {
+                            self.invalidate_usage();
+                        }
+                        Some(_) | None => continue,
+                    }
+                }
+                if !is_dir && stat.st_nlink > 2 {
+                    unlinkat(&dir, name.c_str(), AtFlags::empty())?;
+                } else if let Some(child) = child {
                     self.listings.invalidate(child);
                     self.drop_handle(child)?;
                     self.digests.arrays.remove(self.private.as_fd(), child)?;

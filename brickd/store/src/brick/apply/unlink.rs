@@ -259,6 +259,13 @@ impl OpenBrick {
         Ok(())
     }
 
+    /// Returns whether `handle`, whose attributes are `stat`, leads to a regular file without a gfid.
+    fn has_lost_gfid(&self, handle: &HandleName, stat: &Stat) -> Result<bool, Errno> {
+        Ok(stat.st_mode & libc::S_IFMT == libc::S_IFREG
+            && self.gfid_at(self.handle.as_fd(), handle.c_str())?.is_none()
+            && !mortar_sys::is_planted("keep-handles-of-strays"))
+    }
+
     /// Frees the orphan `gfid`, an object that was kept without a directory entry. A directory that
     /// a heal moved to `.mortar/orphan` is deleted with its contents. A file that has a directory
     /// entry again only loses its orphan marker. Succeeds if the object is already gone.
@@ -280,6 +287,12 @@ impl OpenBrick {
             let _names = self.link_locks.of(gfid);
             match self.stat_handle(&handle) {
                 Ok(stat) if stat.st_nlink == 1 => false,
+                // Its other link is a stray, which keeps the data.
+                Ok(stat) if self.has_lost_gfid(&handle, &stat)? => {
+                    self.drop_handle(gfid)?;
+                    self.digests.arrays.remove(self.private.as_fd(), gfid)?;
+                    return self.unmark_orphan(&handle);
+                }
                 Ok(_) | Err(Errno::NOENT) => {
                     self.unmark_orphan(&handle)?;
                     true
@@ -314,7 +327,7 @@ impl OpenBrick {
             })?;
             for name in &names {
                 let Some(child) = self.gfid_at(dir.as_fd(), name.c_str())? else {
-                    self.move_stray(gfid, dir.as_fd(), name)?;
+                    self.move_stray_for_heal(gfid, dir.as_fd(), name)?;
                     continue;
                 };
                 let remove = || match rustix::fs::unlinkat(&dir, name.c_str(), AtFlags::REMOVEDIR) {

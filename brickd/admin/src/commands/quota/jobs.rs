@@ -88,7 +88,7 @@ impl AdminService {
             QuotaJob::Refresh(_) => self.refresh_all(volume).await.map(drop),
             QuotaJob::Walk(id, state) => self.walk(volume, id, state, replicas).await,
         };
-        outcome.inspect_err(|why| log_failure(volume, "a quota job", why))
+        outcome.inspect_err(|why| log_failure(volume, format_args!("the quota job {job:?}"), why))
     }
 
     /// Waits for one polling interval, and then updates the quotas of the volume `name` from their

@@ -99,6 +99,12 @@ pub fn replace_brick(
     drop(pool.volume(&format!("replace-brick v {old} {new} commit force")));
     eventually("a replaced brick is removed", || {
         let count = pool.bricks().len();
+        // The old brick stays while a file is listed as damaged, until a scrub has verified that again.
+        let is_damaged = |info: String| info.contains("damaged") || info.contains("unreadable");
+        if !count.is_multiple_of(replicas) && pool.volume("heal v info").is_ok_and(is_damaged) {
+            drop(pool.volume("heal v full"));
+            sleep(Duration::from_secs(5));
+        }
         count.is_multiple_of(replicas).then_some(()).ok_or(count)
     });
 }

@@ -103,8 +103,8 @@ impl AdminService {
             Damage::Absent => Ok(()),
             Damage::Files(count) => Err(Refusal(format!(
                 "{count} files are damaged, and an old brick may hold their only intact version: \
-                 replace or remove the files that 'mortar volume heal {name} info' lists, then \
-                 commit again"
+                 run 'mortar volume heal {name} full', replace or remove the files that 'mortar \
+                 volume heal {name} info' still lists, then commit again"
             ))),
             Damage::Unknown => Err(Refusal(format!(
                 "replica set {} has no primary that can confirm that its files are intact: check \

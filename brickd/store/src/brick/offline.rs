@@ -15,11 +15,13 @@ use mortar_proto::data::Time;
 use rustix::fs::{AtFlags, FileType, FlockOperation, Mode, OFlags, Stat};
 use rustix::io::Errno;
 
-use super::digests::matches_digest;
+use super::digests::{Doubt, matches_digest, raise_doubt};
+use super::dirty_spans::DirtySpanFile;
 use super::disk_format::{self, HandleName, ObjectXattr};
 use super::durable::{OPEN, OPEN_DIR};
 use super::handle::each_entry;
 use super::lost_ranges::{self, LostRanges};
+use super::store::handle_bucket;
 use super::volume_file::VolumeFile;
 use super::xattr::{self, XattrTarget};
 
@@ -37,6 +39,8 @@ pub struct OfflineBrick {
     pub epoch: u64,
     /// Whether that epoch lists the brick as in sync.
     pub was_in_sync: bool,
+    /// The files whose checksums an unclean stop may have left outdated.
+    doubt: Option<Doubt>,
 }
 
 /// An open directory of a brick.
@@ -82,11 +86,17 @@ impl OfflineBrick {
         {
             return Err("brickd is using it: stop the volume, or brickd, first".to_owned());
         }
-        let state = VolumeFile::read(private.as_fd())?;
+        let mut state = VolumeFile::read(private.as_fd())?;
         if root.node(c".").ok().and_then(|it| it.gfid) != Some(Gfid::ROOT) {
             let cure = "copy it as root with 'cp -a', or with tar's option --xattrs-include='*'";
             return Err(format!("it lacks Mortar's trusted xattrs: {cure}"));
         }
+        let spans = DirtySpanFile::default()
+            .read(private.as_fd())
+            .ok()
+            .flatten();
+        let spans = spans.map(|it| it.into_iter().map(|(_, code)| code).collect());
+        raise_doubt(&mut state, path, spans, false);
         let epoch = state.epoch.unwrap_or_default();
         Ok(OfflineBrick {
             root,
@@ -94,6 +104,7 @@ impl OfflineBrick {
             volume: state.volume,
             set: SetIndex(state.set),
             epoch: epoch.number,
+            doubt: state.doubt,
             was_in_sync: epoch.in_sync.iter().any(|it| it.brick == state.brick),
         })
     }
@@ -144,6 +155,13 @@ impl OfflineBrick {
             )?),
             None => Ok(true),
         }
+    }
+
+    /// Returns whether the checksums of `gfid` may be older than its data, because the brick was not
+    /// stopped cleanly. A mismatch then proves no damage.
+    pub fn may_have_outdated_checksums(&self, gfid: Gfid) -> bool {
+        let bucket = handle_bucket(gfid);
+        self.doubt.as_ref().is_some_and(|it| it.contains(bucket))
     }
 
     /// Returns whether `gfid` was deleted while it was open.

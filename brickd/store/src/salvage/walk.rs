@@ -356,7 +356,22 @@ impl<'a> Walk<'a> {
                 .brick
                 .verifies(from.dir, from.name)?
         {
-            self.problem_here("it is copied, but does not match its checksums: it is damaged, or was written just before a crash; compare it with another replica");
+            let brick = &self.sources.by_set[&from.set].brick;
+            if node
+                .gfid
+                .is_some_and(|it| brick.may_have_outdated_checksums(it))
+            {
+                (self.report)(&format!(
+                    "/{}: it is copied, but cannot be verified: it may have been written just \
+                     before the brick crashed",
+                    self.path.display()
+                ));
+            } else {
+                self.problem_here(
+                    "it is copied, but does not match its checksums: it is damaged; compare it \
+                     with another replica",
+                );
+            }
         }
         self.finish(&Metadata::read(from.dir, from.name)?, to.dir, to.name);
         Ok(None)

@@ -127,7 +127,8 @@ pub(in crate::brick) fn raise_doubt(
 }
 
 impl Doubt {
-    fn contains(&self, bucket: u32) -> bool {
+    /// Returns whether the files in the handle `bucket` may have outdated checksums.
+    pub(in crate::brick) fn contains(&self, bucket: u32) -> bool {
         let mut spans = self.spans.iter();
         spans.any(|it| Span::from_code(*it).contains(bucket))
     }

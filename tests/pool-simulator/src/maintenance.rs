@@ -1,8 +1,11 @@
 //! What an administrator does to the volume while it is in use.
 
+use std::time::Duration;
+
 use crate::checker::Excuse;
 use crate::os::Host;
 use crate::os::network::address_of;
+use crate::os::scheduler::sleep;
 use crate::plan::PEERS;
 use crate::pool::{Pool, eventually};
 use crate::random::Random;

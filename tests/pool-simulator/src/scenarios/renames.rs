@@ -21,6 +21,7 @@ scenarios! {
         parts: &[SPREAD],
         reaches: &[Site::RenameTarget],
     }
+    a_rename_that_loses_a_race_leaves_no_dentry { sets: 2, parts: &[SPREAD] }
     a_rename_that_loses_a_race_with_rmdir_keeps_the_old_name {
         sets: 2,
         parts: &[SPREAD],
@@ -36,6 +37,33 @@ fn a_rename_between_sets_replaces_its_target(world: &World, _: &mut Random) {
     app.rename(&from, &to).unwrap();
     assert_eq!(observer.load(&to).unwrap(), b"new");
     assert_eq!(observer.load(&from).unwrap_err().error, FsError::NotFound);
+}
+
+/// The winner's rename recalls the old name while the loser's kernel has it locked.
+fn a_rename_that_loses_a_race_leaves_no_dentry(world: &World, random: &mut Random) {
+    let apps = world.apps();
+    let source = world.mkdir_in(0, "/source");
+    let target = world.mkdir_in(1, "/target");
+    for round in 0..12 {
+        let from = world.store_in(0, &format!("{source}/{round}-"), b"data");
+        // A mount lets its kernel cache only names that nobody else has changed lately.
+        sleep(Duration::from_secs(15));
+        std::thread::scope(|scope| {
+            for (number, app) in apps.iter().enumerate() {
+                let from = &from;
+                let to = format!("{target}/{round}-{number}");
+                let delay = Duration::from_micros(random.within(0..2_000));
+                scope.spawn(move || {
+                    drop(app.stat(from));
+                    sleep(delay);
+                    drop(app.rename(from, &to));
+                });
+            }
+        });
+        for app in &apps {
+            assert_eq!(app.stat(&from).unwrap_err().error, FsError::NotFound);
+        }
+    }
 }
 
 fn a_rename_that_loses_a_race_with_rmdir_keeps_the_old_name(world: &World, random: &mut Random) {

@@ -279,6 +279,13 @@ impl<'a> Scrubber<'a> {
                     self.store_as_due(gfid, &mut findings.stored);
                 }
                 compared?;
+                let is_verified = !findings.was_suspect
+                    && self.replica.integrity().covers(gfid, &(0..object.size))
+                    && !self.replica.store().has_lost_range(gfid, 0..u64::MAX);
+                // The brick repairs a block without a change of the file.
+                if is_verified {
+                    self.replica.damaged_files().forget(gfid);
+                }
             }
             libc::S_IFDIR => {
                 let names = self

@@ -16,20 +16,15 @@ impl Core {
         let is_restored = (self.copied_at_start || self.is_outdated_image())
             && !self.is_member()
             && !mortar_sys::is_planted("heal-original-from-backup");
-        is_restored.then(|| self.first_change_missing(self.applied_at_start).max(1))
+        // The copy of a running brick may have read a file before its last change.
+        let has_last_change = !self.copied_at_start || self.copy_of_stop_at_start;
+        is_restored.then(|| (self.applied_at_start + u64::from(has_last_change)).max(1))
     }
 
     /// Returns whether the epoch lists this brick, although its disk is from before the previous epoch, as
     /// after the restore of a disk image. A crash can keep a member from entering the current one.
     fn is_outdated_image(&self) -> bool {
         self.epoch.lists(self.me.0) && self.entered.number + 1 < self.epoch.number
-    }
-
-    /// Returns the first change that this brick may lack, if the last one that it records is `applied`.
-    fn first_change_missing(&self, applied: u64) -> u64 {
-        // The copy of a running brick may have read a file before that change.
-        let has_last_change = !self.copied_at_start || self.copy_of_stop_at_start;
-        applied.saturating_add(has_last_change.into())
     }
 
     /// Returns the marker to add to the proposal of `next`, if that epoch makes this brick primary
@@ -60,9 +55,11 @@ impl Core {
             None => self.last_number,
         };
         let newest = self.storing.as_ref().map_or(&self.epoch, |it| &it.epoch);
+        // Another part of the restored backup may seem one change newer than the part that serves.
+        let margin = u64::from(self.copied_at_start);
         let is_ahead = |mark: &RestoreMark| {
             newest.number < mark.epoch
-                && self.first_change_missing(applied) > mark.first_missing_change
+                && applied >= mark.first_missing_change.saturating_add(margin)
                 && !mark.later_records.contains(&self.epoch_ref())
         };
         // The copy of a running brick may be a part of the restored backup, and only seem newer.

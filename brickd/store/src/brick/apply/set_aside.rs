@@ -26,8 +26,8 @@ enum Tree {
 }
 
 impl OpenBrick {
-    /// Moves the stray `name` in `dir` to `.mortar/stray` during a heal. If it is a directory, the files
-    /// below it lose their handles, or their links there would count as names. The heal copies those
+    /// Moves the stray `name` in `dir` to `.mortar/stray` during a heal. Its files lose their
+    /// handles, or their links there would count as names. The heal copies those
     /// that the volume still has.
     pub(super) fn move_stray_for_heal(
         &self,
@@ -36,9 +36,9 @@ impl OpenBrick {
         name: &EntryName,
     ) -> Result<(), Errno> {
         match rustix::fs::openat(dir, name.c_str(), OPEN_DIR, Mode::empty()) {
-            Ok(_) if mortar_sys::is_planted("keep-handles-of-strays") => {}
+            _ if mortar_sys::is_planted("keep-handles-of-strays") => {}
             Ok(top) => self.detach_tree(top, Tree::Stray)?,
-            Err(Errno::NOTDIR | Errno::LOOP) => {}
+            Err(Errno::NOTDIR | Errno::LOOP) => self.detach_file(dir, name)?,
             Err(error) => return Err(error),
         }
         self.move_stray(parent, dir, name)
@@ -72,6 +72,37 @@ impl OpenBrick {
         // After a power cut, the epoch that is stored next must not find them as orphans again.
         self.sync_disk()?;
         Ok(moved)
+    }
+
+    /// Removes the handle of the file `name` in `dir`, if it has lost its gfid but still has one. That
+    /// takes a scan of all handles. It is rare: the heal of a file that the volume still has replaces
+    /// its handle first.
+    fn detach_file(&self, dir: BorrowedFd<'_>, name: &EntryName) -> Result<(), Errno> {
+        let stat = rustix::fs::statat(dir, name.c_str(), AtFlags::SYMLINK_NOFOLLOW)?;
+        if stat.st_nlink == 1 || self.gfid_at(dir, name.c_str())?.is_some() {
+            return Ok(());
+        }
+        for bucket in self.buckets()? {
+            let bucket = format!("{bucket:06x}");
+            let handles = match rustix::fs::openat(&self.handle, &*bucket, OPEN_DIR, Mode::empty())
+            {
+                Err(Errno::NOENT) => continue,
+                opened => opened?,
+            };
+            let mut found: Option<Gfid> = None;
+            each_entry(&handles, &mut |handle, entry| {
+                if entry.ino() == stat.st_ino {
+                    found = handle.to_str().ok().and_then(|it| it.parse().ok());
+                }
+                Ok(())
+            })?;
+            if let Some(gfid) = found {
+                self.drop_handle(gfid)?;
+                self.invalidate_usage();
+                return self.digests.arrays.remove(self.private.as_fd(), gfid);
+            }
+        }
+        Ok(())
     }
 
     fn is_unlinked_data(&self, handle: &HandleName) -> Result<bool, Errno> {

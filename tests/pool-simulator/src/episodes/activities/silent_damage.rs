@@ -294,11 +294,6 @@ impl SilentDamage {
                 .inspect_err(|_| accept_all(world))
         });
         world.pool.wait_healed();
-        if self.incomplete.is_some() {
-            // Only a scrub finds the handle of a removed file that had lost its gfid.
-            eventually("a scrub starts", || world.pool.volume("heal v full"));
-            sleep(Duration::from_secs(2));
-        }
         world.sync_disks();
     }
 }

@@ -55,16 +55,13 @@ impl Core {
             None => self.last_number,
         };
         let newest = self.storing.as_ref().map_or(&self.epoch, |it| &it.epoch);
-        // Another part of the restored backup may seem one change newer than the part that serves.
-        let margin = u64::from(self.copied_at_start);
         let is_ahead = |mark: &RestoreMark| {
             newest.number < mark.epoch
-                && applied >= mark.first_missing_change.saturating_add(margin)
+                && applied >= mark.first_missing_change
                 && !mark.later_records.contains(&self.epoch_ref())
         };
-        // The copy of a running brick may be a part of the restored backup, and only seem newer.
-        let may_be_original =
-            !self.emptied_at_start && (!self.copied_at_start || self.copy_of_stop_at_start);
+        // A copy may be another part of the restored backup, and only seem newer.
+        let may_be_original = !self.emptied_at_start && !self.copied_at_start;
         // No other replica could overwrite the only brick of a set.
         view.bricks.len() > 1 && may_be_original && view.restores.iter().any(is_ahead)
     }

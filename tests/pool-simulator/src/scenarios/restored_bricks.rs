@@ -19,7 +19,7 @@ scenarios! {
     a_brick_from_a_torn_backup_does_not_take_over { peers: 2 }
     a_backup_from_before_an_eviction_does_not_overwrite_the_evicted_replica {}
     an_original_is_not_healed_from_an_older_backup { seeds: 2 }
-    an_original_is_not_healed_from_a_backup_that_was_forced_beside_a_stale_replica { seeds: 3 }
+    an_original_is_not_healed_from_a_backup_that_was_forced_beside_a_stale_replica {}
     a_power_loss_during_an_eviction_damages_no_snapshot {}
     only_a_common_clean_stop_spares_the_comparison {}
     a_restored_primary_reports_no_loss_after_its_heal { parts: &[QUICK_FAILBACK] }
@@ -94,10 +94,9 @@ fn an_original_is_not_healed_from_an_older_backup(world: &World, random: &mut Ra
     }
 }
 
-/// The original returns by a rename, or as a copy.
 fn an_original_is_not_healed_from_a_backup_that_was_forced_beside_a_stale_replica(
     world: &World,
-    random: &mut Random,
+    _: &mut Random,
 ) {
     let pool = &world.pool;
     let app = &world.apps()[0];
@@ -117,12 +116,7 @@ fn an_original_is_not_healed_from_a_backup_that_was_forced_beside_a_stale_replic
     sleep(Duration::from_secs(10));
     pool.run(&format!("start v force {lone}"));
     pool.wait_healed();
-    pool.while_stopped(&[lone.host], || {
-        original.put_back();
-        if random.percent(50) {
-            Backup::of(lone.path.clone()).restore();
-        }
-    });
+    pool.while_stopped(&[lone.host], || original.put_back());
     pool.wait_for_text(PEERS[2], "volume status v", "older than this brick");
     pool.run(&format!("heal v split-brain source-brick {lone}"));
     pool.wait_healed();

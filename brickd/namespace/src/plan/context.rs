@@ -128,7 +128,14 @@ impl Context<'_> {
     pub(super) fn object(&self, gfid: Gfid) -> Result<Object, PlanError> {
         // A read holds no keys, so a copy may be created or activated meanwhile.
         self.check_not_migrating(gfid)?;
-        let object = object_of(self.store, gfid)?;
+        let object = object_of(self.store, gfid);
+        if matches!(object, Err(PlanError::Refused(FsError::Stale)))
+            && self.others.is_some()
+            && let Some(digests) = self.store.digests()
+        {
+            digests.check_absence()?;
+        }
+        let object = object?;
         self.check_not_migrating(gfid)?;
         Ok(object)
     }

@@ -106,7 +106,12 @@ impl Integrity<'_> {
         let is_in_sync = self.in_sync_incarnation(brick).is_some();
         let omission = || self.replica.heal_tracker.omission(brick, gfid, bytes);
         let before = omission();
-        if least > Standing::Stale && !is_in_sync && before.is_none() {
+        let at_best = match (is_in_sync, &before) {
+            (true, _) => Standing::InSync,
+            (false, Some(_)) => Standing::Current,
+            (false, None) => Standing::Stale,
+        };
+        if at_best < least {
             return None;
         }
         let blocks = self.query_blocks(brick, is_in_sync, (gfid, bytes))?;

@@ -19,6 +19,7 @@ mod directories;
 mod donors;
 mod doubt;
 mod edit;
+mod lost_tails;
 mod offline;
 mod repair;
 mod small_files;
@@ -284,6 +285,11 @@ impl BrickDigests<'_> {
     /// fails if it is damaged.
     pub fn recheck_directory(self, gfid: Gfid) -> Result<(), BrickError> {
         self.0.inner.check_directory(gfid, Occasion::Decision)
+    }
+
+    /// Fails if an object that was not found by its gfid may be missing because of damage.
+    pub fn check_absence(self) -> Result<(), BrickError> {
+        self.0.inner.check_link_directories()
     }
 
     /// Returns the directories that are known not to match their checksums, each with whether it

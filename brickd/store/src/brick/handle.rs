@@ -128,7 +128,7 @@ impl KernelHandle {
 pub(super) struct DiskInode {
     pub stored: ObjectXattr,
     pub stat: Stat,
-    presence: u32,
+    pub presence: u32,
     dir: Option<OwnedFd>,
 }
 
@@ -145,7 +145,8 @@ impl OpenBrick {
                 Ok(inode) => return Ok(inode),
                 Err(generation) => generation,
             };
-            let on_disk = self.load(gfid)?;
+            let mut on_disk = self.load(gfid)?;
+            let _restoring = self.restore_lost_tail(&mut on_disk)?;
             let (sums, is_size_adopted) = match on_disk.stat.st_mode & libc::S_IFMT {
                 libc::S_IFREG => self
                     .sums_from_disk(&on_disk.stored, on_disk.stat.st_size.max(0).cast_unsigned()),
@@ -293,7 +294,14 @@ impl OpenBrick {
         let len = match result {
             Ok(len) => len,
             Err(Errno::NODATA) => {
-                let dir = self.open_dir(gfid)?;
+                let dir = self.open_dir(gfid).inspect_err(|_| {
+                    // A new file gets its gfid before its first name.
+                    if self.stat_handle(&name).is_ok_and(|it| it.st_nlink > 1)
+                        && self.gfid_at(self.handle.as_fd(), name.c_str()) == Ok(None)
+                    {
+                        self.note_stray_handle();
+                    }
+                })?;
                 return self.load_dir(gfid, dir);
             }
             Err(Errno::NOENT) if gfid.is_pointer() => {
@@ -419,9 +427,13 @@ impl OpenBrick {
 
     pub fn open_dir_once(&self, gfid: Gfid) -> Result<OwnedFd, Errno> {
         let dir = self.open_dir_unchecked(gfid)?;
-        match gfid_of(dir.as_fd())? == Some(gfid) {
-            true => Ok(dir),
-            false => Err(Errno::STALE),
+        match gfid_of(dir.as_fd())? {
+            Some(found) if found == gfid => Ok(dir),
+            Some(_) => Err(Errno::STALE),
+            None => {
+                self.note_stray_handle();
+                Err(Errno::STALE)
+            }
         }
     }
 

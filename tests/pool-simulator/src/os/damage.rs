@@ -5,6 +5,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use brickd_store::brick::offline::handle_path;
 use brickd_store::steps::BLOCK_BYTES;
 use rustix::fs::FallocateFlags;
 
@@ -50,6 +51,8 @@ pub enum NameDamage {
     Removed,
     LostGfid,
     MovedToLostAndFound,
+    /// The handle goes too, as when fsck clears an inode.
+    Cleared,
 }
 
 impl Damage {
@@ -107,10 +110,11 @@ impl Damage {
 }
 
 impl NameDamage {
-    pub const ALL: [NameDamage; 3] = [
+    pub const ALL: [NameDamage; 4] = [
         NameDamage::Removed,
         NameDamage::LostGfid,
         NameDamage::MovedToLostAndFound,
+        NameDamage::Cleared,
     ];
 
     /// Damages the entry `path` in `brick`, and keeps the mtime of its directory.
@@ -123,13 +127,17 @@ impl NameDamage {
                 path.metadata().unwrap(),
             );
             let mtime = parent.metadata().unwrap().modified().unwrap();
+            if self == NameDamage::Cleared {
+                fs::remove_file(brick.join(handle_of(path))).unwrap();
+            }
             match self {
                 NameDamage::LostGfid => rustix::fs::lremovexattr(path, XATTR).unwrap(),
-                // The check finds a file by its handle.
-                NameDamage::Removed | NameDamage::MovedToLostAndFound if found.is_file() => {
+                NameDamage::Removed | NameDamage::MovedToLostAndFound | NameDamage::Cleared
+                    if found.is_file() =>
+                {
                     fs::remove_file(path).unwrap()
                 }
-                NameDamage::Removed => fs::remove_dir_all(path).unwrap(),
+                NameDamage::Removed | NameDamage::Cleared => fs::remove_dir_all(path).unwrap(),
                 NameDamage::MovedToLostAndFound => {
                     fs::rename(path, brick.with_file_name(format!("#{}", found.ino()))).unwrap()
                 }
@@ -158,6 +166,11 @@ fn stored_xattr(path: &Path) -> Vec<u8> {
 
 pub fn gfid_of(path: &Path) -> mortar_common::Gfid {
     mortar_common::Gfid::from_slice(&stored_xattr(path)[GFID_BYTES]).unwrap()
+}
+
+/// Returns the path within its brick of the handle of the object `path`.
+pub fn handle_of(path: &Path) -> String {
+    handle_path(gfid_of(path))[1..].to_owned()
 }
 
 /// Flips a bit in the checksum of a small file.

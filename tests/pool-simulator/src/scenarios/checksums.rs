@@ -6,11 +6,12 @@ use std::time::Duration;
 use libc::{O_CREAT, O_RDWR};
 use mortar_common::FsError;
 
-use super::{Ending, WITHOUT_CHECKSUMS, assert_fails, scenarios};
+use super::{Ending, SPREAD, WITHOUT_CHECKSUMS, assert_fails, scenarios};
 use crate::kernel::Failed;
 use crate::os::damage::{self, Damage, NameDamage};
 use crate::os::disk::corrupt;
 use crate::os::scheduler::sleep;
+use crate::plan::Part;
 use crate::pool::{Replica, eventually};
 use crate::random::Random;
 use crate::workload::content;
@@ -25,6 +26,13 @@ scenarios! {
     a_power_loss_of_the_backup_undoes_no_write {}
     a_truncation_is_repaired_after_a_restart {}
     a_kill_cuts_off_no_append {}
+    a_file_that_is_cut_during_a_blackout_keeps_its_synced_data {}
+    a_removed_directory_leaves_nothing_on_a_replica_that_had_lost_it {}
+    a_kill_after_a_truncation_is_no_damage {}
+    an_object_that_one_replica_has_lost_is_found_through_its_pointer {
+        sets: 2,
+        parts: &[SPREAD, Part::VolumeOption("cluster.failback-delay 3")],
+    }
     a_block_that_is_damaged_during_a_crash_is_not_adopted {}
     a_read_during_a_write_is_no_damage { seeds: 3 }
     a_false_hole_is_not_copied {}
@@ -312,5 +320,100 @@ fn a_removal_leaves_no_handle_of_a_stray(world: &World, _: &mut Random) {
         }
         world.pool.wait_healed();
         file.close().unwrap();
+    }
+}
+
+/// The truncation changes the checksum of the last block, but no byte that a heal would send.
+fn a_kill_after_a_truncation_is_no_damage(world: &World, _: &mut Random) {
+    const SIZE: usize = 177_109;
+    let ([app, other, _], pool) = (world.apps(), &world.pool);
+    let data = content(1, 200_000);
+    app.store("/top/f", &data).unwrap();
+    sleep(Duration::from_secs(35));
+    let replicas = pool.replicas_of(0);
+    let file = app.open("/top/f", O_RDWR).unwrap();
+    file.truncate(SIZE as u64).unwrap();
+    file.close().unwrap();
+    pool.kill_and_restart(replicas[1].host);
+    pool.wait_healed();
+    sleep(Duration::from_secs(5));
+    pool.while_stopped(&[replicas[0].host], || {
+        assert!(other.load("/top/f").unwrap() == data[..SIZE]);
+    });
+}
+
+/// The set of the object is asked for its gfid, and never for a name in the damaged directory.
+fn an_object_that_one_replica_has_lost_is_found_through_its_pointer(world: &World, _: &mut Random) {
+    let ([app, other, _], pool) = (world.apps(), &world.pool);
+    let set = 1 - world.set_of("/top");
+    for damage in [NameDamage::LostGfid, NameDamage::Cleared] {
+        let file = world.store_in(set, &format!("/top/file-{damage:?}"), b"data");
+        let directory = world.mkdir_in(set, &format!("/directory-{damage:?}"));
+        for path in [&file, &directory] {
+            sleep(Duration::from_secs(35));
+            let primary = pool.replicas_of(set).swap_remove(0);
+            let mut places = world.places_of(path).into_iter();
+            let place = places.find(|it| it.starts_with(&primary.path)).unwrap();
+            pool.run("stop v");
+            damage.inflict(&primary.path, &place);
+            pool.run("start v");
+            pool.wait_in_sync();
+            eventually("the damaged brick is the primary", || {
+                (pool.primary_of(set) == primary.host)
+                    .then_some(())
+                    .ok_or(())
+            });
+            world.mounts.iter().for_each(|it| it.drop_caches());
+            other.stat(path).unwrap();
+            pool.wait_healed();
+        }
+        assert_eq!(other.load(&file).unwrap(), b"data");
+        app.remove(&directory).unwrap();
+    }
+}
+
+/// The bricks have not synced as a whole, so the primary cannot tell this from a lost append.
+fn a_file_that_is_cut_during_a_blackout_keeps_its_synced_data(world: &World, _: &mut Random) {
+    let ([app, other, _], pool) = (world.apps(), &world.pool);
+    let files = [("top/small", 30_000), ("top/large", 2_500_000)];
+    sleep(Duration::from_secs(35));
+    for (path, size) in files {
+        let file = app.open(&format!("/{path}"), O_CREAT | O_RDWR).unwrap();
+        file.write(0, &content(1, size)).unwrap();
+        file.fsync().and_then(|()| file.close()).unwrap();
+    }
+    // The checksums are written back.
+    sleep(Duration::from_millis(2_200));
+    let replicas = pool.replicas_of(0);
+    for (path, _) in files {
+        let file = fs::File::options()
+            .write(true)
+            .open(replicas[0].path.join(path));
+        file.unwrap().set_len(1_000).unwrap();
+    }
+    world.sync_disks();
+    replicas.iter().for_each(|it| pool.power_off(it.host));
+    replicas.iter().for_each(|it| pool.start(it.host));
+    pool.wait_healed();
+    for (path, size) in files {
+        let seen = other.load(&format!("/{path}")).unwrap();
+        assert!(seen == content(1, size), "{path} has {} bytes", seen.len());
+    }
+}
+
+fn a_removed_directory_leaves_nothing_on_a_replica_that_had_lost_it(world: &World, _: &mut Random) {
+    let ([app, ..], pool) = (world.apps(), &world.pool);
+    let backup = pool.replicas_of(0).swap_remove(1);
+    for damage in NameDamage::ALL {
+        app.mkdir("/top/outer").unwrap();
+        app.mkdir("/top/outer/inner").unwrap();
+        sleep(Duration::from_secs(5));
+        let place = backup.path.join("top/outer/inner");
+        let handle = backup.path.join(damage::handle_of(&place));
+        damage.inflict(&backup.path, &place);
+        app.remove("/top/outer/inner").unwrap();
+        app.remove("/top/outer").unwrap();
+        assert!(!handle.is_symlink(), "{damage:?} has left a handle");
+        pool.wait_healed();
     }
 }

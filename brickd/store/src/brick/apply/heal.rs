@@ -71,7 +71,7 @@ impl OpenBrick {
                 rustix::fs::ftruncate(&fd, object.size)
             });
             self.edit(file, Edit::Resize(object.size), 0, truncate)?;
-            self.settle_first_blocks(file)?;
+            self.settle_after_resize(file, object.size)?;
             preallocate(&fd)?;
         }
         let target = self.target(&inode)?;

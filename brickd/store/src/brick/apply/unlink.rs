@@ -13,6 +13,7 @@ use crate::brick::digests::{EntryChange, SMALL_BYTES_MAX};
 use crate::brick::disk_format::{EntryName, HandleName};
 use crate::brick::durable::{OPEN, OPEN_DIR};
 use crate::brick::handle::each_entry;
+use crate::brick::handle::gfid_of;
 use crate::brick::inode_cache::{Dirty, Touch};
 use crate::brick::open_brick::{OpenBrick, is_full};
 
@@ -155,19 +156,28 @@ impl OpenBrick {
                 self.forget_dir(gfid)?;
             }
             Occupant::Object(_) => return Err(Errno::STALE),
-            // A file system check has moved it out of the brick.
-            Occupant::Nothing
-                if self
-                    .locate_dir(gfid)
-                    .is_ok_and(|it| it.parent_gfid.is_none())
-                    && !self.is_orphan(gfid) =>
-            {
+            Occupant::Nothing | Occupant::Stray if self.has_left_the_volume(gfid) => {
                 self.forget_dir(gfid)?
             }
             Occupant::Nothing | Occupant::Stray => {}
         }
         self.touch(&parent_inode, Touch::Content, stamp.time, stamp.number);
         Ok(())
+    }
+
+    /// Returns whether another program, such as a file system check, has removed the directory
+    /// `gfid`, taken its gfid, or moved it out of the brick.
+    fn has_left_the_volume(&self, gfid: Gfid) -> bool {
+        let Ok((_, dir)) = self.dir(gfid) else {
+            return false;
+        };
+        let is_destroyed = rustix::fs::fstat(&dir).is_ok_and(|it| it.st_nlink == 0)
+            || gfid_of(dir.as_fd()) == Ok(None);
+        let is_moved_out = || {
+            let place = self.locate_dir(gfid);
+            place.is_ok_and(|it| it.parent_gfid.is_none()) && !self.is_orphan(gfid)
+        };
+        is_destroyed && !mortar_sys::is_planted("keep-destroyed-directory") || is_moved_out()
     }
 
     /// Drops the gfid handle, cached inode and cached listing of a removed directory. Its disk

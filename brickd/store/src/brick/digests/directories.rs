@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use mortar_common::Gfid;
+use mortar_common::link_dir::LinkDir;
 use mortar_common::name::PRIVATE_DIR;
 use mortar_sys::{Mutex, is_planted};
 use rustix::io::Errno;
@@ -137,6 +138,10 @@ pub(super) struct Directories {
     pub are_healed: AtomicBool,
     pub damaged: Mutex<BTreeMap<Gfid, Prospect>>,
     queued: Mutex<BTreeSet<Gfid>>,
+    /// When a missing object next makes the brick verify its [`LinkDir`]s.
+    link_dirs_due_ms: AtomicU64,
+    /// Whether a handle has led to an object without a gfid since then.
+    has_stray_handle: AtomicBool,
 }
 
 /// A change of one directory entry.
@@ -278,6 +283,49 @@ impl OpenBrick {
             gfid,
             prospect.unwrap_or(Prospect::Unrepairable),
         ))
+    }
+
+    /// Records that the handle of an object leads to a file or directory that has lost its gfid.
+    pub(in crate::brick) fn note_stray_handle(&self) {
+        let directories = &self.digests.directories;
+        directories.has_stray_handle.store(true, Ordering::Relaxed);
+    }
+
+    /// Fails if an object that was not found by its gfid may have been lost from a [`LinkDir`]. Its
+    /// directory entry is then in another replica set, so no lookup of its name reaches this brick.
+    pub(in crate::brick) fn check_link_directories(&self) -> Result<(), BrickError> {
+        let directories = &self.digests.directories;
+        if !directories.are_verified.load(Ordering::Relaxed) || is_planted("trust-missing-objects")
+        {
+            return Ok(());
+        }
+        let has_stray = directories.has_stray_handle.load(Ordering::Relaxed);
+        if has_stray || self.now_ms() >= directories.link_dirs_due_ms.load(Ordering::Relaxed) {
+            for gfid in LinkDir::all().map(LinkDir::gfid) {
+                if has_stray && let Ok(inode) = self.cached_inode(gfid) {
+                    inode.schedule.note_stray();
+                }
+                match self.check_directory(gfid, Occasion::Lookup) {
+                    Ok(()) | Err(BrickError::DamagedDirectory(..)) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+            // Until now, a concurrent request has verified them too, and not trusted the old result.
+            directories.has_stray_handle.store(false, Ordering::Relaxed);
+            let due_ms = self.now_ms() + LOOKUP_INTERVAL_MS;
+            directories
+                .link_dirs_due_ms
+                .store(due_ms, Ordering::Relaxed);
+        }
+        // Most missing objects were removed or have migrated. Lasting damage must not hide that.
+        let damaged = directories.damaged.lock();
+        let suspect = damaged.iter().find(|(gfid, prospect)| {
+            gfid.is_link_dir() && (has_stray || **prospect == Prospect::Unknown)
+        });
+        match suspect {
+            Some((gfid, prospect)) => Err(BrickError::DamagedDirectory(*gfid, *prospect)),
+            None => Ok(()),
+        }
     }
 
     /// Returns whether the directory `gfid` matches its checksum, or has none. Uses the last

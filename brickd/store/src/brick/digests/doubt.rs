@@ -67,6 +67,8 @@ pub(in crate::brick) struct DoubtState {
     /// While the files with possibly outdated checksums are being verified: the old and new gfids
     /// of those that have changed theirs.
     renamed: Mutex<Option<Vec<Gfid>>>,
+    /// Held while a file that is shorter than its digest is loaded.
+    pub(super) restoring_tail: Mutex<()>,
 }
 
 /// Records in `file` which checksums the brick's last stop may have outdated, and returns that
@@ -123,6 +125,7 @@ pub(in crate::brick) fn raise_doubt(
         doubt: RwLock::new(file.doubt.clone()),
         renaming: RwLock::default(),
         renamed: Mutex::default(),
+        restoring_tail: Mutex::default(),
     }
 }
 
@@ -131,6 +134,13 @@ impl Doubt {
     pub(in crate::brick) fn contains(&self, bucket: u32) -> bool {
         let mut spans = self.spans.iter();
         spans.any(|it| Span::from_code(*it).contains(bucket))
+    }
+
+    fn may_have_lost_growth(&self, stored: &ObjectXattr) -> bool {
+        let data_counter = stored.written.map_or(0, |it| it.data_counter);
+        self.contains(handle_bucket(stored.gfid))
+            && self.may_lack_writes
+            && (self.synced == 0 || data_counter > self.synced)
     }
 }
 
@@ -170,6 +180,14 @@ impl OpenBrick {
         })
     }
 
+    /// Returns whether a power loss may have left a file shorter than the size in `stored`.
+    pub(super) fn may_have_lost_growth(&self, stored: &ObjectXattr) -> bool {
+        let doubt = self.digests.doubt.doubt.read();
+        doubt
+            .as_ref()
+            .is_some_and(|it| it.may_have_lost_growth(stored))
+    }
+
     /// Returns the checksum state of a regular file that is being loaded into the cache. The flag
     /// is true if `size_on_disk` has replaced the size in `stored`, which an unclean stop may have
     /// outdated.
@@ -182,9 +200,7 @@ impl OpenBrick {
         let doubt = doubt
             .as_ref()
             .filter(|it| it.contains(handle_bucket(stored.gfid)));
-        let data_counter = stored.written.map_or(0, |it| it.data_counter);
-        let may_be_shorter = doubt
-            .is_some_and(|it| it.may_lack_writes && (it.synced == 0 || data_counter > it.synced));
+        let may_be_shorter = doubt.is_some_and(|it| it.may_have_lost_growth(stored));
         let is_adopted = match stored.digest {
             None | Some(Digest::Directory { .. }) => false,
             Some(Digest::Large { size })
@@ -253,15 +269,26 @@ impl OpenBrick {
         }
     }
 
-    /// Verifies the first [`SMALL_BYTES_MAX`] of `file`, if an unclean stop may have outdated its
-    /// checksums. The file may have outgrown that size, and the move of those checksums to a
-    /// checksum file may be lost. A heal would miss that, because it rewrites only the blocks that
+    /// Verifies those blocks of `file` whose checksums a change of its `size` alone may have
+    /// outdated, if it is in doubt. A heal would miss them, because it rewrites only the bytes that
     /// have changed.
-    pub(in crate::brick) fn settle_first_blocks(&self, file: File<'_>) -> Result<(), Errno> {
-        if !self.is_in_doubt(file.gfid()) || is_planted("trust-moved-sums") {
+    pub(in crate::brick) fn settle_after_resize(
+        &self,
+        file: File<'_>,
+        size: u64,
+    ) -> Result<(), Errno> {
+        if !self.is_in_doubt(file.gfid()) {
             return Ok(());
         }
-        self.verify_range(file, 0..SMALL_BYTES_MAX)
+        // When a file outgrows this size, its checksums move to a checksum file.
+        if !is_planted("trust-moved-sums") {
+            self.verify_range(file, 0..SMALL_BYTES_MAX)?;
+        }
+        // A truncation may have cut the last block.
+        if size > SMALL_BYTES_MAX && !is_planted("trust-sum-of-cut-block") {
+            self.verify_range(file, size - 1..size)?;
+        }
+        Ok(())
     }
 
     /// Verifies `range` of `file` against its checksums, and repairs it if needed. A block that

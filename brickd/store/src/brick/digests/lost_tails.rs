@@ -1,0 +1,113 @@
+//! Takes back the end of a file that is shorter than its digest after a power loss.
+//!
+//! The power loss may have undone an append, or a file system check may have cut off synced data.
+//! The brick cannot tell which. If it took the shorter size, its heal would cut the intact replica too.
+
+use std::ops::Range;
+
+use mortar_common::Gfid;
+use mortar_proto::data::{BlockState, Presence, RawBlock};
+use mortar_sys::{MutexGuard, is_planted};
+use rustix::fs::{Mode, OFlags, Timespec, Timestamps, UTIME_OMIT};
+use rustix::io::Errno;
+
+use super::donors::{FETCH_BYTES_MAX, Standing};
+use super::sums::{Digest, blocks_of, bytes_of, pieces};
+use crate::brick::disk_format::HandleName;
+use crate::brick::durable::{self, OPEN};
+use crate::brick::handle::DiskInode;
+use crate::brick::open_brick::{OpenBrick, is_exhausted};
+use crate::steps::BLOCK_BYTES;
+
+/// Maximum number of bytes that are taken back for one file. Requests for it wait meanwhile.
+const TAIL_BYTES_MAX: u64 = 256 << 20;
+
+impl OpenBrick {
+    /// Extends the file `on_disk` with the data of a current replica, if a power loss may have
+    /// shortened it, and then reads `on_disk` again. The caller must hold the returned guard until
+    /// it has cached the inode. Otherwise a second attempt could overwrite a client's data.
+    pub(in crate::brick) fn restore_lost_tail(
+        &self,
+        on_disk: &mut DiskInode,
+    ) -> Result<Option<MutexGuard<'_, ()>>, Errno> {
+        if self.lost_tail(on_disk).is_none() {
+            return Ok(None);
+        }
+        let gfid = on_disk.stored.gfid;
+        let restoring = self.digests.doubt.restoring_tail.lock();
+        *on_disk = self.load(gfid)?;
+        if self.inode_cache.find(gfid).is_err()
+            && let Some(tail) = self.lost_tail(on_disk)
+        {
+            match self.copy_tail(on_disk, tail) {
+                Err(error) if is_exhausted(error) => return Err(error),
+                // The file has a part of its data, as before.
+                Ok(()) | Err(_) => *on_disk = self.load(gfid)?,
+            }
+        }
+        Ok(Some(restoring))
+    }
+
+    /// Returns the bytes that the file lacks, if a power loss may be the cause.
+    fn lost_tail(&self, on_disk: &DiskInode) -> Option<Range<u64>> {
+        let (Digest::Small { size, .. } | Digest::Large { size }) = on_disk.stored.digest? else {
+            return None;
+        };
+        let tail = on_disk.stat.st_size.max(0).cast_unsigned()..size;
+        let may_be_copied = !tail.is_empty()
+            && tail.end - tail.start <= TAIL_BYTES_MAX
+            // A write would remove them.
+            && on_disk.presence & Presence::Capability as u32 == 0
+            && self.may_have_lost_growth(&on_disk.stored)
+            && !is_planted("adopt-size-despite-donor");
+        may_be_copied.then_some(tail)
+    }
+
+    /// Appends as much of `tail` as a current replica verifies. Keeps the file's mtime.
+    fn copy_tail(&self, on_disk: &DiskInode, tail: Range<u64>) -> Result<(), Errno> {
+        let gfid = on_disk.stored.gfid;
+        let handle = HandleName::of(gfid);
+        let flags = OPEN | OFlags::WRONLY;
+        let file = rustix::fs::openat(&self.handle, handle.c_str(), flags, Mode::empty())?;
+        let times = Timestamps {
+            last_access: Timespec {
+                tv_sec: 0,
+                tv_nsec: UTIME_OMIT,
+            },
+            last_modification: Timespec {
+                tv_sec: on_disk.stat.st_mtime,
+                tv_nsec: on_disk.stat.st_mtime_nsec as _,
+            },
+        };
+        for piece in pieces(blocks_of(&tail), FETCH_BYTES_MAX / BLOCK_BYTES) {
+            let bytes = bytes_of(&piece, tail.end);
+            let Some(blocks) = self.fetch_verified(gfid, &bytes, tail.end) else {
+                break;
+            };
+            for (index, block) in piece.zip(blocks) {
+                if block.data.iter().any(|byte| *byte != 0) {
+                    durable::write_all(&file, index * BLOCK_BYTES, &block.data)?;
+                }
+            }
+            rustix::fs::ftruncate(&file, bytes.end)?;
+            rustix::fs::futimens(&file, &times)?;
+            tracing::debug!(%gfid, ?bytes, "took back bytes that a power loss had cut off");
+        }
+        Ok(())
+    }
+
+    /// Returns the blocks with `bytes` from a current replica that verifies them all, and whose
+    /// copy of the file has `size` bytes.
+    fn fetch_verified(&self, gfid: Gfid, bytes: &Range<u64>, size: u64) -> Option<Vec<RawBlock>> {
+        let donors = self.digests.donors.lock().clone()?;
+        let donations = donors.fetch(gfid, bytes.clone(), Standing::Current);
+        let mut copies = donations.into_iter().map(|donation| donation.blocks);
+        let whole = copies.find(|copy| {
+            let verified = copy.blocks.iter();
+            let verified = verified.filter(|it| it.state() == BlockState::BlockVerified);
+            let len: usize = verified.map(|it| it.data.len()).sum();
+            copy.size == size && len as u64 == bytes.end - bytes.start
+        });
+        whole.map(|copy| copy.blocks)
+    }
+}

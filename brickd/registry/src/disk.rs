@@ -14,7 +14,10 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use mortar_sys::Mutex;
-use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition, TableError};
+use redb::{
+    Database, DatabaseError, ReadableDatabase, ReadableTable, StorageError, TableDefinition,
+    TableError,
+};
 use tokio::sync::oneshot;
 
 use super::generations::NewerGeneration;
@@ -148,8 +151,10 @@ impl Disk {
         let file = PreallocatedFile::new(file.map_err(|error| error.to_string())?);
         let database = Database::builder()
             .set_cache_size(CACHE_BYTES)
+            // Otherwise redb verifies its checksums only after a crash.
+            .set_check_integrity_on_open(true)
             .create_with_backend(file.map_err(|error| error.to_string())?)
-            .map_err(|error| error.to_string())?;
+            .map_err(describe_open_error)?;
         let stored = read(&database)?;
         let (queue, writes) = sync_channel(QUEUE_MAX);
         let instance = Arc::new(AtomicU64::new(1));
@@ -225,6 +230,16 @@ impl Disk {
             // A panic in the thread has already been reported.
             drop(thread.join());
         }
+    }
+}
+
+fn describe_open_error(error: DatabaseError) -> String {
+    match error {
+        DatabaseError::Storage(StorageError::Corrupted(_)) => format!(
+            "{error}. Move this host's data directory away, start brickd, and run 'mortar peer \
+             probe' for it on another peer; its bricks keep their data"
+        ),
+        error => error.to_string(),
     }
 }
 

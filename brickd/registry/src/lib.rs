@@ -33,6 +33,7 @@ mod peer_clocks;
 mod pool;
 mod preallocated_file;
 mod propose;
+mod raft_messages;
 mod revocations;
 mod rollback_detection;
 mod rollback_gate;

@@ -246,8 +246,9 @@ fn ready_learners(metrics: &Metrics) -> BTreeSet<u64> {
         let acked = heartbeat.get(id).cloned().flatten();
         acked.is_some_and(|acked| acked.elapsed() < Duration::from_millis(SILENCE_MS))
     };
-    let learners = metrics.membership_config.membership().learner_ids();
-    learners
+    let membership = metrics.membership_config.membership();
+    membership
+        .non_write_voter_ids()
         .filter(|id| has_log(id) && is_responsive(id))
         .collect()
 }

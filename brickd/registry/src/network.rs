@@ -6,21 +6,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use openraft::entry::RaftEntry;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption, RaftNetworkFactory};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{BasicNode, RaftNetworkV2};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 
 use super::disk::{from_json, to_json};
+use super::raft_messages::{AppendReply, SnapshotMessage, VoteMessage};
 use super::rollback_detection::{PeerPositions, Position};
 use super::state_machine::AppliedState;
-use super::types::{Snapshot, SnapshotMeta, Types, Vote};
+use super::types::{Snapshot, Types, Vote};
 
 /// Retry delay after a failed RPC, in milliseconds. Short, so that a returning peer catches up at
 /// once.
@@ -72,14 +72,6 @@ pub trait Transport: Send + Sync + 'static {
         body: Vec<u8>,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Vec<u8>, TransportError>>;
-}
-
-/// Wire format of a snapshot RPC.
-#[derive(Serialize, Deserialize)]
-pub struct SnapshotMessage {
-    pub vote: Vote,
-    pub meta: SnapshotMeta,
-    pub bytes: Vec<u8>,
 }
 
 /// Creates the per-peer RPC clients of one Raft node.
@@ -141,8 +133,7 @@ impl PeerClient {
 
 /// Returns the log position and vote term that a follower has once it accepts `request`.
 fn position_after(request: &AppendEntriesRequest<Types>) -> Position {
-    let last = request.entries.last().map(|entry| entry.log_id());
-    Position::new(last.max(request.prev_log_id), Some(request.vote))
+    Position::new(request.last_log_id(), Some(request.vote))
 }
 
 /// Formats the address of `peer` as HOST:PORT, with brackets around an IPv6 address.
@@ -166,16 +157,20 @@ impl RaftNetworkV2<Types> for PeerClient {
         &mut self,
         rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
         let timeout = match rpc.entries.is_empty() {
             true => option.hard_ttl(),
             false => option.hard_ttl().max(APPEND_TIMEOUT),
         };
-        let reply: AppendEntriesResponse<Types> = self.call(Rpc::Append, &rpc, timeout).await?;
-        if reply.is_success() {
+        let reply: AppendReply = self.call(Rpc::Append, &rpc, timeout).await?;
+        let result = reply.into_result(&rpc).ok_or_else(|| {
+            let why = "the peer reports a conflict before the first log entry";
+            NetworkError::new(&TransportError::Failed(why.to_owned()))
+        })?;
+        if result.is_ok() {
             self.seen.record(self.target, position_after(&rpc));
         }
-        Ok(reply)
+        Ok(result)
     }
 
     async fn vote(
@@ -183,7 +178,8 @@ impl RaftNetworkV2<Types> for PeerClient {
         rpc: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        let reply: VoteResponse<Types> = self.call(Rpc::Vote, &rpc, option.hard_ttl()).await?;
+        let message = VoteMessage::from(rpc);
+        let reply: VoteResponse<Types> = self.call(Rpc::Vote, &message, option.hard_ttl()).await?;
         if reply.vote_granted {
             let position = Position::new(None, Some(reply.vote));
             self.seen.record(self.target, position);
@@ -198,7 +194,8 @@ impl RaftNetworkV2<Types> for PeerClient {
         rpc: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.call(Rpc::PreVote, &rpc, option.hard_ttl()).await
+        let message = VoteMessage::from(rpc);
+        self.call(Rpc::PreVote, &message, option.hard_ttl()).await
     }
 
     async fn full_snapshot(

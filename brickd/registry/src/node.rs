@@ -16,7 +16,8 @@ use super::disk::{Disk, Stored, from_json, to_json};
 use super::generations::{GenerationStatus, GenerationTracker};
 use super::levels::Levels;
 use super::log::Log;
-use super::network::{PeerClientFactory, Rpc, SnapshotMessage, Target, Transport, address};
+use super::network::{PeerClientFactory, Rpc, Target, Transport, address};
+use super::raft_messages::{AppendReply, SnapshotMessage, VoteMessage};
 use super::rollback_detection::PeerPositions;
 use super::rollback_gate::RollbackGate;
 use super::service_locks::RenewalTracker;
@@ -196,25 +197,23 @@ impl Node {
     /// Handles a Raft RPC from another peer and returns the serialized reply.
     pub async fn handle_rpc(&self, rpc: Rpc, body: &[u8]) -> io::Result<Vec<u8>> {
         let raft = &self.raft;
+        let vote_request = || {
+            let message: VoteMessage = from_json(body)?;
+            io::Result::Ok(message.into_request(raft.metrics().borrow_watched().vote))
+        };
         match rpc {
-            Rpc::Vote => to_json(
-                &raft
-                    .vote(from_json(body)?)
-                    .await
-                    .map_err(io::Error::other)?,
-            ),
-            Rpc::PreVote => to_json(
-                &raft
-                    .pre_vote(from_json(body)?)
-                    .await
-                    .map_err(io::Error::other)?,
-            ),
-            Rpc::Append => to_json(
-                &raft
-                    .append_entries(from_json(body)?)
-                    .await
-                    .map_err(io::Error::other)?,
-            ),
+            Rpc::Vote => {
+                let reply = raft.vote(vote_request()?).await;
+                to_json(&reply.map_err(io::Error::other)?)
+            }
+            Rpc::PreVote => {
+                let reply = raft.pre_vote(vote_request()?).await;
+                to_json(&reply.map_err(io::Error::other)?)
+            }
+            Rpc::Append => {
+                let result = raft.append_entries(from_json(body)?).await;
+                to_json(&AppendReply::from(result.map_err(io::Error::other)?))
+            }
             Rpc::Snapshot => {
                 let SnapshotMessage { vote, meta, bytes } = from_json(body)?;
                 let snapshot = Snapshot {

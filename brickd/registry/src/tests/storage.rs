@@ -209,3 +209,24 @@ fn a_serialized_command_is_small() {
     let bytes = to_json(&Arc::new(change).command).unwrap();
     assert!(bytes.len() < 200, "{} bytes for one peer", bytes.len());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_database_does_not_open_with_other_content() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("registry.redb");
+    let pool = PoolMeta {
+        pool: 123_456_789,
+        ..PoolMeta::default()
+    };
+    let (disk, _) = Disk::open(&path).unwrap();
+    disk.reset(Some(&pool)).await.unwrap().close();
+    let mut bytes = std::fs::read(&path).unwrap();
+    for at in 0..bytes.len() {
+        if bytes[at..].starts_with(b"123456789") {
+            bytes[at] = b'9';
+        }
+    }
+    std::fs::write(&path, bytes).unwrap();
+    let error = Disk::open(&path).err().expect("the damage is noticed");
+    assert!(error.contains("mortar peer probe"), "{error}");
+}

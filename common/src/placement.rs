@@ -37,10 +37,17 @@ impl Slot {
 /// Returns the hash that is used to place a directory entry and to order listings: xxh3_64(parent
 /// gfid ‖ name).
 pub fn name_hash(parent: Gfid, name: &[u8]) -> u64 {
-    let mut key = Vec::with_capacity(16 + name.len());
-    key.extend_from_slice(&parent.to_bytes());
-    key.extend_from_slice(name);
-    xxh3_64(&key)
+    /// Most names are shorter, and need no allocation.
+    const SHORT_NAME_BYTES: usize = 80;
+    let parent = parent.to_bytes();
+    let mut buffer = [0; size_of::<Gfid>() + SHORT_NAME_BYTES];
+    let Some(key) = buffer.get_mut(..parent.len() + name.len()) else {
+        return xxh3_64(&[&parent, name].concat());
+    };
+    let (head, tail) = key.split_at_mut(parent.len());
+    head.copy_from_slice(&parent);
+    tail.copy_from_slice(name);
+    xxh3_64(key)
 }
 
 /// Returns the hash slot of a directory entry: the top 14 bits of its name hash. An rsync temporary

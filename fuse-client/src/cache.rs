@@ -10,7 +10,7 @@ mod kernel_names;
 mod xattrs;
 
 pub use attrs::{Attrs, Timestamp};
-pub use inodes::{AttrPurpose, ForgetOutcome, Inodes, PageCacheState, WriteOrigin};
+pub use inodes::{AttrPurpose, ForgetOutcome, Inodes, KernelAcls, PageCacheState, WriteOrigin};
 pub use kernel_names::{DirLocation, KernelNames, Place};
 pub use xattrs::XattrCache;
 

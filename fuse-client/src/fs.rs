@@ -459,6 +459,7 @@ impl Fs {
     /// object is stored in a different replica set than its directory entry. Returns the complete
     /// object and the time at which its attributes were requested. If nothing is missing, returns
     /// `object` and `sent_at` unchanged.
+    #[inline]
     fn with_full_attrs(
         &self,
         caller: Caller,
@@ -486,6 +487,7 @@ impl Fs {
     /// Sends one modifying operation and returns its result and the send time, or the operation's
     /// error. `effect` says whether a retry is safe. If it is `Overwrites` or `NonIdempotent`, the
     /// request fails with EIO when the calling process has lost a file lock.
+    #[inline]
     fn change_op(
         &self,
         caller: Caller,

@@ -121,10 +121,28 @@ impl Frame {
     /// # Errors
     /// [`FrameError::Header`] if the header is not a valid `M`.
     pub fn decode<M: prost::Message + Default>(&self) -> Result<M, FrameError> {
+        let mut message = M::default();
+        self.decode_into(&mut message)?;
+        Ok(message)
+    }
+
+    /// Decodes the header like [`Frame::decode`], into a box. A large message is then never copied.
+    ///
+    /// # Errors
+    /// Same as [`Frame::decode`].
+    pub fn decode_boxed<M: prost::Message + Default>(&self) -> Result<Box<M>, FrameError> {
+        let mut message = Box::<M>::default();
+        self.decode_into(&mut *message)?;
+        Ok(message)
+    }
+
+    fn decode_into(&self, message: &mut impl prost::Message) -> Result<(), FrameError> {
         if self.kind == Kind::Request && self.header.len() > 2 * OPS_MAX {
             self.check_operation_count()?;
         }
-        M::decode(self.header.clone()).map_err(FrameError::Header)
+        message
+            .merge(self.header.clone())
+            .map_err(FrameError::Header)
     }
 
     #[cold]

@@ -15,6 +15,7 @@ mod listing;
 pub mod locator;
 mod op_class;
 mod op_target;
+mod ordered_ref;
 pub mod quota;
 mod rebalance;
 mod restore_jobs;
@@ -29,6 +30,7 @@ pub use client::Client;
 pub use handshake::Program;
 pub use op_class::OpClass;
 pub use op_target::{cached_dentry_target, routing_target};
+pub use ordered_ref::OrderedRef;
 
 /// The kind of sender of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

@@ -96,7 +96,10 @@ impl Distributor {
             true => is_change && request.job_token != 0,
             false => is_change || self.knows_snapshots() && shows_content(op),
         };
-        if !is_checked {
+        let is_closed = || self.gate.is_closed.load(SeqCst) || self.is_secondary();
+        if !is_checked
+            || !request.for_set && self.replica.snapshots().has_no_fence() && !is_closed()
+        {
             return Ok(None);
         }
         let catalog = match self.replica.snapshots().catalog() {
@@ -104,10 +107,8 @@ impl Distributor {
             Err(HistoryFailure::NotServed(status)) => return Err(status),
             Err(HistoryFailure::Refused(error)) => return Ok(Some(error)),
         };
-        let (fences, is_closed) = (
-            &catalog.fences.raised,
-            self.gate.is_closed.load(SeqCst) || self.is_secondary(),
-        );
+        let fences = &catalog.fences.raised;
+        let is_closed = is_closed();
         if request.for_set {
             let is_current =
                 fences.iter().any(|it| it.token() == request.job_token) && !self.is_standalone();

@@ -5,6 +5,7 @@
 //! regardless of clock skew between clients and hosts.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use brickd_replica::{NotServed, Operation};
@@ -28,6 +29,10 @@ pub struct CurrentLayout {
     /// seen by a query made after the fence.
     state: Mutex<State>,
     changed: Signal,
+    /// Copies from `state`, so that a volume of one replica set needs its lock only for creates.
+    /// `has_layout` is set before `version` announces the layout.
+    has_layout: AtomicBool,
+    version: AtomicU64,
 }
 
 #[derive(Default)]
@@ -46,20 +51,29 @@ impl CurrentLayout {
             state.layout = layout.map(Arc::new);
         }
         state.version = version;
+        self.has_layout
+            .store(state.layout.is_some(), Ordering::SeqCst);
+        self.version.store(version, Ordering::SeqCst);
         self.changed.notify_all();
     }
 
     /// Returns the layout, or `None` if the volume has only one replica set.
     pub fn get(&self) -> Option<Arc<Layout>> {
-        self.state.lock().layout.clone()
+        match self.has_layout.load(Ordering::SeqCst) {
+            true => self.state.lock().layout.clone(),
+            false => None,
+        }
     }
 
     pub fn version(&self) -> u64 {
-        self.state.lock().version
+        self.version.load(Ordering::SeqCst)
     }
 
     /// Returns the layout once it has reached `version`, on which a client's request is based.
     pub fn at_least(&self, version: u64) -> Result<Option<Arc<Layout>>, NotServed> {
+        if self.version() >= version {
+            return Ok(self.get());
+        }
         let state = self.wait_until(LAYOUT_TIMEOUT, |state| state.version >= version);
         let state = state.ok_or_else(|| NotServed::not_ready(VERSION_MISSING))?;
         Ok(state.layout.clone())

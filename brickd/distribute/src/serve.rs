@@ -46,12 +46,15 @@ impl RequestHandler for Distributor {
         output: &mut Vec<u8>,
     ) -> Result<Vec<data::Result>, NotServed> {
         let layout = self.layout.at_least(request.layout_version);
-        layout.map_err(NotServed::without_effect)?;
+        let layout = layout.map_err(NotServed::without_effect)?;
         let is_internal = |op| plan::is_inter_set_op(op) || plan::addresses_internal_object(op);
         if !request.for_set && request.ops.iter().any(is_internal) {
             return Ok(vec![plan::error_reply(FsError::NotPermitted)]);
         }
-        let unlink_count = self.replica.lock_session_state().completed_unlink_count();
+        // If the volume gets a layout meanwhile, 0 makes every link count suspect.
+        let unlink_count = layout.map_or(0, |_| {
+            self.replica.lock_session_state().completed_unlink_count()
+        });
         let mut pipeline = Pipeline::new(&self.replica);
         let execute = move |operation: &Operation<'_>| match operation.logged() {
             Some(_) => self.execute_logged(operation, &mut pipeline),

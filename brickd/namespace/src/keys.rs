@@ -37,7 +37,7 @@ mod queue;
 #[cfg(test)]
 mod tests;
 
-use brickd_store::steps::{Effect, step_info};
+use brickd_store::steps::{Effect, for_each_effect};
 use mortar_common::placement::name_hash;
 use mortar_common::{Gfid, SessionId};
 use mortar_proto::data::change::Step;
@@ -388,7 +388,7 @@ fn add_keys_of(keys: &mut Keys, step: &Step, requester: Option<SessionId>) {
         // In a full directory, a create would take the place that the rename frees for its whiteout.
         keys.add_object(step.whiteout.and(step.from_parent), Mode::Change);
     }
-    for effect in step_info(step).effects() {
+    for_each_effect(step, |effect| {
         match effect {
             Effect::Name { parent, name, .. } => keys.add_entry(Some(*parent), name),
             Effect::Creates(gfid) | Effect::Changes(gfid) | Effect::Renames(gfid) => {
@@ -419,5 +419,5 @@ fn add_keys_of(keys: &mut Keys, step: &Step, requester: Option<SessionId>) {
             Effect::Locks(session, gfid) => keys.add_session_locks(Some(*session), Some(*gfid)),
             Effect::Session(session) => keys.add_session(Some(*session), Mode::Change),
         }
-    }
+    });
 }

@@ -171,14 +171,14 @@ pub enum Plan {
     Prerequisite(Prerequisite),
 }
 
-impl From<Planned> for Plan {
-    fn from(planned: Planned) -> Self {
-        Plan::Ready(Box::new(planned))
+impl From<Box<Planned>> for Plan {
+    fn from(planned: Box<Planned>) -> Self {
+        Plan::Ready(planned)
     }
 }
 
 /// A validated operation: the steps to order and the contents of the reply.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Planned {
     /// The first step to order, if any.
     pub work: Work,
@@ -219,13 +219,14 @@ pub struct Planned {
 }
 
 /// The step that an operation needs to have ordered, if any.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub enum Work {
     /// A step that modifies the brick.
     Disk(Step),
     /// A step that modifies only the in-memory session state.
     MemoryOnly(Step),
     /// No step: the reply is built from the current state.
+    #[default]
     Nothing,
 }
 
@@ -244,6 +245,15 @@ pub enum PlannedReply {
     /// drops the old lock. The change is ordered with session 0, so the reply cache does not record
     /// a success.
     Refused(FsError),
+}
+
+impl Default for PlannedReply {
+    fn default() -> Self {
+        PlannedReply::Done {
+            ok: None,
+            created: false,
+        }
+    }
 }
 
 /// Selects the timestamps of a `SetAttrStep` that are set to the time of the change.
@@ -322,36 +332,22 @@ impl Planned {
         origin.unwrap_or_default()
     }
 
-    fn new(work: Work, touched: Vec<Gfid>) -> Self {
-        Planned {
-            work,
-            payload_bytes: 0,
-            touched,
-            reply: PlannedReply::Done {
-                ok: None,
-                created: false,
-            },
-            space_bytes: 0,
-            space_objects: 0,
-            next_steps: Vec::new(),
-            commit_step: 0,
-            recorded_as: None,
-            dir_to_sync: None,
-            removed_pointers: Vec::new(),
-            renamed: Vec::new(),
-            remote_objects: Vec::new(),
-            extension: None,
-            freed: None,
-            stamp: Stamp::default(),
-        }
+    #[inline]
+    fn new(work: Work, touched: Vec<Gfid>) -> Box<Self> {
+        // It is large, so it is built in place.
+        let mut planned = Box::<Planned>::default();
+        planned.work = work;
+        planned.touched = touched;
+        planned
     }
 
-    fn disk(step: Step, touched: Vec<Gfid>) -> Self {
+    #[inline]
+    fn disk(step: Step, touched: Vec<Gfid>) -> Box<Self> {
         Planned::new(Work::Disk(step), touched)
     }
 
     /// Plans `steps` in sequence. The last one decides the operation.
-    fn of_steps(steps: Vec<Step>, touched: Vec<Gfid>) -> Self {
+    fn of_steps(steps: Vec<Step>, touched: Vec<Gfid>) -> Box<Self> {
         let mut steps = steps.into_iter();
         let mut planned = Planned::new(steps.next().map_or(Work::Nothing, Work::Disk), touched);
         planned.next_steps = steps.collect();
@@ -359,15 +355,16 @@ impl Planned {
         planned
     }
 
-    fn memory(step: Step, touched: Vec<Gfid>) -> Self {
+    #[inline]
+    fn memory(step: Step, touched: Vec<Gfid>) -> Box<Self> {
         Planned::new(Work::MemoryOnly(step), touched)
     }
 
-    fn nothing(touched: Vec<Gfid>) -> Self {
+    fn nothing(touched: Vec<Gfid>) -> Box<Self> {
         Planned::new(Work::Nothing, touched)
     }
 
-    fn with_result(mut self, ok: result::Ok) -> Self {
+    fn with_result(mut self: Box<Self>, ok: result::Ok) -> Box<Self> {
         self.reply = PlannedReply::Done {
             ok: Some(ok),
             created: false,
@@ -375,7 +372,7 @@ impl Planned {
         self
     }
 
-    fn created(mut self) -> Self {
+    fn created(mut self: Box<Self>) -> Box<Self> {
         self.reply = PlannedReply::Done {
             ok: None,
             created: true,
@@ -383,12 +380,12 @@ impl Planned {
         self
     }
 
-    fn using_bytes(mut self, bytes: u64) -> Self {
+    fn using_bytes(mut self: Box<Self>, bytes: u64) -> Box<Self> {
         self.space_bytes = bytes;
         self
     }
 
-    fn using_inodes(mut self, objects: u64) -> Self {
+    fn using_inodes(mut self: Box<Self>, objects: u64) -> Box<Self> {
         self.space_objects = objects;
         self
     }
@@ -441,15 +438,15 @@ fn plan_op(op: &Op, context: &Context<'_>) -> Result<Plan, PlanError> {
             cross_set::exchange_between_sets::decide(op, context)
         }
         OpKind::Rename(op) => match rename::rename(op, context)? {
-            Plan::Ready(planned) => Ok(*planned),
+            Plan::Ready(planned) => Ok(planned),
             more => return Ok(more),
         },
         OpKind::Arrive(op) => match cross_set::rename_destination::plan_destination(op, context)? {
-            Plan::Ready(planned) => Ok(*planned),
+            Plan::Ready(planned) => Ok(planned),
             more => return Ok(more),
         },
         OpKind::EndMove(op) => match cross_set::rename_source::complete_rename(op, context)? {
-            Plan::Ready(planned) => Ok(*planned),
+            Plan::Ready(planned) => Ok(planned),
             more => return Ok(more),
         },
         OpKind::Setattr(op) => setattr::setattr(op, context),
@@ -531,7 +528,7 @@ pub fn is_read(op: &Op) -> bool {
 
 /// Checks that an operation holds all the locks on objects and names that its plan `planned` needs.
 /// Returns the plan if so, and otherwise the locks to acquire before planning again.
-fn check_keys(planned: Planned, context: &Context<'_>) -> Plan {
+fn check_keys(planned: Box<Planned>, context: &Context<'_>) -> Plan {
     let needed = keys_of_all(planned.steps(), context.requester);
     more_keys(&needed, context).unwrap_or_else(|| planned.into())
 }

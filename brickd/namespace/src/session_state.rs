@@ -21,7 +21,7 @@ mod unsynced_pointers;
 
 use std::collections::BTreeSet;
 
-use brickd_store::steps::{Effect, step_info};
+use brickd_store::steps::{Effect, for_each_effect};
 use mortar_common::placement::SetIndex;
 use mortar_common::{Gfid, SessionId};
 use mortar_proto::INTER_SET_MOUNT_POINT;
@@ -169,11 +169,11 @@ impl SessionTable {
             | None => {}
         }
         if let Some(step) = change.step.as_ref().filter(|_| change.session != 0) {
-            for effect in step_info(step).effects() {
+            for_each_effect(step, |effect| {
                 if let Effect::Creates(gfid) | Effect::Changes(gfid) = effect {
                     self.opens.record_write(session, *gfid);
                 }
-            }
+            });
         }
         self.unlinks.apply(change);
         self.unsynced.apply(change);

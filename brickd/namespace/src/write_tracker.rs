@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use brickd_store::steps::{END_OF_FILE, Effect, step_info};
+use brickd_store::steps::{END_OF_FILE, Effect, for_each_effect};
 use bytes::Bytes;
 use mortar_common::Gfid;
 use mortar_proto::data::Change;
@@ -152,7 +152,7 @@ impl WriteTracker {
         };
         let mut tracked = self.lock();
         let has_room = |dirty: &&mut DirtyPointers| !dirty.is_partial();
-        for effect in step_info(step).effects() {
+        for_each_effect(step, |effect| {
             if let Effect::Writes(gfid, range) = effect
                 && let Some(changed) = tracked.objects.get_mut(gfid)
             {
@@ -168,7 +168,7 @@ impl WriteTracker {
                     dirty.changed.insert(*gfid);
                 }
             }
-        }
+        });
     }
 
     /// Returns the byte ranges of the migrating file `gfid` that were written since they were last

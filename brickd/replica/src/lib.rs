@@ -72,7 +72,7 @@ use self::primary::silent_sessions::SilenceState;
 use self::primary::snapshots::SnapshotState;
 use self::primary::space::SpaceTracker;
 use self::primary::streams::Streams;
-use self::primary::tenure::RoleState;
+use self::primary::tenure::{CoreSummary, RoleState};
 use self::primary::times::ChangeClock;
 use self::self_stop::SelfStop;
 use self::split_brain::SplitBrainState;
@@ -125,6 +125,7 @@ pub struct Replica {
     store: Arc<dyn HealSource>,
     ports: Arc<dyn Ports>,
     role_state: Mutex<RoleState>,
+    core_summary: CoreSummary,
     /// Signalled after every event that may unblock a waiting request.
     core_changed: Signal,
     session_state: Mutex<SessionTable>,
@@ -199,6 +200,7 @@ impl Replica {
             .with_names(move |brick| names.name_of(brick));
         let replica = Arc::new_cyclic(|this| Replica {
             this: this.clone(),
+            core_summary: CoreSummary::default(),
             role_state: Mutex::new(RoleState::new(core)),
             core_changed: Signal::default(),
             session_state: Mutex::default(),

@@ -11,7 +11,7 @@ use brickd_namespace::plan::{Planned, Work};
 use brickd_repair::heal::dirty::Link;
 use brickd_repair::split_brain::version::{PATH_XATTR, Version};
 use brickd_store::brick::BrickError;
-use brickd_store::steps::{Effect, step_info};
+use brickd_store::steps::{Effect, effects_of, moves_out_of};
 use bytes::Bytes;
 use mortar_common::name::SPLIT_BRAIN_DIR;
 use mortar_common::{BrickId, FsError, Gfid, Incarnation};
@@ -74,6 +74,9 @@ impl SplitBrain<'_> {
         let Some(served) = request.epoch.filter(|_| !is_merge_or_resolution(request)) else {
             return false;
         };
+        if self.replica.is_in_epoch(served) {
+            return false;
+        }
         let core = self.replica.lock_core();
         let served_by_fenced = core.is_primary_without_epoch(served);
         let epoch = core.epoch_ref().number;
@@ -218,6 +221,9 @@ impl SplitBrain<'_> {
                     && version.would_split_links_of(&self.replica.store.object(replaced)?)
                 {
                     return Ok(Some(FsError::TooManyLinks));
+                }
+                if self.state.conflicts.are_none() {
+                    return Ok(None);
                 }
                 // Steps before the commit only prepare it.
                 let steps = planned.next_steps.iter().take(planned.commit_step);
@@ -472,10 +478,9 @@ fn is_merge_or_resolution(request: &Request) -> bool {
 /// be free of split-brain conflicts. Returns none for a rename out of `/.split-brain`, which
 /// resolves a conflict.
 fn affected_objects(step: &Step) -> Vec<Gfid> {
-    let facts = step_info(step);
     // Renaming a version out of `.split-brain` over its file resolves the conflict.
     // A project tag changes neither version.
-    if facts.moves_out_of(Gfid::SPLIT) || matches!(step, Step::Setattr(it) if it.project != 0) {
+    if moves_out_of(step, Gfid::SPLIT) || matches!(step, Step::Setattr(it) if it.project != 0) {
         return Vec::new();
     }
     let concerned = |effect: &Effect<'_>| match effect {
@@ -499,5 +504,5 @@ fn affected_objects(step: &Step) -> Vec<Gfid> {
         | Effect::Locks(..)
         | Effect::Session(_) => None,
     };
-    facts.effects().filter_map(concerned).collect()
+    effects_of(step).iter().filter_map(concerned).collect()
 }

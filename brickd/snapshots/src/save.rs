@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use brickd_namespace::keys::{Mode, keys_of_all};
 use brickd_namespace::plan::ReserveUse;
-use brickd_store::steps::{Effect, step_info};
+use brickd_store::steps::{Effect, effects_of};
 use bytes::Bytes;
 use mortar_common::history::{FileKind, HistoryName};
 use mortar_common::{FsError, Gfid};
@@ -73,7 +73,7 @@ impl History<'_> {
             return Ok(Some(Need::Join([object.project, tag.project])));
         }
         let mut parts = Vec::new();
-        for effect in step_info(step).effects() {
+        for effect in &effects_of(step) {
             parts.extend(match *effect {
                 Effect::Name {
                     parent,

@@ -389,7 +389,7 @@ fn build_inner(opened: prepare::OpenedBrick, reserve: Reserve) -> Result<OpenBri
         file_sample: Mutex::default(),
         writing_back: RwLock::default(),
         writing_back_all: Mutex::default(),
-        walks: Mutex::new(0),
+        walks: Default::default(),
         missing: MissingHandles::default(),
         failed: OnceLock::new(),
         stop: AtomicBool::new(false),
@@ -417,14 +417,7 @@ impl Store for Brick {
     }
 
     fn lookup(&self, parent: Gfid, name: &[u8]) -> Result<Object, BrickError> {
-        let found = self.inner.lookup(parent, name);
-        if matches!(found, Err(Errno::NOENT)) {
-            self.inner.check_directory(parent, Occasion::Lookup)?;
-        }
-        found.map_err(|error| {
-            self.inner
-                .error(error, || ErrorContext::Lookup(parent, name.into()))
-        })
+        self.inner.lookup(parent, name)
     }
 
     fn read_link(&self, gfid: Gfid) -> Result<Bytes, BrickError> {

@@ -2,7 +2,7 @@
 //!
 //! Ordering constraints, dirty records for offline replicas, replies to retransmitted requests and
 //! split-brain conflict checks are all derived from it. A new kind of change needs one entry in
-//! [`step_info`] and one in [`kind_of`], which the compiler enforces.
+//! `describe` and one in [`kind_of`], which the compiler enforces.
 
 mod blocks;
 mod projects;
@@ -21,8 +21,6 @@ pub use projects::{PerObject, assigned_project, charged_objects};
 
 /// Range end that stands for the end of the file, whatever its size.
 pub const END_OF_FILE: u64 = u64::MAX;
-/// Maximum number of effects of one step, reached by a rename.
-const EFFECTS_MAX: usize = 9;
 /// Inodes that a new object may consume: its own and occasionally a handle bucket directory.
 pub const INODES_PER_OBJECT: u64 = 2;
 
@@ -121,9 +119,9 @@ pub struct StepOutcome {
     pub errno: i32,
 }
 
-/// The properties and effects of a step.
+/// The properties of a step, apart from its effects.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct StepInfo<'a> {
+pub struct StepInfo {
     /// Name of the operation, used in messages.
     pub verb: &'static str,
     /// The category of the step.
@@ -132,26 +130,80 @@ pub struct StepInfo<'a> {
     pub outcome: Option<StepOutcome>,
     /// Disk space and inodes that the step may consume.
     pub space_needed: DiskSpace,
-    effects: [Option<Effect<'a>>; EFFECTS_MAX],
+}
+
+/// Collects the properties of a step, and passes each of its effects on. Storing them would cost more
+/// than deriving them.
+struct Description<'a, 'v> {
+    info: StepInfo,
+    visit: &'v mut dyn FnMut(&Effect<'a>),
 }
 
 /// Describes `step`, one replicated modification such as a create or a write. Returns its category,
-/// its effects on objects and directory entries, the result reported to the client, and the disk
-/// space that it may need.
-pub fn step_info(step: &Step) -> StepInfo<'_> {
-    // It is built in place, because it is large.
-    let mut info = StepInfo {
+/// the result reported to the client, and the disk space that it may need.
+pub fn step_info(step: &Step) -> StepInfo {
+    describe_to(step, &mut |_| ())
+}
+
+/// Calls `visit` with each effect of `step`, such as the entries that it changes and the byte ranges
+/// that it writes.
+#[inline]
+pub fn for_each_effect<'a>(step: &'a Step, mut visit: impl FnMut(&Effect<'a>)) {
+    describe_to(step, &mut visit);
+}
+
+/// Returns whether any effect of `step` passes `test`.
+pub fn has_effect<'a>(step: &'a Step, test: impl Fn(&Effect<'a>) -> bool) -> bool {
+    let mut has_passed = false;
+    for_each_effect(step, |effect| has_passed = has_passed || test(effect));
+    has_passed
+}
+
+/// Returns the effects of `step`. On the path of every request, use [`for_each_effect`].
+pub fn effects_of(step: &Step) -> Vec<Effect<'_>> {
+    let mut effects = Vec::new();
+    for_each_effect(step, |effect| effects.push(effect.clone()));
+    effects
+}
+
+/// Returns whether `step` creates, removes or replaces an entry in `directory`.
+pub fn changes_entry_in(step: &Step, directory: Gfid) -> bool {
+    has_effect(
+        step,
+        |effect| matches!(effect, Effect::Name { parent, .. } if *parent == directory),
+    )
+}
+
+/// Returns whether `step` moves an object from `directory` to another directory.
+pub fn moves_out_of(step: &Step, directory: Gfid) -> bool {
+    let arrives_elsewhere = |moved: Gfid| {
+        has_effect(step, |effect| {
+            matches!(effect, Effect::Name { parent, after, .. }
+                if *parent != directory && *after == Some(moved))
+        })
+    };
+    has_effect(step, |effect| {
+        matches!(effect, Effect::Name { parent, before: Some(moved), .. }
+            if *parent == directory && arrives_elsewhere(*moved))
+    })
+}
+
+fn describe_to<'a>(step: &'a Step, visit: &mut dyn FnMut(&Effect<'a>)) -> StepInfo {
+    let info = StepInfo {
         verb: "",
         kind: kind_of(step),
         outcome: None,
         space_needed: DiskSpace::default(),
-        effects: [const { None }; EFFECTS_MAX],
     };
-    describe(step, &mut info);
-    info
+    let mut description = Description { info, visit };
+    describe(step, &mut description);
+    description.info
 }
 
-fn describe<'a, 'b>(step: &'a Step, info: &'b mut StepInfo<'a>) -> &'b mut StepInfo<'a> {
+fn describe<'a, 'b, 'v>(
+    step: &'a Step,
+    info: &'b mut Description<'a, 'v>,
+) -> &'b mut Description<'a, 'v> {
     match step {
         Step::Create(step) => create(step, info),
         Step::Link(step) => info
@@ -250,12 +302,11 @@ fn describe<'a, 'b>(step: &'a Step, info: &'b mut StepInfo<'a>) -> &'b mut StepI
         Step::Settled(step) => {
             let lost_name = step.lost_name.as_ref().and_then(|lost| lost.gfid);
             let info = info.called("settle").with(lost_name, Effect::Needs);
-            info.outcome = Some(StepOutcome {
+            info.with_result(StepOutcome {
                 gfid: step.gfid,
                 errno: step.errno,
                 ..StepOutcome::default()
-            });
-            info
+            })
         }
         Step::HealObject(step) => info
             .called("heal")
@@ -274,7 +325,10 @@ fn describe<'a, 'b>(step: &'a Step, info: &'b mut StepInfo<'a>) -> &'b mut StepI
     }
 }
 
-fn create<'a, 'b>(step: &'a CreateStep, info: &'b mut StepInfo<'a>) -> &'b mut StepInfo<'a> {
+fn create<'a, 'b, 'v>(
+    step: &'a CreateStep,
+    info: &'b mut Description<'a, 'v>,
+) -> &'b mut Description<'a, 'v> {
     let info = info.called("create");
     let info = match step.name.is_empty() {
         true => info.with(step.parent, Effect::Needs),
@@ -288,15 +342,17 @@ fn create<'a, 'b>(step: &'a CreateStep, info: &'b mut StepInfo<'a>) -> &'b mut S
         })
         .opening(step.open)
         .with_space(0, INODES_PER_OBJECT);
-    info.outcome = Some(StepOutcome {
+    info.with_result(StepOutcome {
         gfid: step.gfid,
         created: true,
         ..StepOutcome::default()
-    });
-    info
+    })
 }
 
-fn rename<'a, 'b>(step: &'a RenameStep, info: &'b mut StepInfo<'a>) -> &'b mut StepInfo<'a> {
+fn rename<'a, 'b, 'v>(
+    step: &'a RenameStep,
+    info: &'b mut Description<'a, 'v>,
+) -> &'b mut Description<'a, 'v> {
     let (moved, replaced) = (step.gfid, step.replaced);
     let is_exchange = step.how() == RenameMode::RenameExchange;
     // The whiteout of a pointer is in the directory that clients see.
@@ -323,7 +379,10 @@ fn rename<'a, 'b>(step: &'a RenameStep, info: &'b mut StepInfo<'a>) -> &'b mut S
     }
 }
 
-fn set_attr<'a, 'b>(step: &'a SetAttrStep, info: &'b mut StepInfo<'a>) -> &'b mut StepInfo<'a> {
+fn set_attr<'a, 'b, 'v>(
+    step: &'a SetAttrStep,
+    info: &'b mut Description<'a, 'v>,
+) -> &'b mut Description<'a, 'v> {
     let info = info
         .called("setattr")
         .with_outcome(step.gfid)
@@ -335,7 +394,10 @@ fn set_attr<'a, 'b>(step: &'a SetAttrStep, info: &'b mut StepInfo<'a>) -> &'b mu
     }
 }
 
-fn fallocate<'a, 'b>(step: &'a FallocateStep, info: &'b mut StepInfo<'a>) -> &'b mut StepInfo<'a> {
+fn fallocate<'a, 'b, 'v>(
+    step: &'a FallocateStep,
+    info: &'b mut Description<'a, 'v>,
+) -> &'b mut Description<'a, 'v> {
     let info = info
         .called("fallocate")
         .with_outcome(step.gfid)
@@ -353,7 +415,10 @@ fn fallocate<'a, 'b>(step: &'a FallocateStep, info: &'b mut StepInfo<'a>) -> &'b
     }
 }
 
-fn heal_name<'a, 'b>(step: &'a HealNameStep, info: &'b mut StepInfo<'a>) -> &'b mut StepInfo<'a> {
+fn heal_name<'a, 'b, 'v>(
+    step: &'a HealNameStep,
+    info: &'b mut Description<'a, 'v>,
+) -> &'b mut Description<'a, 'v> {
     let info = info
         .called("heal entry")
         .with_entry(step.parent, &step.name, None, step.gfid)
@@ -364,7 +429,10 @@ fn heal_name<'a, 'b>(step: &'a HealNameStep, info: &'b mut StepInfo<'a>) -> &'b 
     }
 }
 
-fn heal_file<'a, 'b>(step: &'a HealFileStep, info: &'b mut StepInfo<'a>) -> &'b mut StepInfo<'a> {
+fn heal_file<'a, 'b, 'v>(
+    step: &'a HealFileStep,
+    info: &'b mut Description<'a, 'v>,
+) -> &'b mut Description<'a, 'v> {
     let object = step
         .file
         .as_ref()
@@ -380,54 +448,26 @@ fn heal_file<'a, 'b>(step: &'a HealFileStep, info: &'b mut StepInfo<'a>) -> &'b 
         .with_space(object.size, INODES_PER_OBJECT)
 }
 
-impl<'a> StepInfo<'a> {
-    /// Returns all effects of the step, such as the entries it changes and the byte ranges it
-    /// writes.
-    pub fn effects(&self) -> impl Iterator<Item = &Effect<'a>> {
-        self.effects.iter().map_while(Option::as_ref)
-    }
-
-    /// Returns whether the step creates, removes or replaces an entry in `directory`.
-    pub fn changes_entry_in(&self, directory: Gfid) -> bool {
-        let is_there =
-            |it: &Effect<'_>| matches!(it, Effect::Name { parent, .. } if *parent == directory);
-        self.effects().any(is_there)
-    }
-
-    /// Returns whether the step moves an object from `directory` to another directory.
-    pub fn moves_out_of(&self, directory: Gfid) -> bool {
-        self.effects().any(|effect| match effect {
-            Effect::Name {
-                parent,
-                before: Some(moved),
-                ..
-            } if *parent == directory => self.effects().any(|other| {
-                matches!(other, Effect::Name { parent, after, .. }
-                    if *parent != directory && *after == Some(*moved))
-            }),
-            _other => false,
-        })
-    }
-
+impl<'a> Description<'a, '_> {
     fn called(&mut self, verb: &'static str) -> &mut Self {
-        self.verb = verb;
+        self.info.verb = verb;
         self
     }
 
     fn with_outcome(&mut self, gfid: Option<Gfid>) -> &mut Self {
-        self.outcome = Some(StepOutcome {
+        self.with_result(StepOutcome {
             gfid,
             ..StepOutcome::default()
-        });
+        })
+    }
+
+    fn with_result(&mut self, outcome: StepOutcome) -> &mut Self {
+        self.info.outcome = Some(outcome);
         self
     }
 
     fn and(&mut self, effect: Effect<'a>) -> &mut Self {
-        let free = self.effects.iter_mut().find(|slot| slot.is_none());
-        debug_assert!(free.is_some(), "EFFECTS_MAX is too small");
-        if let Some(free) = free {
-            *free = Some(effect);
-        }
+        (self.visit)(&effect);
         self
     }
 
@@ -471,17 +511,16 @@ impl<'a> StepInfo<'a> {
         let info = self
             .with(gfid, Effect::Changes)
             .with_written_range(gfid, span(offset, len));
-        info.outcome = Some(StepOutcome {
+        info.with_result(StepOutcome {
             gfid,
             offset,
             count: len,
             ..StepOutcome::default()
-        });
-        info
+        })
     }
 
     fn with_space(&mut self, bytes: u64, objects: u64) -> &mut Self {
-        self.space_needed = DiskSpace { bytes, objects };
+        self.info.space_needed = DiskSpace { bytes, objects };
         self
     }
 }

@@ -223,7 +223,7 @@ impl Connection {
         request: &Request,
         payload: &[&[u8]],
         should_cancel: ShouldCancel<'_>,
-    ) -> Result<(Reply, Bytes), ConnectionError> {
+    ) -> Result<(Box<Reply>, Bytes), ConnectionError> {
         let started = mortar_sys::now();
         let (is_relayed, timeout) = (self.is_relayed, self.relay_timeout);
         let relay_is_silent = || is_relayed && started.elapsed() >= timeout;
@@ -235,7 +235,7 @@ impl Connection {
         let sent = frame::send(&mut retrying, Kind::Request, request, payload);
         let receive = |retrying: &mut RetryingIo<'_>| {
             let frame = frame::receive(retrying)?;
-            Ok((frame.decode::<Reply>()?, frame))
+            Ok((frame.decode_boxed::<Reply>()?, frame))
         };
         let outcome = match sent {
             Ok(()) => receive(&mut retrying),

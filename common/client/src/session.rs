@@ -106,7 +106,11 @@ pub struct Session {
     /// Callback that receives the files whose locks were lost.
     on_lost_locks: OnceLock<OnLostLocks>,
     on_timeout: OnceLock<OnTimeout>,
-    idle: Mutex<Vec<IdleConnection>>,
+    #[expect(
+        clippy::vec_box,
+        reason = "every request takes one out and puts it back"
+    )]
+    idle: Mutex<Vec<Box<IdleConnection>>>,
     open_state: Arc<OpenState>,
     /// The number of the last epoch whose primary is known to have all opens.
     opens_confirmed_in: AtomicU64,

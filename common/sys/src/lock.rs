@@ -31,6 +31,11 @@ impl<T> Mutex<T> {
         }
     }
 
+    /// Returns the protected value, which needs no lock while nobody else can reach it.
+    pub fn get_mut(&mut self) -> &mut T {
+        self.0.get_mut().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Returns the protected value.
     pub fn into_inner(self) -> T {
         self.0.into_inner().unwrap_or_else(PoisonError::into_inner)

@@ -46,6 +46,7 @@ pub struct Attrs {
 
 impl Attrs {
     /// Extracts the gfid and attributes of a protocol object. Returns `None` if it has no gfid.
+    #[inline]
     pub fn from_object(object: &Object) -> Option<(Gfid, Attrs)> {
         let gfid = object.gfid?;
         let time = |time: &Option<Time>| {

@@ -42,6 +42,16 @@ pub enum ForgetOutcome {
     Removed,
 }
 
+/// Whether the ACLs that the kernel may have cached for an inode are still right. A reply to a lookup
+/// updates the kernel's attributes, but does not drop those.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum KernelAcls {
+    /// The inode's attributes have not changed since the kernel could read its ACLs.
+    Current,
+    /// The kernel must drop them.
+    Stale,
+}
+
 /// The state of the kernel's page cache for a file that is being opened or locked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PageCacheState {
@@ -189,10 +199,10 @@ impl Inodes {
         &self,
         object: &Object,
         sent_at: Instant,
-    ) -> Result<(NodeId, Attrs), FsError> {
-        let (gfid, attrs) = Attrs::from_object(object).ok_or(FsError::Io)?;
+    ) -> Result<(NodeId, Attrs, KernelAcls), FsError> {
+        let (gfid, mut attrs) = Attrs::from_object(object).ok_or(FsError::Io)?;
         let node = self.node(gfid);
-        let attrs = {
+        let acls = {
             let mut shard = self.shard(node);
             let inode = shard.entry(node).or_insert_with(|| {
                 self.count.fetch_add(1, Ordering::Relaxed);
@@ -211,31 +221,43 @@ impl Inodes {
             }
             inode.lookups = inode.lookups.saturating_add(1);
             self.save(inode);
-            self.merge_attrs(inode, attrs, sent_at)
+            self.merge_attrs(inode, &mut attrs, sent_at);
+            match inode.acl_counter == acl_counter_of(&attrs) {
+                true => KernelAcls::Current,
+                false => KernelAcls::Stale,
+            }
         };
         self.sweep_if_due();
-        Ok((node, attrs))
+        Ok((node, attrs, acls))
     }
 
     /// Caches the attributes in `object`, from the reply to a request sent at `sent_at`, and
     /// returns the inode's newest known attributes. For an inode that is not in the table, returns
     /// the attributes without caching them. Returns `None` if `object` has no gfid or reports that
     /// a cached inode was deleted.
+    #[inline]
     pub fn update_attrs(&self, object: &Object, sent_at: Instant) -> Option<Attrs> {
-        let (gfid, attrs) = Attrs::from_object(object)?;
+        let (gfid, mut attrs) = Attrs::from_object(object)?;
+        self.update_in_place(gfid, &mut attrs, sent_at)
+            .then_some(attrs)
+    }
+
+    /// Implements [`Inodes::update_attrs`]. Returns `false` if a known inode has been deleted.
+    fn update_in_place(&self, gfid: Gfid, attrs: &mut Attrs, sent_at: Instant) -> bool {
         let node = self.node(gfid);
         let mut shard = self.shard(node);
-        match shard.get_mut(&node) {
+        match shard.get_mut(&node).filter(|inode| inode.gfid() == gfid) {
             // A deleted object is reported by its gfid only.
-            Some(inode) if inode.gfid() == gfid && attrs.mode == 0 => {
+            Some(inode) if attrs.mode == 0 => {
                 if let Some(known) = &mut inode.cached {
                     known.expired = true;
                 }
-                None
+                return false;
             }
-            Some(inode) if inode.gfid() == gfid => Some(self.merge_attrs(inode, attrs, sent_at)),
-            _ => Some(attrs),
+            Some(inode) => self.merge_attrs(inode, attrs, sent_at),
+            None => {}
         }
+        true
     }
 
     /// Subtracts `lookups` from an inode's lookup count (FUSE FORGET), and removes the inode at
@@ -314,30 +336,26 @@ impl Inodes {
             .map(|known| known.attrs)
     }
 
-    /// Records that the kernel's cached ACLs of an inode are at least as new as `attrs`. Called on
-    /// GETATTR, because the kernel drops its cached ACLs before sending that request.
-    pub fn record_acl_refresh(&self, node: NodeId, attrs: &Attrs) {
-        if let Some(inode) = self.shard(node).get_mut(&node) {
-            inode.acl_counter = acl_counter_of(attrs);
-        }
-    }
-
-    /// Returns whether the kernel may have cached ACLs that are older than `attrs`. This can happen
-    /// because a lookup reply updates the kernel's attributes but does not drop its cached ACLs.
-    pub fn has_stale_acls(&self, node: NodeId, attrs: &Attrs) -> bool {
-        let shard = self.shard(node);
-        let inode = shard.get(&node);
-        inode.is_some_and(|inode| inode.acl_counter != acl_counter_of(attrs))
-    }
-
     /// Records that the kernel was sent a file's attributes `attrs`. A
     /// later open compares versions to detect that the kernel's cached size is stale. Does nothing
     /// if the inode has no cached attributes.
     pub fn record_reported(&self, node: NodeId, attrs: &Attrs) {
-        let mut shard = self.shard(node);
-        if let Some(inode) = shard.get_mut(&node)
-            && let Some(known) = &mut inode.cached
-        {
+        if let Some(inode) = self.shard(node).get_mut(&node) {
+            self.report(inode, attrs);
+        }
+    }
+
+    /// Records that a reply to GETATTR has `attrs`. Before that request, the kernel drops the ACLs
+    /// that it has cached.
+    pub fn record_getattr(&self, node: NodeId, attrs: &Attrs) {
+        if let Some(inode) = self.shard(node).get_mut(&node) {
+            self.report(inode, attrs);
+            inode.acl_counter = acl_counter_of(attrs);
+        }
+    }
+
+    fn report(&self, inode: &mut Inode, attrs: &Attrs) {
+        if let Some(known) = &mut inode.cached {
             known.reported_counter = Some(attrs.data_counter);
             // Another thread may have received newer attributes, which would make these look
             // shrunk.
@@ -424,51 +442,60 @@ impl Inodes {
         (attrs.file_type() == libc::S_IFDIR).then_some(Attrs { nlink: 0, ..attrs })
     }
 
-    fn merge_attrs(&self, inode: &mut Inode, attrs: Attrs, sent_at: Instant) -> Attrs {
+    /// Caches `attrs`, which were requested at `sent_at`. If newer ones are cached, replaces `attrs`
+    /// with those instead.
+    fn merge_attrs(&self, inode: &mut Inode, attrs: &mut Attrs, sent_at: Instant) {
         if inode.home != attrs.home {
-            if self.is_from_previous_set(&attrs, sent_at) {
-                return inode.cached.as_ref().map_or(attrs, |known| known.attrs);
+            if self.is_from_previous_set(attrs, sent_at) {
+                if let Some(known) = &inode.cached {
+                    *attrs = known.attrs;
+                }
+                return;
             }
             self.has_homes.store(true, Ordering::SeqCst);
             inode.home = attrs.home;
             inode.reset_counters();
             self.save(inode);
         }
+        // During a write, a brick reports the new size with the old counter.
         if let Some(known) = &inode.cached
-            // During a write, a brick reports the new size with the old counter.
- && (attrs.attr_counter, attrs.size) < (inode.attr_counter, known.attrs.size)
+            && (attrs.attr_counter, attrs.size) < (inode.attr_counter, known.attrs.size)
             && sent_at <= known.received_at
         {
             // A reordered reply: newer attributes have already arrived.
-            return known.attrs;
+            *attrs = known.attrs;
+            return;
         }
         inode.attr_counter = attrs.attr_counter;
-        let reported = inode
-            .cached
-            .as_ref()
-            .and_then(|known| known.reported_counter);
-        let mut known = CachedAttrs {
-            reported_counter: reported,
-            reported: inode.cached.as_ref().and_then(|known| known.reported),
-            attrs,
-            sent_at,
-            received_at: mortar_sys::now(),
-            expired: false,
-        };
-        if std::mem::take(&mut inode.is_inherited) {
-            (known.reported_counter, known.reported) =
-                (Some(UNKNOWN), Some(self.inherited_report(inode, &attrs)));
-        }
-        match &mut inode.cached {
+        let received_at = mortar_sys::now();
+        let inherited = std::mem::take(&mut inode.is_inherited);
+        let inherited = inherited.then(|| self.inherited_report(inode, attrs));
+        let known = match &mut inode.cached {
             // Of two replies with equal attributes, the one requested later expires later.
-            Some(old) if old.attrs == attrs && old.sent_at > sent_at && !old.expired => {}
-            Some(old) => **old = known,
-            none => {
-                *none = Some(Box::new(known));
-                self.boxed.fetch_add(1, Ordering::Relaxed);
+            Some(old) if old.attrs == *attrs && old.sent_at > sent_at && !old.expired => return,
+            Some(old) => {
+                old.attrs = *attrs;
+                old.sent_at = sent_at;
+                old.received_at = received_at;
+                old.expired = false;
+                old
             }
+            none => {
+                self.boxed.fetch_add(1, Ordering::Relaxed);
+                none.insert(Box::new(CachedAttrs {
+                    attrs: *attrs,
+                    sent_at,
+                    received_at,
+                    expired: false,
+                    reported_counter: None,
+                    reported: None,
+                }))
+            }
+        };
+        if inherited.is_some() {
+            known.reported_counter = Some(UNKNOWN);
+            known.reported = inherited;
         }
-        attrs
     }
 
     /// Limits memory use by freeing expired attributes once more than `ATTRS_MAX` inodes have

@@ -22,7 +22,7 @@ use super::reply_filter::ReplyFilter;
 use super::request::{Operation, Request};
 use super::stale::StaleFilter;
 use super::user_namespace::{IdMap, is_acl};
-use crate::cache::{AttrPurpose, NodeId};
+use crate::cache::{AttrPurpose, Attrs, NodeId};
 use crate::fs::InFlight;
 use crate::fs::invalidations::{Invalidation, PageRange};
 use crate::fs::{
@@ -122,10 +122,11 @@ impl Handler {
         Handler { ids, ..self }
     }
 
-    fn namespace_op(&self, caller: Caller, node: NodeId, op: &Operation<'_>) -> Option<Reply> {
+    /// Executes an operation whose reply needs nothing but its result.
+    fn execute(&self, caller: Caller, node: NodeId, op: &Operation<'_>) -> Reply {
         let fs = &self.fs;
         let new = |mode, rdev, target| NewNode { mode, rdev, target };
-        Some(match *op {
+        match *op {
             Operation::Lookup { name } => match fs.lookup(caller, node, name) {
                 Err(FsError::NotFound) if !fs.negative_timeout().is_zero() => {
                     Reply::NegativeEntry(fs.negative_timeout())
@@ -153,13 +154,13 @@ impl Handler {
                     .and_then(|how| fs.rename(caller, (node, name), (dest, to_name), how)),
             ),
             Operation::Link { of, name } => or_error(fs.link(caller, of, node, name), Reply::Entry),
-            _ => return None,
-        })
+            _ => self.file_op(caller, node, op),
+        }
     }
 
-    fn file_op(&self, caller: Caller, node: NodeId, op: &Operation<'_>) -> Option<Reply> {
+    fn file_op(&self, caller: Caller, node: NodeId, op: &Operation<'_>) -> Reply {
         let fs = &self.fs;
-        Some(match *op {
+        match *op {
             Operation::Create { name, mode, how } => {
                 or_error(fs.create(caller, node, name, mode, how), created_reply)
             }
@@ -172,8 +173,8 @@ impl Handler {
                 done(fs.fsync_file(caller, handle, data_only))
             }
             Operation::GetLock(ask) => or_error(fs.getlk(caller, ask), Reply::Lock),
-            _ => return None,
-        })
+            _ => self.other_op(caller, node, op),
+        }
     }
 
     fn other_op(&self, caller: Caller, node: NodeId, op: &Operation<'_>) -> Reply {
@@ -235,9 +236,9 @@ impl Handler {
             Ok(opened) => opened,
             Err(error) => return response.complete(Reply::Error(error)),
         };
-        let reply = Reply::Opened { handle, pages };
+        let mut reply = Reply::Opened { handle, pages };
         let note = match first {
-            InvalidateOnOpen::Nothing => return response.complete_and_return(reply),
+            InvalidateOnOpen::Nothing => return response.complete_and_return(&mut reply),
             InvalidateOnOpen::Attributes => Invalidation::Attributes {
                 node,
                 then: Box::new(move || response.complete(reply)),
@@ -264,7 +265,7 @@ impl Handler {
             append,
         } = match outcome {
             Ok(outcome) => outcome,
-            Err(error) => return response.complete_and_return(Reply::Error(error)),
+            Err(error) => return response.complete_and_return(&mut Reply::Error(error)),
         };
         let then = |response: R, append| {
             Box::new(move || {
@@ -275,7 +276,7 @@ impl Handler {
         match stale_pages {
             StalePages::None => {
                 drop(append);
-                response.complete_and_return(Reply::Written(len));
+                response.complete_and_return(&mut Reply::Written(len));
             }
             StalePages::Overwritten(range) => {
                 let then = then(response, append);
@@ -397,7 +398,7 @@ impl Handler {
                 outcome => {
                     let mut reply = or_error(outcome, |it| Reply::Data(it.bytes));
                     self.settle(caller, node, op, &mut reply);
-                    response.complete_and_return(reply);
+                    response.complete_and_return(&mut reply);
                 }
             },
             Operation::Write {
@@ -471,11 +472,10 @@ impl Handler {
                 response.complete(reply);
             }
             _ => {
-                let mut reply = self.execute_durably(caller, node, op, || {
-                    self.namespace_op(caller, node, op)
-                        .or_else(|| self.file_op(caller, node, op))
-                        .unwrap_or_else(|| self.other_op(caller, node, op))
-                });
+                let mut reply = match self.durability {
+                    Durability::OnRequest => self.execute(caller, node, op),
+                    _ => self.execute_durably(caller, node, op, || self.execute(caller, node, op)),
+                };
                 self.settle(caller, node, op, &mut reply);
                 let reported = match (op, &mut reply) {
                     (Operation::GetAttr { .. }, Reply::Attrs(attrs, _)) => Some((node, attrs)),
@@ -484,8 +484,10 @@ impl Handler {
                     }
                     _ => None,
                 };
-                let Some((node, attrs)) = reported else {
-                    return response.complete_and_return(reply);
+                // Only a regular file has pages that its size could contradict.
+                let is_file = |(_, attrs): &(_, &mut Attrs)| attrs.file_type() == libc::S_IFREG;
+                let Some((node, attrs)) = reported.filter(is_file) else {
+                    return response.complete_and_return(&mut reply);
                 };
                 let ready_at = mortar_sys::now();
                 self.fs.cached_pages().hide_running_appends(node, attrs);
@@ -496,7 +498,7 @@ impl Handler {
                     _ => AttrPurpose::Other,
                 };
                 if !self.fs.cached_pages().must_refresh(node, &attrs, purpose) {
-                    return response.complete_and_return(aged(reply, ready_at));
+                    return response.complete_and_return(&mut aged(reply, ready_at));
                 }
                 let then = move || response.complete(aged(reply, ready_at));
                 self.fs

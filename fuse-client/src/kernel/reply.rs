@@ -93,13 +93,13 @@ pub trait Responder: Send + 'static {
     /// Sends `reply` to the kernel from the worker thread that has read the request. That thread
     /// must then return to the request loop without blocking: new requests wait for it instead of
     /// waking another thread.
-    fn complete_and_return(self, mut reply: Reply)
+    fn complete_and_return(self, reply: &mut Reply)
     where
         Self: Sized,
     {
-        if !matches!(&reply, Reply::Data(data) if data.len() > QUICK_COPY_BYTES_MAX) {
+        if !matches!(reply, Reply::Data(data) if data.len() > QUICK_COPY_BYTES_MAX) {
             self.announce_return();
         }
-        self.complete_in_place(&mut reply);
+        self.complete_in_place(reply);
     }
 }

@@ -111,9 +111,13 @@ impl<A: Responder> Responder for StaleFilter<A> {
                 self.retries
                     .with(self.thread, |it, _| it.looked_up(self.session_losses));
             }
-            (Reply::Created { entry, .. }, _) => self
-                .retries
-                .record(self.thread, |it, _| it.created(entry.node)),
+            (Reply::Created { entry, .. }, _) => {
+                self.retries.record(self.thread, |syscall, _| {
+                    syscall.created(entry.node);
+                    syscall.end_request();
+                });
+                return self.inner.complete_in_place(reply);
+            }
             (_, Access::Resolution) => {}
             (_, Access::Handle | Access::Resolved) => {
                 self.retries.with(self.thread, |it, _| it.resolved())

@@ -368,7 +368,13 @@ impl Responder for Response {
         Some(self.in_flight.clone())
     }
 
+    fn complete_in_place(self, reply: &mut Reply) {
+        let _exempt = crate::os::costs::exempt();
+        self.complete(std::mem::replace(reply, Reply::Done));
+    }
+
     fn complete(self, reply: Reply) {
+        let _exempt = crate::os::costs::exempt();
         scheduler::preempt();
         self.connection.client.record_answer(self.id);
         self.sender.send((reply, self.listing)).unwrap();

@@ -2,6 +2,7 @@
 
 pub mod applications;
 pub mod bad_blocks;
+pub mod costs;
 pub mod damage;
 pub mod disk;
 pub mod group_quota;
@@ -24,6 +25,7 @@ use mortar_sys::simulation::{Connecting, Incident, Simulator};
 use mortar_sys::{DiskAccess, FileTimes};
 
 use crate::random::Random;
+use costs::Cost;
 use disk::Disks;
 use scheduler::Process;
 use steps::Step;
@@ -63,6 +65,7 @@ pub fn boot(disks: Disks, random: &mut Random) {
 
 impl Simulator for Os {
     fn preempt(&self) {
+        costs::record(Cost::Locks, 1);
         if scheduler::is_preemptible() {
             steps::record(Step::Lock);
         }
@@ -70,6 +73,7 @@ impl Simulator for Os {
     }
 
     fn is_planted(&self, bug: &str) -> bool {
+        let _exempt = costs::exempt();
         crate::planted_bugs::is_on(bug)
     }
 
@@ -117,6 +121,7 @@ impl Simulator for Os {
         file: BorrowedFd<'_>,
         bytes: Range<u64>,
     ) -> rustix::io::Result<()> {
+        let _exempt = costs::exempt();
         steps::record(Step::DiskAccess);
         scheduler::yield_if_stopped();
         if !bytes.is_empty() {
@@ -129,6 +134,7 @@ impl Simulator for Os {
     }
 
     fn status_of_thread(&self, thread: u32) -> io::Result<String> {
+        let _exempt = costs::exempt();
         Ok(applications::get(thread).status(thread))
     }
 

@@ -4,6 +4,7 @@
 mod administration;
 mod appends;
 mod bricks;
+mod budgets;
 mod caches;
 mod change_logs;
 mod checksums;
@@ -68,9 +69,9 @@ pub use former_holders::take_service_lock;
 /// Only a peer of release 0.2.0 leaves the data that this place destroys.
 const UNREACHABLE: [Site; 1] = [Site::ForwardedCopy];
 
-/// Spreads the files of a directory over all replica sets.
 /// Its files have no checksums, like those of an older release.
 const WITHOUT_CHECKSUMS: Part = Part::VolumeOption("features.bitrot off");
+/// Spreads the files of a directory over all replica sets.
 const SPREAD: Part = Part::VolumeOption(crate::plan::SPREAD);
 /// Keeps the files of a full replica set where they are.
 const NO_SPILL: Part = Part::VolumeOption("cluster.spill-files off");
@@ -136,6 +137,7 @@ pub fn all() -> impl Iterator<Item = &'static Scenario> {
         administration::ALL,
         appends::ALL,
         bricks::ALL,
+        budgets::ALL,
         caches::ALL,
         change_logs::ALL,
         client_restarts::ALL,

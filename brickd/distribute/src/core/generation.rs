@@ -20,7 +20,7 @@ use mortar_proto::data::migrate::Action;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{Op, SetXattrStep};
 use mortar_proto::wire::LEVEL_MIGRATIONS;
-use mortar_sys::{Mutex, MutexGuard};
+use mortar_sys::{MayBeEmpty, OftenEmpty, OftenEmptyGuard};
 
 use super::migration::SkipReason;
 use super::reconcile::pointer_renames::PointerRenames;
@@ -37,7 +37,7 @@ const INTERVAL_MAX: Duration = Duration::from_secs(30);
 /// What a primary knows of its set's generation.
 #[derive(Default)]
 pub struct Generation {
-    state: Mutex<State>,
+    state: OftenEmpty<State>,
     pub(super) pointer_renames: PointerRenames,
 }
 
@@ -52,6 +52,12 @@ struct State {
     attempt: Option<(Duration, bool)>,
     /// Whether a handover has happened since then.
     is_outdated: bool,
+}
+
+impl MayBeEmpty for State {
+    fn is_empty(&self) -> bool {
+        self.registered == 0
+    }
 }
 
 impl Generation {
@@ -78,7 +84,7 @@ impl Generation {
         self.lock().is_outdated
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> OftenEmptyGuard<'_, State> {
         self.state.lock()
     }
 }
@@ -96,7 +102,10 @@ pub fn on_takeover(set: &Distributor) {
 
 /// Returns whether the local brick lacks the registry's generation, or cannot be read.
 pub fn is_behind(set: &Distributor) -> bool {
-    let (state, epoch) = (*set.generation.lock(), set.epoch());
+    let Some(state) = set.generation.state.lock_unless_empty().map(|it| *it) else {
+        return false;
+    };
+    let epoch = set.epoch();
     if state.registered == 0 || state.seen.0 == epoch && state.seen.1 >= state.registered {
         return false;
     }

@@ -1,6 +1,6 @@
 //! The lease keys that a step breaks.
 
-use brickd_store::steps::{Effect, step_info};
+use brickd_store::steps::{Effect, for_each_effect, has_effect};
 use mortar_common::Gfid;
 use mortar_proto::data::RecallCause;
 use mortar_proto::data::change::Step;
@@ -34,14 +34,11 @@ pub fn broken_by_migration(objects: &[Gfid]) -> Vec<BrokenKey> {
 }
 
 fn add_keys(step: &Step, keys: &mut Vec<BrokenKey>) {
-    let info = step_info(step);
     let is_hidden =
         |gfid: Gfid| gfid.is_link_dir() || gfid == Gfid::POINTERS || gfid.is_history_dir();
     let is_unseen = matches!(step, Step::Rename(it) if it.unseen)
         || matches!(step, Step::Unlink(it) if it.unseen);
-    let shows_pointers = info
-        .effects()
-        .any(|it| matches!(it, Effect::TouchesVisibleParent(_)));
+    let shows_pointers = has_effect(step, |it| matches!(it, Effect::TouchesVisibleParent(_)));
     let changed = |key| (key, RecallCause::RecallChanged);
     if let Step::Delegate(step) = step
         && let Some(directory) = step.op.as_ref().and_then(|it| it.directory)
@@ -51,7 +48,7 @@ fn add_keys(step: &Step, keys: &mut Vec<BrokenKey>) {
                 .map(|key| changed(key(directory))),
         );
     }
-    for effect in info.effects() {
+    for_each_effect(step, |effect| {
         match *effect {
             Effect::Name { parent, .. } if is_hidden(parent) => {}
             Effect::Name { parent, name, .. } => {
@@ -99,5 +96,5 @@ fn add_keys(step: &Step, keys: &mut Vec<BrokenKey>) {
             | Effect::Locks(..)
             | Effect::Session(_) => {}
         }
-    }
+    });
 }

@@ -289,12 +289,15 @@ impl Context<'_> {
     /// Checks that the caller's session may open another file. Fails with ENOTCONN if the session
     /// is not open and ENOMEM at the limit of open files.
     pub(super) fn check_open(&self) -> Result<(), PlanError> {
-        self.check_session()?;
-        if self.session_is(SessionTable::can_add_open) {
-            Ok(())
-        } else {
-            Err(FsError::NoMemory.into())
+        let can_open = |sessions: &SessionTable, session| {
+            sessions.session_status(session) == SessionStatus::Known
+                && sessions.can_add_open(session)
+        };
+        if self.session_is(can_open) {
+            return Ok(());
         }
+        self.check_session()?;
+        Err(FsError::NoMemory.into())
     }
 
     pub(super) fn is_open(&self, gfid: Gfid) -> bool {

@@ -11,7 +11,7 @@ use super::{Context, PlanError, Planned};
 /// stalled one. Callers continue after a short count.
 pub const COPY_RANGE_BYTES_MAX: u64 = 32 << 20;
 
-pub(super) fn copy_range(op: &CopyRange, context: &Context<'_>) -> Result<Planned, PlanError> {
+pub(super) fn copy_range(op: &CopyRange, context: &Context<'_>) -> Result<Box<Planned>, PlanError> {
     let from = context.gfid_or_previous(op.from)?;
     let to = context.gfid_or_previous(op.to)?;
     let source = context.file(from)?;

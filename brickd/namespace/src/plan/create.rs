@@ -20,7 +20,7 @@ use super::cross_set::versions_dir::check_takes_pointers;
 use super::xattr::xattr_value;
 use super::{Context, PlanError, Planned};
 
-pub(super) fn create(op: &Create, context: &Context<'_>) -> Result<Planned, PlanError> {
+pub(super) fn create(op: &Create, context: &Context<'_>) -> Result<Box<Planned>, PlanError> {
     let parent_gfid = context.gfid_or_previous(op.parent)?;
     let gfid = op.gfid.ok_or(FsError::Invalid)?;
     let has_name = !op.name.is_empty();
@@ -145,7 +145,7 @@ fn plan_existing_local(
     context: &Context<'_>,
     parent: Gfid,
     found: &Object,
-) -> Result<Planned, PlanError> {
+) -> Result<Box<Planned>, PlanError> {
     let gfid = super::context::gfid_of(found)?;
     let is_retry = Some(gfid) == op.gfid;
     if !is_retry {
@@ -186,7 +186,7 @@ fn plan_existing_remote(
     context: &Context<'_>,
     parent: Gfid,
     at: &PointerEntry,
-) -> Result<Planned, PlanError> {
+) -> Result<Box<Planned>, PlanError> {
     let is_retry = Some(at.pointer.object) == op.gfid;
     if !is_retry {
         context.clear_if_dangling(at, &op.name)?;

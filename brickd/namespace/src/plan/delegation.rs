@@ -19,7 +19,7 @@ use crate::session_state::SessionTable;
 /// The most disk space that one entry needs.
 const ENTRY_BYTES_MAX: u64 = 2 * UPDATE_BYTES_MAX as u64;
 
-pub(super) fn delegate(op: &Delegate, context: &Context<'_>) -> Result<Planned, PlanError> {
+pub(super) fn delegate(op: &Delegate, context: &Context<'_>) -> Result<Box<Planned>, PlanError> {
     context.check_session()?;
     if let Some(directory) = op.directory {
         context.directory(directory)?;
@@ -125,7 +125,7 @@ fn amend(
     op: &Create,
     logged: &Logged,
     context: &Context<'_>,
-) -> Result<Planned, PlanError> {
+) -> Result<Box<Planned>, PlanError> {
     let (parent, gfid) = op.parent.zip(op.gfid).ok_or(FsError::Invalid)?;
     let len_max = if op.mode & S_IFMT == S_IFREG {
         UPDATE_BYTES_MAX

@@ -11,7 +11,7 @@ const KEEP_SIZE: u32 = libc::FALLOC_FL_KEEP_SIZE as u32;
 const PUNCH_HOLE: u32 = libc::FALLOC_FL_PUNCH_HOLE as u32;
 const ZERO_RANGE: u32 = libc::FALLOC_FL_ZERO_RANGE as u32;
 
-pub(super) fn fallocate(op: &Fallocate, context: &Context<'_>) -> Result<Planned, PlanError> {
+pub(super) fn fallocate(op: &Fallocate, context: &Context<'_>) -> Result<Box<Planned>, PlanError> {
     if op.len == 0 {
         return Err(FsError::Invalid.into());
     }

@@ -11,7 +11,7 @@ use super::cross_set::remote_request::{RemoteObject, RemoteRequest};
 use super::cross_set::versions_dir::check_takes_pointers;
 use super::{Context, PlanError, Planned};
 
-pub(super) fn link(op: &Link, context: &Context<'_>) -> Result<Planned, PlanError> {
+pub(super) fn link(op: &Link, context: &Context<'_>) -> Result<Box<Planned>, PlanError> {
     let gfid = context.gfid_or_previous(op.gfid)?;
     let parent = op.parent.or(context.previous).ok_or(FsError::Invalid)?;
     context.check_new_name(parent, &op.name)?;
@@ -76,7 +76,7 @@ fn link_remote(
     object: Gfid,
     parent: Gfid,
     context: &Context<'_>,
-) -> Result<Planned, PlanError> {
+) -> Result<Box<Planned>, PlanError> {
     check_takes_pointers(parent)?;
     if let Some(intent) = context.others.and_then(|it| it.link_intent) {
         return context.link_unnamed_remote(op, (object, parent), intent);

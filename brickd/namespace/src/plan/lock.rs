@@ -15,7 +15,7 @@ const END_OF_FILE: u64 = i64::MAX as u64;
 /// replicated. A conflict fails with EAGAIN, or with EDEADLK if the request is blocking (`wait_ms`
 /// is not 0) and would deadlock. A flock conversion that gets EAGAIN still drops the old lock, as
 /// on Linux.
-pub(super) fn set(op: &SetLock, context: &Context<'_>) -> Result<Planned, PlanError> {
+pub(super) fn set(op: &SetLock, context: &Context<'_>) -> Result<Box<Planned>, PlanError> {
     let gfid = context.gfid_or_previous(op.gfid)?;
     let lock = validated_lock(op.lock.as_ref(), context)?;
     context.check_session()?;
@@ -45,7 +45,7 @@ pub(super) fn set(op: &SetLock, context: &Context<'_>) -> Result<Planned, PlanEr
 /// Plans releasing the session's locks on a file: those of one lock owner or, with
 /// `op.whole_handle`, those taken through one file handle. Plans no change if there are none.
 /// Releasing by handle 0 fails with EINVAL.
-pub(super) fn release(op: &ReleaseOwner, context: &Context<'_>) -> Result<Planned, PlanError> {
+pub(super) fn release(op: &ReleaseOwner, context: &Context<'_>) -> Result<Box<Planned>, PlanError> {
     let gfid = context.gfid_or_previous(op.gfid)?;
     let kind = LockKind::try_from(op.kind).map_err(|_| FsError::Invalid)?;
     if op.whole_handle && op.handle == 0 {
@@ -129,7 +129,7 @@ fn plan_conflict(
     gfid: Gfid,
     lock: Lock,
     context: &Context<'_>,
-) -> Result<Planned, PlanError> {
+) -> Result<Box<Planned>, PlanError> {
     if op.wait_ms > 0 && context.query_state(|sessions| sessions.would_deadlock(gfid, &lock)) {
         return Err(FsError::Deadlock.into());
     }
@@ -161,7 +161,7 @@ fn check_lock_limit(gfid: Gfid, context: &Context<'_>) -> Result<(), PlanError> 
     }
 }
 
-fn plan_lock_step(gfid: Gfid, lock: Lock) -> Planned {
+fn plan_lock_step(gfid: Gfid, lock: Lock) -> Box<Planned> {
     let step = LockStep {
         gfid: Some(gfid),
         lock: Some(lock),

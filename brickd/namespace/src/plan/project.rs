@@ -18,7 +18,10 @@ use super::context::{METADATA_BYTES, check_name, gfid_of};
 use super::cross_set::remote::{Dentry, is_internal};
 use super::{Context, PlanError, Planned, Prerequisite, RemoteObject, RemoteRequest};
 
-pub(super) fn set_project(op: &SetProject, context: &Context<'_>) -> Result<Planned, PlanError> {
+pub(super) fn set_project(
+    op: &SetProject,
+    context: &Context<'_>,
+) -> Result<Box<Planned>, PlanError> {
     let gfid = context.gfid_or_previous(op.gfid)?;
     let object = context.object(gfid)?;
     // Until this primary knows the quota, it would let tagged objects leave.
@@ -46,7 +49,7 @@ pub(super) fn tag_step(gfid: Gfid, project: u32) -> Step {
     })
 }
 
-pub(super) fn sync_bricks() -> Planned {
+pub(super) fn sync_bricks() -> Box<Planned> {
     // This gfid holds up no change of a user's object.
     let step = FsyncStep {
         gfid: Some(Gfid::POINTERS),
@@ -87,7 +90,7 @@ pub fn growth_of(
 
 impl Planned {
     /// Records that the step makes `file` at least `size` bytes long.
-    pub(super) fn extending(mut self, file: &Object, size: u64) -> Self {
+    pub(super) fn extending(mut self: Box<Self>, file: &Object, size: u64) -> Box<Self> {
         let growth = Usage::of_file(size).minus(Usage::of_file(file.size));
         self.extension = (growth.bytes > 0).then_some((ProjectId(file.project), growth));
         self

@@ -91,7 +91,7 @@ fn check_target_exists(
 fn exchange_pointers(
     (from, one): (&End<'_>, &PointerEntry),
     (to, other): (&End<'_>, &PointerEntry),
-) -> Planned {
+) -> Box<Planned> {
     let step = RenameStep {
         from_parent: Some(one.dir),
         from_name: from.name.clone(),

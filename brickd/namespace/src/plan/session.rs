@@ -14,7 +14,7 @@ use super::setattr::truncate_and_open;
 use super::{Context, PlanError, Planned};
 use crate::session_state::SessionStatus;
 
-pub(super) fn begin(op: &SessionOpen, context: &Context<'_>) -> Result<Planned, PlanError> {
+pub(super) fn begin(op: &SessionOpen, context: &Context<'_>) -> Result<Box<Planned>, PlanError> {
     let session = context.session()?;
     let status = context.query_state(|sessions| Some(sessions.session_status(session)));
     if status == Some(SessionStatus::Ended) {
@@ -36,14 +36,14 @@ pub(super) fn begin(op: &SessionOpen, context: &Context<'_>) -> Result<Planned, 
     Ok(Planned::memory(Step::SessionOpen(step), Vec::new()))
 }
 
-pub(super) fn close(context: &Context<'_>) -> Result<Planned, PlanError> {
+pub(super) fn close(context: &Context<'_>) -> Result<Box<Planned>, PlanError> {
     let step = SessionEndStep {
         session: context.session()?.0,
     };
     Ok(Planned::memory(Step::SessionEnd(step), Vec::new()))
 }
 
-pub(super) fn open(op: &Open, context: &Context<'_>) -> Result<Planned, PlanError> {
+pub(super) fn open(op: &Open, context: &Context<'_>) -> Result<Box<Planned>, PlanError> {
     let gfid = context.gfid_or_previous(op.gfid)?;
     // A mount reopens a migrating file in both sets. Its new session must not wait for the cutover.
     let object = match op.unnamed && !op.truncate && context.is_handed_over(gfid) {
@@ -83,7 +83,7 @@ pub(super) fn open(op: &Open, context: &Context<'_>) -> Result<Planned, PlanErro
     Ok(Planned::memory(Step::Open(step), vec![gfid]))
 }
 
-pub(super) fn release(op: &Release, context: &Context<'_>) -> Result<Planned, PlanError> {
+pub(super) fn release(op: &Release, context: &Context<'_>) -> Result<Box<Planned>, PlanError> {
     let gfid = context.gfid_or_previous(op.gfid)?;
     if !context.has_open(gfid) {
         // ESTALE if the file, and the open with it, has migrated to another replica set.
@@ -94,5 +94,6 @@ pub(super) fn release(op: &Release, context: &Context<'_>) -> Result<Planned, Pl
         session: context.session()?.0,
         gfid: Some(gfid),
     };
-    Ok(Planned::memory(Step::Release(step), vec![gfid]))
+    // No client uses the attributes of a file that it has closed.
+    Ok(Planned::memory(Step::Release(step), Vec::new()))
 }

@@ -10,7 +10,7 @@ use super::{Context, PlanError, Planned, Stamp};
 
 const NANOS_PER_SECOND: u32 = 1_000_000_000;
 
-pub(super) fn setattr(op: &SetAttr, context: &Context<'_>) -> Result<Planned, PlanError> {
+pub(super) fn setattr(op: &SetAttr, context: &Context<'_>) -> Result<Box<Planned>, PlanError> {
     let gfid = context.gfid_or_previous(op.gfid)?;
     let object = context.object(gfid)?;
     if op.mode.is_some() && object.is_symlink() {
@@ -77,7 +77,7 @@ pub(super) fn truncate_and_open(
     object: &Object,
     kill_suidgid: bool,
     context: &Context<'_>,
-) -> Result<Planned, PlanError> {
+) -> Result<Box<Planned>, PlanError> {
     check_size(Some(0), object, context)?;
     let gfid = super::context::gfid_of(object)?;
     let (mode, drop_capability) = if kill_suidgid {

@@ -74,6 +74,18 @@ pub struct Space {
 }
 
 impl Space {
+    /// No free space. It stands in for the real figures when an operation stores nothing.
+    pub const NONE: Space = Space {
+        bytes_left: 0,
+        objects_left: 0,
+        others: None,
+        others_for_heal: DiskSpace {
+            bytes: 0,
+            objects: 0,
+        },
+        copies_on_write: false,
+    };
+
     /// The size above which a change must reserve its blocks on every replica before it is ordered.
     pub const UNRESERVED_BYTES_MAX: u64 = 1 << 20;
 }

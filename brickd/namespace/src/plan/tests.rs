@@ -126,11 +126,11 @@ impl TestSet {
 
     /// Plans `op` as a primary does: first with the operation's own conflict keys, then with any
     /// that the planner requests.
-    fn plan(&self, op: &Op) -> Result<Planned, FsError> {
+    fn plan(&self, op: &Op) -> Result<Box<Planned>, FsError> {
         let mut held = keys_of_op(op, Some(self.session), None);
         for _ in 0..3 {
             match plan(op, &self.context(&held, None)).map_err(errno)? {
-                Plan::Ready(planned) => return Ok(*planned),
+                Plan::Ready(planned) => return Ok(planned),
                 Plan::Prerequisite(first) => {
                     panic!("unexpected prerequisite {first:?} in a single-set volume")
                 }

@@ -14,7 +14,7 @@ use super::cross_set::remote::{
 use super::cross_set::remote_request::RemoteRequest;
 use super::{Context, PlanError, Planned};
 
-pub(super) fn unlink(op: &Unlink, context: &Context<'_>) -> Result<Planned, PlanError> {
+pub(super) fn unlink(op: &Unlink, context: &Context<'_>) -> Result<Box<Planned>, PlanError> {
     let parent = context.gfid_or_previous(op.parent)?;
     check_name(parent, &op.name)?;
     context.directory(parent)?;
@@ -58,7 +58,7 @@ pub(super) fn unlink_local(
     gfid: Gfid,
     object: Object,
     context: &Context<'_>,
-) -> Planned {
+) -> Box<Planned> {
     let is_last = object.nlink <= 1;
     let is_staged = parent == Gfid::SPLIT && name.ends_with(SPLIT_BRAIN_TEMP_SUFFIX);
     let orphan = is_last && !is_staged && context.is_open(gfid);
@@ -84,7 +84,7 @@ fn is_announced(file: Gfid, name: &[u8], context: &Context<'_>) -> bool {
         && context.query_state(|sessions| sessions.has_pending_unlink(file, name))
 }
 
-pub(super) fn rmdir(op: &RmDir, context: &Context<'_>) -> Result<Planned, PlanError> {
+pub(super) fn rmdir(op: &RmDir, context: &Context<'_>) -> Result<Box<Planned>, PlanError> {
     let parent = context.gfid_or_previous(op.parent)?;
     check_name(parent, &op.name)?;
     context.directory(parent)?;
@@ -132,7 +132,7 @@ fn clear_dangling(directory: Gfid, context: &Context<'_>) -> Result<(), PlanErro
 }
 
 /// Plans removing a local directory that is known to be empty.
-pub(super) fn rmdir_local(parent: Gfid, name: &Bytes, gfid: Gfid, object: Object) -> Planned {
+pub(super) fn rmdir_local(parent: Gfid, name: &Bytes, gfid: Gfid, object: Object) -> Box<Planned> {
     let step = RmDirStep {
         parent: Some(parent),
         name: name.clone(),
@@ -148,7 +148,7 @@ pub(super) fn without_links(object: Object) -> Object {
     Object { nlink: 0, ..object }
 }
 
-fn unlink_pointer(op: &Unlink, at: &PointerEntry, parent: Gfid) -> Result<Planned, PlanError> {
+fn unlink_pointer(op: &Unlink, at: &PointerEntry, parent: Gfid) -> Result<Box<Planned>, PlanError> {
     if op
         .gfid
         .is_some_and(|expected| expected != at.pointer.object)
@@ -172,7 +172,7 @@ fn rmdir_pointer(
     at: &PointerEntry,
     parent: Gfid,
     context: &Context<'_>,
-) -> Result<Planned, PlanError> {
+) -> Result<Box<Planned>, PlanError> {
     if op
         .gfid
         .is_some_and(|expected| expected != at.pointer.object)

@@ -13,7 +13,7 @@ use super::{Context, PlanError, Planned, Stamp};
 /// link does not idle between two batches.
 const STEP_BYTES_MAX: u64 = 256 << 10;
 
-pub(super) fn update(op: &Update, context: &Context<'_>) -> Result<Planned, PlanError> {
+pub(super) fn update(op: &Update, context: &Context<'_>) -> Result<Box<Planned>, PlanError> {
     let gfid = context.gfid_or_previous(op.gfid)?;
     let object = context.file(gfid)?;
     // The client was passed over or evicted. Its old data must not replace what another has synced.

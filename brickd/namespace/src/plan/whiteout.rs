@@ -66,7 +66,7 @@ impl Whiteout {
 
 impl Planned {
     /// Charges the disk space of `whiteout`, if there is one.
-    pub(super) fn using_space_of(self, whiteout: Option<&Whiteout>) -> Self {
+    pub(super) fn using_space_of(self: Box<Self>, whiteout: Option<&Whiteout>) -> Box<Self> {
         match whiteout {
             Some(_) => self
                 .using_bytes(METADATA_BYTES)

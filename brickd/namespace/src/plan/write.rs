@@ -7,7 +7,7 @@ use mortar_proto::data::{Fsync, FsyncStep, Write, WriteStep, result};
 use super::context::clear_privileges;
 use super::{Context, PlanError, Planned};
 
-pub(super) fn write(op: &Write, context: &Context<'_>) -> Result<Planned, PlanError> {
+pub(super) fn write(op: &Write, context: &Context<'_>) -> Result<Box<Planned>, PlanError> {
     let gfid = context.gfid_or_previous(op.gfid)?;
     let object = context.file(gfid)?;
     let requested = u64::from(op.len);
@@ -67,7 +67,7 @@ pub(super) fn write(op: &Write, context: &Context<'_>) -> Result<Planned, PlanEr
     Ok(planned.with_result(result_of(count)))
 }
 
-pub(super) fn fsync(op: &Fsync, context: &Context<'_>) -> Result<Planned, PlanError> {
+pub(super) fn fsync(op: &Fsync, context: &Context<'_>) -> Result<Box<Planned>, PlanError> {
     let gfid = context.gfid_or_previous(op.gfid)?;
     // Any type will do: other replica sets sync pointers, and a mount with `dirsync` syncs all that it creates.
     context.object(gfid)?;

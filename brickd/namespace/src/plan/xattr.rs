@@ -28,7 +28,7 @@ enum XattrClass {
     AclDefault,
 }
 
-pub(super) fn set(op: &SetXattr, context: &Context<'_>) -> Result<Planned, PlanError> {
+pub(super) fn set(op: &SetXattr, context: &Context<'_>) -> Result<Box<Planned>, PlanError> {
     let gfid = context.gfid_or_previous(op.gfid)?;
     let class = classify(&op.name)?;
     if is_private(&op.name) {
@@ -66,7 +66,7 @@ pub(super) fn set(op: &SetXattr, context: &Context<'_>) -> Result<Planned, PlanE
     step(gfid, &object, &op.name, value.clone(), None, context)
 }
 
-pub(super) fn remove(op: &RemoveXattr, context: &Context<'_>) -> Result<Planned, PlanError> {
+pub(super) fn remove(op: &RemoveXattr, context: &Context<'_>) -> Result<Box<Planned>, PlanError> {
     let gfid = context.gfid_or_previous(op.gfid)?;
     let class = classify(&op.name)?;
     let object = context.object(gfid)?;
@@ -161,7 +161,7 @@ fn set_acl(
     gfid: Gfid,
     object: &Object,
     context: &Context<'_>,
-) -> Result<Planned, PlanError> {
+) -> Result<Box<Planned>, PlanError> {
     if object.is_symlink() || !context.store.supports_acls() {
         return Err(FsError::NotSupported.into());
     }
@@ -193,7 +193,7 @@ fn remove_acl(
     class: XattrClass,
     gfid: Gfid,
     object: &Object,
-) -> Result<Planned, PlanError> {
+) -> Result<Box<Planned>, PlanError> {
     if object.is_symlink() {
         return Err(FsError::NotSupported.into());
     }
@@ -218,7 +218,7 @@ fn step(
     value: Bytes,
     new_mode: Option<u32>,
     context: &Context<'_>,
-) -> Result<Planned, PlanError> {
+) -> Result<Box<Planned>, PlanError> {
     check_total_size(gfid, object, name, value.len(), context)?;
     if (1..acl_entries(name, value.len())).contains(&(context.limits.acl_entries as usize)) {
         return Err(FsError::TooBig.into());

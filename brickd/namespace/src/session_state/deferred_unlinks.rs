@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use brickd_store::steps::{Effect, step_info};
+use brickd_store::steps::{Effect, for_each_effect};
 use mortar_common::Gfid;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Change, LostName};
@@ -73,7 +73,7 @@ impl DeferredUnlinks {
         {
             self.end(notice.gfid.unwrap_or_default(), &notice.returned);
         }
-        for effect in step_info(step).effects() {
+        for_each_effect(step, |effect| {
             if let Effect::Name {
                 parent,
                 name,
@@ -84,7 +84,7 @@ impl DeferredUnlinks {
             {
                 self.end(*object, name);
             }
-        }
+        });
     }
 
     fn end(&mut self, object: Gfid, name: &[u8]) {

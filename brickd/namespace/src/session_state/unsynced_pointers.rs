@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use brickd_store::steps::{Effect, step_info};
+use brickd_store::steps::{Effect, for_each_effect};
 use mortar_common::placement::SetIndex;
 use mortar_common::{Gfid, pointer};
 use mortar_proto::data::change::Step;
@@ -89,7 +89,7 @@ impl UnsyncedPointers {
             set,
             since_secs: change.time.map_or(0, |time| time.secs),
         };
-        for effect in step_info(step).effects() {
+        for_each_effect(step, |effect| {
             if let Effect::Unlinks(pointer) = effect {
                 self.forget(*pointer);
             }
@@ -105,7 +105,7 @@ impl UnsyncedPointers {
                 ..
             } = effect
             else {
-                continue;
+                return;
             };
             if parent.is_link_dir() {
                 if let Some((pointer, set)) = pointer::pointer_to(*object, name) {
@@ -118,7 +118,7 @@ impl UnsyncedPointers {
             {
                 self.add(record(*parent, *object, 0));
             }
-        }
+        });
         // The other set syncs a pointer when it has synced the object.
         if let Step::Fsync(step) = step {
             self.forget(step.gfid.unwrap_or_default());

@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 use brickd_store::brick::store::{DIRTY_SPANS_MAX, handle_bucket};
 use brickd_store::brick::{BrickError, Store};
-use brickd_store::steps::{Effect, step_info};
+use brickd_store::steps::{Effect, for_each_effect};
 use mortar_common::Gfid;
 use mortar_proto::data::Change;
 use mortar_sys::{HashMap, Mutex, MutexGuard};
@@ -297,28 +297,26 @@ impl Spans {
 /// change to its parent.
 fn each_gfid(change: &Change, each: &mut dyn FnMut(Gfid)) {
     let Some(step) = &change.step else { return };
-    for effect in step_info(step).effects() {
-        match effect {
-            Effect::Name { parent, .. } => each(*parent),
-            Effect::TouchesVisibleParent(directory) => each(*directory),
-            Effect::Creates(gfid)
-            | Effect::Changes(gfid)
-            | Effect::Renames(gfid)
-            | Effect::Unlinks(gfid)
-            | Effect::Removes(gfid)
-            | Effect::Frees(gfid)
-            | Effect::Writes(gfid, _) => each(*gfid),
-            Effect::Reads(..)
-            | Effect::Syncs(_)
-            | Effect::Needs(_)
-            | Effect::MovesDirectory
-            | Effect::Opens(..)
-            | Effect::OpensForRequester
-            | Effect::Closes(..)
-            | Effect::Locks(..)
-            | Effect::Session(_) => {}
-        }
-    }
+    for_each_effect(step, |effect| match effect {
+        Effect::Name { parent, .. } => each(*parent),
+        Effect::TouchesVisibleParent(directory) => each(*directory),
+        Effect::Creates(gfid)
+        | Effect::Changes(gfid)
+        | Effect::Renames(gfid)
+        | Effect::Unlinks(gfid)
+        | Effect::Removes(gfid)
+        | Effect::Frees(gfid)
+        | Effect::Writes(gfid, _) => each(*gfid),
+        Effect::Reads(..)
+        | Effect::Syncs(_)
+        | Effect::Needs(_)
+        | Effect::MovesDirectory
+        | Effect::Opens(..)
+        | Effect::OpensForRequester
+        | Effect::Closes(..)
+        | Effect::Locks(..)
+        | Effect::Session(_) => {}
+    });
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 
-use brickd_store::steps::{Effect, StepKind, step_info};
+use brickd_store::steps::{Effect, StepKind, for_each_effect, kind_of};
 use mortar_common::Gfid;
 use mortar_proto::data::Change;
 
@@ -43,47 +43,44 @@ pub enum Footprint<'a> {
 /// nothing.
 pub fn for_each_footprint<'a>(change: &'a Change, each: &mut dyn FnMut(Footprint<'a>)) {
     let Some(step) = &change.step else { return };
-    let info = step_info(step);
-    if info.kind == StepKind::Heal {
+    if kind_of(step) == StepKind::Heal {
         return;
     }
-    for effect in info.effects() {
-        match effect.clone() {
-            Effect::Name {
+    for_each_effect(step, |effect| match effect.clone() {
+        Effect::Name {
+            parent,
+            name,
+            before,
+            after,
+        } => {
+            each(Footprint::Name(
                 parent,
                 name,
-                before,
-                after,
-            } => {
-                each(Footprint::Name(
-                    parent,
-                    name,
-                    EntryBinding::Known { before, after },
-                ));
-                each(Footprint::Object(parent, StaleMetadata::Times));
-            }
-            Effect::Creates(gfid) | Effect::Changes(gfid) => {
-                each(Footprint::Object(gfid, StaleMetadata::Attributes));
-            }
-            Effect::Renames(gfid) | Effect::TouchesVisibleParent(gfid) => {
-                each(Footprint::Object(gfid, StaleMetadata::Times))
-            }
-            Effect::Unlinks(gfid) | Effect::Removes(gfid) | Effect::Frees(gfid) => {
-                each(Footprint::Object(gfid, StaleMetadata::Times));
-                each(Footprint::Unlinks(gfid));
-            }
-            Effect::Writes(gfid, range) => each(Footprint::Bytes(gfid, range)),
-            Effect::Reads(gfid, range) => each(Footprint::Reads(gfid, range)),
-            Effect::Syncs(gfid) => each(Footprint::Requires(gfid)),
-            Effect::Needs(_)
-            | Effect::MovesDirectory
-            | Effect::Opens(..)
-            | Effect::OpensForRequester
-            | Effect::Closes(..)
-            | Effect::Locks(..)
-            | Effect::Session(_) => {}
+                EntryBinding::Known { before, after },
+            ));
+            each(Footprint::Object(parent, StaleMetadata::Times));
         }
-    }
+        Effect::Creates(gfid) | Effect::Changes(gfid) => {
+            each(Footprint::Object(gfid, StaleMetadata::Attributes));
+        }
+        Effect::Renames(gfid) | Effect::TouchesVisibleParent(gfid) => {
+            each(Footprint::Object(gfid, StaleMetadata::Times))
+        }
+        Effect::Unlinks(gfid) | Effect::Removes(gfid) | Effect::Frees(gfid) => {
+            each(Footprint::Object(gfid, StaleMetadata::Times));
+            each(Footprint::Unlinks(gfid));
+        }
+        Effect::Writes(gfid, range) => each(Footprint::Bytes(gfid, range)),
+        Effect::Reads(gfid, range) => each(Footprint::Reads(gfid, range)),
+        Effect::Syncs(gfid) => each(Footprint::Requires(gfid)),
+        Effect::Needs(_)
+        | Effect::MovesDirectory
+        | Effect::Opens(..)
+        | Effect::OpensForRequester
+        | Effect::Closes(..)
+        | Effect::Locks(..)
+        | Effect::Session(_) => {}
+    });
 }
 
 #[cfg(test)]

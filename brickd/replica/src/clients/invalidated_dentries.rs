@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 
-use brickd_store::steps::{Effect, step_info};
+use brickd_store::steps::{Effect, for_each_effect};
 use mortar_common::{Gfid, SessionId};
 use mortar_proto::cached_dentry_target;
 use mortar_proto::data::change::Step;
@@ -52,7 +52,7 @@ impl InvalidatedDentries {
         {
             return;
         }
-        for effect in step_info(step).effects() {
+        for_each_effect(step, |effect| {
             if let Effect::Name {
                 parent,
                 before: Some(file),
@@ -66,7 +66,7 @@ impl InvalidatedDentries {
             {
                 self.invalidated(*file, SessionId::from_wire(change.session), now_ms);
             }
-        }
+        });
     }
 
     /// Marks clients' cached dentries for `file` as stale, because session `by` removed one of its

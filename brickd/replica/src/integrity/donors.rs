@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use brickd_store::brick::{Donation, Donors, LastStop, Standing};
-use brickd_store::steps::{Effect, step_info};
+use brickd_store::steps::{Effect, has_effect};
 use mortar_common::{BrickId, FsError, Gfid};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::result::Ok as Answer;
@@ -170,9 +170,10 @@ impl Integrity<'_> {
         let changes = self.replica.tail.above(complete);
         let mut steps = changes.iter().filter_map(|it| it.change.step.as_ref());
         steps.any(|step| {
-            step_info(step)
-                .effects()
-                .any(|it| matches!(it, Effect::Writes(file, _) if *file == gfid))
+            has_effect(
+                step,
+                |it| matches!(it, Effect::Writes(file, _) if *file == gfid),
+            )
         })
     }
 

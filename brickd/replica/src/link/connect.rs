@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use mortar_common::{Incarnation, PeerId};
@@ -121,28 +122,32 @@ fn resolve(host: &str, port: u32) -> io::Result<Vec<SocketAddr>> {
 /// Stop flag with an interruptible sleep.
 #[derive(Default)]
 pub struct StopFlag {
-    stopped: Mutex<bool>,
+    is_set: AtomicBool,
+    /// Held while the flag is set, and from its check to the wait, so that no wakeup is lost.
+    sleepers: Mutex<()>,
     woken: Signal,
 }
 
 impl StopFlag {
     /// Sets the stop flag and wakes all sleeping threads.
     pub fn stop(&self) {
-        *self.stopped.lock() = true;
+        let sleepers = self.sleepers.lock();
+        self.is_set.store(true, Ordering::SeqCst);
+        drop(sleepers);
         self.woken.notify_all();
     }
 
     /// Returns whether the stop flag is set.
     pub fn is_stopped(&self) -> bool {
-        *self.stopped.lock()
+        self.is_set.load(Ordering::SeqCst)
     }
 
     /// Sleeps for `time` or until the stop flag is set. Returns whether the flag is set.
     pub fn sleep(&self, time: Duration) -> bool {
-        let stopped = self.stopped.lock();
-        let stopped = self
+        let sleepers = self.sleepers.lock();
+        let _sleepers = self
             .woken
-            .wait_timeout_while(stopped, time, |stopped| !*stopped);
-        *stopped
+            .wait_timeout_while(sleepers, time, |()| !self.is_stopped());
+        self.is_stopped()
     }
 }

@@ -72,9 +72,9 @@ impl KeyGuard<'_> {
     /// Records that the calling thread took these locks during `tenure`, this replica's current
     /// term as primary, and returns the guard. [`holds_outdated_keys`] can then detect locks that
     /// have outlived that term.
-    pub fn in_tenure(mut self, tenure: Succession) -> Self {
+    pub fn in_tenure(mut self, succession_number: u64) -> Self {
         HELD.set(match HELD.get() {
-            (0, _) => (1, tenure.number),
+            (0, _) => (1, succession_number),
             (guards, first) => (guards + 1, first),
         });
         self.tenure = Some(TenureBinding(PhantomData));

@@ -21,13 +21,13 @@ use brickd_namespace::session_state::{SessionStatus, SessionTable};
 use mortar_common::ids::random_id;
 use mortar_common::{Gfid, SessionId};
 use mortar_proto::data::op::Op;
-use mortar_proto::data::{self, LeaseReply, LeaseStatus, Request};
+use mortar_proto::data::{LeaseReply, LeaseStatus, Reply, Request};
 use mortar_proto::lease::facts::{Fact, facts_of};
 use mortar_proto::wire::LEVEL_LEASES;
 use mortar_sys::{MutexGuard, Signal, now_ms};
 
 use crate::clients::invalidated_dentries::DENTRY_TTL_MS;
-use crate::core::Predecessor;
+use crate::core::{NotServing, Predecessor};
 use crate::{NotServed, Replica, RequestHandler};
 
 pub(super) use delegations::DelegationTenure;
@@ -206,22 +206,24 @@ impl<'a> Leases<'a> {
         }
     }
 
-    /// Returns the lease part of the reply to `request`.
-    pub(super) fn reply(
+    /// Adds to `reply` the leases that its results grant, and whether the mount is the only one.
+    /// `readable` says whether this replica held its own lease after it had executed `request`.
+    pub(super) fn complete_reply(
         self,
         request: &Request,
-        mut arrival: Arrival<'_>,
-        results: &[data::Result],
+        (mut arrival, readable): (Arrival<'_>, Result<(), NotServing>),
         handler: &dyn RequestHandler,
-    ) -> Option<LeaseReply> {
+        reply: &mut Reply,
+    ) {
+        let results = &reply.results;
         arrival.has_results = true;
         let began = arrival.began;
         drop(arrival);
         let Some(renews) = request.lease.map(|it| it.renew) else {
-            if cached_names::directories_of(request).next().is_some() {
-                cached_names::record(&mut self.replica.lock_session_state(), request);
-            }
-            return None;
+            let mut state = self.replica.lock_session_state();
+            cached_names::record(&mut state, request);
+            reply.alone = state.has_single_client();
+            return;
         };
         let mut facts = facts_of(request, results);
         self.replica.delegations().review(request, results);
@@ -234,7 +236,7 @@ impl<'a> Leases<'a> {
         let is_supported = self.state.is_supported.load(Ordering::Relaxed)
             || self.replica.min_peer_level() >= LEVEL_LEASES;
         let status = match is_supported {
-            true if renews && self.replica.may_read() => LeaseStatus::LeaseRenewed,
+            true if renews && readable.is_ok() => LeaseStatus::LeaseRenewed,
             true => LeaseStatus::LeaseUnchanged,
             false => LeaseStatus::LeaseUnsupported,
         };
@@ -244,6 +246,7 @@ impl<'a> Leases<'a> {
             .write_leases()
             .bufferable_file(request, results);
         let mut state = self.replica.lock_session_state();
+        reply.alone = state.has_single_client();
         let session = author.session();
         let writable = changed.and_then(|(file, is_bufferable)| {
             let is_writable =
@@ -256,7 +259,8 @@ impl<'a> Leases<'a> {
         let Some(session) = session.filter(|it| {
             state.session_status(*it) == SessionStatus::Known && !state.is_silent(*it)
         }) else {
-            return Some(LeaseReply::default());
+            reply.lease = Some(LeaseReply::default());
+            return;
         };
         let is_free = |it| state.delegations.holder(it).is_none_or(|it| it == session);
         facts.retain(|fact| match *fact {
@@ -272,12 +276,12 @@ impl<'a> Leases<'a> {
             writable,
             status,
         };
-        let reply = state.leases.reply(&served, now_ms());
+        let granted = state.leases.reply(&served, now_ms());
         self.notify_holders(state);
-        Some(LeaseReply {
+        reply.lease = Some(LeaseReply {
             time: has_delegations.then(|| self.replica.present_time()),
-            ..reply
-        })
+            ..granted
+        });
     }
 
     /// Recalls `keys` from all sessions but that of `author`. Blocks for at most one lease term.

@@ -54,13 +54,24 @@ pub(super) struct Provenance<'a> {
     pub restore: Option<&'a Step>,
 }
 
+impl Provenance<'_> {
+    fn describe_in(self, change: &mut Change) {
+        change.session = self.origin.session;
+        change.slot = self.origin.slot;
+        change.seq = self.origin.seq;
+        change.index = self.origin.index;
+        change.logged = self.logged;
+        change.revocation = self.revocation.cloned();
+    }
+}
+
 /// An ordered change and the metadata sent with it on the replication streams.
 struct OutgoingChange<'a> {
     numbered: &'a Arc<OrderedChange>,
     /// All changes up to this number are applied on every in-sync replica.
     complete: u64,
     /// The replicas' sync confirmations, piggybacked on the change.
-    synced: Vec<CopySynced>,
+    synced: &'a [CopySynced],
     wait: WaitFor,
 }
 
@@ -131,30 +142,32 @@ impl Replica {
             let waiter = self.pending.insert(ordered.number);
             (ordered, waiter)
         };
-        let time = self.next_time(super::times::Position {
-            epoch: ordered.epoch.number,
-            number: ordered.number,
-        });
-        let step = step_at(time);
-        let origin = provenance.origin;
-        let numbered = Arc::new(OrderedChange {
-            change: Change {
+        // It is large, so it is built in place.
+        let mut numbered = Arc::<OrderedChange>::default();
+        let OrderedChange {
+            change,
+            payload: data,
+            restore,
+        } = Arc::get_mut(&mut numbered).expect("no other thread has it yet");
+        *data = payload.clone();
+        *restore = provenance.restore.map(|step| Box::new(step.clone()));
+        change.number = ordered.number;
+        change.epoch = Some(ordered.epoch);
+        // Opens and releases have no timestamp.
+        change.time = (wait != WaitFor::Nothing).then(|| {
+            self.next_time(super::times::Position {
+                epoch: ordered.epoch.number,
                 number: ordered.number,
-                epoch: Some(ordered.epoch),
-                time: Some(time),
-                session: origin.session,
-                slot: origin.slot,
-                seq: origin.seq,
-                index: origin.index,
-                logged: provenance.logged,
-                revocation: provenance.revocation.cloned(),
-                step,
-            },
-            payload: payload.clone(),
-            restore: provenance.restore.cloned().map(Box::new),
+            })
         });
+        change.step = step_at(change.time.unwrap_or_default());
+        provenance.describe_in(change);
         let mut commands = ordered.commands;
-        let synced = self.heal_tracker.sync_points();
+        // They matter only to the changes on the disk.
+        let synced = match wait {
+            WaitFor::Nothing => Vec::new(),
+            WaitFor::Everyone | WaitFor::Heal(_) => self.heal_tracker.sync_points(),
+        };
         if let ([to], WaitFor::Everyone) = (&ordered.to[..], wait)
             && let Some(acks) = streams.get(to).and_then(|stream| stream.acks.clone())
         {
@@ -163,7 +176,7 @@ impl Replica {
         let sending = OutgoingChange {
             numbered: &numbered,
             complete: ordered.complete,
-            synced,
+            synced: &synced,
             wait,
         };
         commands.extend(self.send_to_streams(&mut streams, &ordered.to, &sending));
@@ -171,6 +184,7 @@ impl Replica {
             // No thread waits for this change. Apply it under the order lock, so that it is in the
             // session state sent to a replica that joins right afterwards.
             self.lock_session_state().apply(&numbered.change);
+            waiter.mark_applied();
         }
         if matches!(wait, WaitFor::Heal(_)) {
             self.pending.advance(ordered.number, Stage::MayReply); // No thread waits for a heal change here.
@@ -226,8 +240,13 @@ impl Replica {
                 let mut core = self.lock_core();
                 commands.extend(core.on_ack(*to, change.number, ChangeAck::Applied, now_ms()));
             } else {
-                let synced = sending.synced.clone();
-                stream.send(*to, sending.numbered, sending.complete, synced, flush);
+                stream.send(
+                    *to,
+                    sending.numbered,
+                    sending.complete,
+                    sending.synced,
+                    flush,
+                );
             }
         }
         commands
@@ -274,7 +293,11 @@ impl Replica {
             });
         }
         let change = &numbered.change;
-        match self.space().apply_or_wait(numbered)? {
+        let applied = match waiter.is_applied() {
+            true => Applied::Yes,
+            false => self.space().apply_or_wait(numbered)?,
+        };
+        match applied {
             Applied::Yes => self.event(|core, now| core.on_applied(change.number, now)),
             Applied::Declined(error) => {
                 self.refusals()
@@ -298,8 +321,13 @@ impl Replica {
     /// sessions and locks. A disk change is first logged, so that replicas that miss it can be
     /// healed. The session table is unchanged if the change fails or is declined.
     pub(crate) fn apply_locally(&self, numbered: &OrderedChange) -> Result<Applied, BrickError> {
+        self.observe_change_time(&numbered.change);
+        self.apply_own_change(numbered)
+    }
+
+    /// Implements [`Replica::apply_locally`] for a change whose time this replica's clock knows.
+    pub(super) fn apply_own_change(&self, numbered: &OrderedChange) -> Result<Applied, BrickError> {
         let change = &numbered.change;
-        self.observe_change_time(change);
         let memory_only = change.step.as_ref().is_some_and(is_memory_only);
         if !memory_only {
             self.heal_tracker.record_change(change)?;

@@ -1,6 +1,7 @@
 //! Wait queue for ordered changes. The thread that ordered a change sleeps here until the core lets
 //! it apply the change, and again until it may reply.
 
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use mortar_sys::{HashMap, Mutex, MutexGuard, Signal};
@@ -20,6 +21,16 @@ pub enum Stage {
     Abandoned,
 }
 
+impl Stage {
+    /// All stages, in their order.
+    const ALL: [Stage; 4] = [
+        Stage::Ordered,
+        Stage::MayApply,
+        Stage::MayReply,
+        Stage::Abandoned,
+    ];
+}
+
 /// The changes that this primary has ordered and that are not yet complete.
 #[derive(Default)]
 pub struct Pending {
@@ -28,16 +39,18 @@ pub struct Pending {
 
 /// The handle on which a thread waits for the progress of one change.
 pub struct Waiter {
-    progress: Mutex<Progress>,
+    /// The [`Stage`] of the change.
+    stage: AtomicU8,
+    /// Set before the thread first checks the stage in order to sleep. A thread that reads its own
+    /// acks never does, and needs no wakeup.
+    may_sleep: AtomicBool,
+    /// Whether the primary has applied the change while it ordered it.
+    is_applied: AtomicBool,
+    /// Set when the waiting thread is to take over reading acks.
+    must_read: Mutex<bool>,
     woken: Signal,
     /// The source of the change's acks. Set only if the change goes to exactly one backup.
     ack_reader: OnceLock<Arc<AckReader>>,
-}
-
-struct Progress {
-    stage: Stage,
-    /// Set when the waiting thread is to take over reading acks.
-    must_read: bool,
 }
 
 /// The outcome of [`Waiter::wait_or_read`].
@@ -59,10 +72,10 @@ impl Pending {
     /// Returns the handle on which a thread waits for its progress.
     pub fn insert(&self, number: u64) -> Arc<Waiter> {
         let waiter = Arc::new(Waiter {
-            progress: Mutex::new(Progress {
-                stage: Stage::Ordered,
-                must_read: false,
-            }),
+            stage: AtomicU8::new(Stage::Ordered as u8),
+            may_sleep: AtomicBool::new(false),
+            is_applied: AtomicBool::new(false),
+            must_read: Mutex::new(false),
             woken: Signal::default(),
             ack_reader: OnceLock::new(),
         });
@@ -78,12 +91,12 @@ impl Pending {
             Stage::MayReply | Stage::Abandoned => self.lock().remove(&number),
             Stage::Ordered | Stage::MayApply => self.lock().get(&number).cloned(),
         };
-        if let Some(waiter) = waiter {
-            let mut progress = waiter.lock();
-            if progress.stage < stage {
-                progress.stage = stage;
-                waiter.woken.notify_all();
-            }
+        if let Some(waiter) = waiter
+            && waiter.stage.fetch_max(stage as u8, Ordering::SeqCst) < stage as u8
+            && waiter.may_sleep.load(Ordering::SeqCst)
+        {
+            let _between_check_and_sleep = waiter.must_read.lock();
+            waiter.woken.notify_all();
         }
     }
 
@@ -96,11 +109,13 @@ impl Waiter {
     /// Blocks until the change reaches the replication `stage` or a later one, and returns the
     /// stage reached. `Abandoned` counts as later than all others.
     pub fn wait(&self, stage: Stage) -> Stage {
-        let mut progress = self.lock();
-        while progress.stage < stage {
-            progress = self.woken.wait(progress);
+        if self.stage() < stage {
+            drop(
+                self.woken
+                    .wait_while(self.lock_to_sleep(), |_| self.stage() < stage),
+            );
         }
-        progress.stage
+        self.stage()
     }
 
     /// Blocks until the change reaches the replication `stage`, or until it is this thread's turn
@@ -110,33 +125,29 @@ impl Waiter {
     /// If both happen, the outcome has `to_read` set, and the caller must pass its turn to another
     /// waiting thread.
     pub fn wait_or_read(&self, stage: Stage) -> WaitOutcome {
-        let mut progress = self.lock();
-        while progress.stage < stage && !progress.must_read {
-            progress = self.woken.wait(progress);
+        let must_sleep = |must_read: &mut bool| self.stage() < stage && !*must_read;
+        let mut must_read = self.woken.wait_while(self.lock_to_sleep(), must_sleep);
+        let to_read = std::mem::take(&mut *must_read);
+        match self.reached(stage) {
+            Some(stage) => WaitOutcome::Reached { stage, to_read },
+            None => WaitOutcome::Read,
         }
-        let to_read = std::mem::take(&mut progress.must_read);
-        if progress.stage < stage {
-            return WaitOutcome::Read;
-        }
-        let stage = progress.stage;
-        WaitOutcome::Reached { stage, to_read }
     }
 
     /// Returns the current stage of the change if it is `stage` or later. Does not block.
     pub fn reached(&self, stage: Stage) -> Option<Stage> {
-        let progress = self.lock().stage;
-        (progress >= stage).then_some(progress)
+        Some(self.stage()).filter(|current| *current >= stage)
     }
 
     /// Asks the thread that waits for this change to take its turn at reading the backup's ack
     /// socket. Returns `false`, without asking, if the change has already reached `stage`, the
     /// replication stage that the thread waits for.
     pub fn offer_reading(&self, stage: Stage) -> bool {
-        let mut progress = self.lock();
-        if progress.stage >= stage {
+        let mut must_read = self.must_read.lock();
+        if self.stage() >= stage {
             return false;
         }
-        progress.must_read = true;
+        *must_read = true;
         self.woken.notify_all();
         true
     }
@@ -155,8 +166,23 @@ impl Waiter {
         self.ack_reader.get()
     }
 
-    fn lock(&self) -> MutexGuard<'_, Progress> {
-        self.progress.lock()
+    /// Records that the primary has applied the change without waiting for the backups.
+    pub fn mark_applied(&self) {
+        self.is_applied.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether [`Waiter::mark_applied`] was called.
+    pub fn is_applied(&self) -> bool {
+        self.is_applied.load(Ordering::Relaxed)
+    }
+
+    fn stage(&self) -> Stage {
+        Stage::ALL[usize::from(self.stage.load(Ordering::SeqCst))]
+    }
+
+    fn lock_to_sleep(&self) -> MutexGuard<'_, bool> {
+        self.may_sleep.store(true, Ordering::SeqCst);
+        self.must_read.lock()
     }
 }
 

@@ -13,7 +13,7 @@ use mortar_common::{Gfid, ProjectId};
 use mortar_proto::data::{QuotaSpace, Usage, UsageReport, UsageTable};
 use mortar_proto::quota::Resource;
 use mortar_proto::registry::{Quota, Quotas};
-use mortar_sys::Mutex;
+use mortar_sys::{MayBeEmpty, OftenEmpty};
 
 pub(super) use self::admission::{Admission, Verdict};
 pub use self::admission::{Freshness, OtherUsage};
@@ -27,7 +27,13 @@ type Charges = BTreeMap<Gfid, (ProjectId, Usage)>;
 
 /// A replica's state for quotas: their settings, and the usage that the brick does not count.
 #[derive(Default)]
-pub(crate) struct QuotaState(Mutex<State>);
+pub(crate) struct QuotaState(OftenEmpty<State>);
+
+impl MayBeEmpty for State {
+    fn is_empty(&self) -> bool {
+        self.quotas.projects.is_empty()
+    }
+}
 
 /// All tables are by tag.
 #[derive(Default)]
@@ -130,7 +136,7 @@ impl Replica {
 impl QuotaEnforcer<'_> {
     /// Returns the settings of the volume's quotas, if there are any.
     pub fn quotas(self) -> Option<Arc<Quotas>> {
-        let quotas = &self.state.0.lock().quotas;
+        let quotas = &self.state.0.lock_unless_empty()?.quotas;
         (!quotas.projects.is_empty()).then(|| Arc::clone(quotas))
     }
 

@@ -30,7 +30,7 @@ use std::time::Duration;
 use brickd_namespace::Origin;
 use brickd_namespace::keys::keys_of_step;
 use brickd_store::brick::BrickError;
-use brickd_store::steps::{Effect, step_info};
+use brickd_store::steps::{Effect, effects_of, step_info};
 use bytes::Bytes;
 use mortar_common::destruction::Site;
 use mortar_common::{BrickId, FsError, Gfid};
@@ -454,12 +454,13 @@ impl Refusals<'_> {
         let me = self.replica.setting.me;
         let (brick, error) = refusal.error_of(me).map_or(refusal.by[0], |it| (me, it));
         let info = refusal.change.step.as_ref().map(step_info);
-        let effects = || info.iter().flat_map(|it| it.effects());
+        let all_effects = refusal.change.step.as_ref().map(effects_of);
+        let effects = || all_effects.iter().flatten();
         let path_of = |gfid: Gfid| {
             let path = self.replica.store.paths_of(&[gfid]).remove(&gfid);
             path.unwrap_or_else(|| format!("<gfid {gfid}>"))
         };
-        let entry = effects().filter_map(|it| match it {
+        let mut entry = effects().filter_map(|it| match it {
             Effect::Name { parent, name, .. } => Some((*parent, String::from_utf8_lossy(name))),
             _ => None,
         });
@@ -467,7 +468,7 @@ impl Refusals<'_> {
             Effect::Changes(gfid) | Effect::Creates(gfid) => Some(*gfid),
             _ => None,
         });
-        let file = match entry.last() {
+        let file = match entry.next_back() {
             Some((parent, name)) => format!("{}/{name}", path_of(parent).trim_end_matches('/')),
             None => object.map(path_of).unwrap_or_default(),
         };

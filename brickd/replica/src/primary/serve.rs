@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use brickd_namespace::Origin;
 use brickd_namespace::keys::Keys;
-use brickd_namespace::plan::{self, Context, OtherSets};
+use brickd_namespace::plan::{self, Context, OtherSets, Space};
 use brickd_namespace::session_state::{SessionAccess, SessionStatus};
 use bytes::Bytes;
 use mortar_common::{Gfid, ProjectId, SessionId, cpu_latency};
@@ -33,6 +33,7 @@ use mortar_proto::data::{
 };
 use mortar_proto::delegation::BATCH_ENTRIES_MAX;
 use mortar_proto::frame::{self, FrameError, Kind};
+use mortar_proto::registry::Limits;
 use mortar_sys::now_ms;
 use tracing::debug;
 
@@ -183,7 +184,7 @@ impl Replica {
                 return Ok(());
             }
             let began = mortar_sys::now();
-            let mut request: Request = frame.decode()?;
+            let mut request: Box<Request> = frame.decode_boxed()?;
             request.confined_to = confined_to.0;
             let sent_bytes = frame.payload.len() as u64;
             let payload = late_payload.exchange(&request, frame.payload);
@@ -196,7 +197,7 @@ impl Replica {
                 })
             };
             if !service_lock() {
-                let mut reply = self.reply_header(&request, handler.layout_version());
+                let (mut reply, _) = self.reply_header(&request, handler.layout_version());
                 reply.set_status(ReplyStatus::ReplySessionEnded);
                 reply.untouched = true;
                 frame::send(&mut connection, Kind::Reply, &reply, &[])?;
@@ -214,11 +215,12 @@ impl Replica {
             if opens_session(&request) {
                 service_lock();
             }
-            let mut reply = self.reply_header(&request, handler.layout_version());
+            let (mut reply, readable) = self.reply_header(&request, handler.layout_version());
             match results {
                 Ok(results) => {
-                    reply.lease = self.leases().reply(&request, stamp, &results, handler);
                     reply.results = results;
+                    self.leases()
+                        .complete_reply(&request, (stamp, readable), handler, &mut reply);
                 }
                 Err(not_served) => {
                     output.clear();
@@ -252,27 +254,32 @@ impl Replica {
         }
     }
 
-    fn reply_header(&self, request: &Request, layout_version: u64) -> Reply {
+    /// Returns a reply without results, and whether this replica may serve reads at that moment.
+    fn reply_header(
+        &self,
+        request: &Request,
+        layout_version: u64,
+    ) -> (Reply, Result<(), NotServing>) {
         let page_caches = match keep_alive_of(request) {
             Some(_) => self.page_caches(),
             None => Vec::new(),
         };
-        let alone = self.lock_session_state().has_single_client();
         let core = self.lock_core();
-        Reply {
+        let clock_ms = now_ms();
+        let reply = Reply {
             slot: request.slot,
             seq: request.seq,
             epoch: Some(core.epoch_ref()),
             primary: core.primary().map_or(0, |primary| primary.0),
-            alone,
             lost_changes: request
                 .changed_in
                 .is_some_and(|it| core.lacks_changes_of(it)),
             layout_version,
             page_caches,
-            clock_ms: now_ms(),
+            clock_ms,
             ..Default::default()
-        }
+        };
+        (reply, core.may_read(clock_ms))
     }
 
     /// Executes the heal and scrub queries of another replica, regardless of this replica's role.
@@ -469,10 +476,18 @@ impl Replica {
         session: SessionId,
     ) -> Result<(), NotServed> {
         // Other replica sets send requests even when no client is left.
-        if !self.lock_session_state().is_inter_set_session(session) {
-            self.lock_core().note_client_request(now_ms());
+        let is_client = !self.lock_session_state().is_inter_set_session(session);
+        let is_readable = {
+            let mut core = self.lock_core();
+            let now_ms = now_ms();
+            if is_client {
+                core.note_client_request(now_ms);
+            }
+            core.may_read(now_ms).is_ok()
+        };
+        if !is_readable {
+            self.wait_until_readable()?;
         }
-        self.wait_until_readable()?;
         let locked_in = keep_alive_of(request).map_or(request.locked_in, |it| it.locked_in);
         self.sessions().check_lock_origin(session, locked_in)?;
         if let Some(alive) = keep_alive_of(request).filter(|it| it.resume) {
@@ -561,14 +576,22 @@ impl Replica {
         held: &'a Keys,
         others: Option<OtherSets<'a>>,
     ) -> Context<'a> {
+        let stores_nothing = matches!(
+            operation.op.op,
+            Some(OpKind::Lookup(_) | OpKind::Getattr(_) | OpKind::Read(_) | OpKind::Release(_))
+        );
+        let (limits, space) = match stores_nothing {
+            true => (Limits::default(), Space::NONE),
+            false => (*self.limits.lock(), self.space().left()),
+        };
         Context {
             caller: &operation.caller,
             requester: operation.requester(),
             previous: operation.previous,
             store: &*self.store,
             session_state: &self.session_state as &dyn SessionAccess,
-            limits: *self.limits.lock(),
-            space: self.space().left(),
+            limits,
+            space,
             held_keys: held,
             quotas: self.quota_enforcer().quotas(),
             confined_to: ProjectId(operation.request.confined_to),

@@ -204,8 +204,9 @@ impl Snapshots<'_> {
             |it: Arc<Tenure>| it.snapshots.full_folder.swap(number, Ordering::Relaxed) != number;
         if self.replica.tenure().is_some_and(is_new) {
             warn!(
-                "{}, so changes of older files fail with ENOSPC: take a new snapshot, or delete this one",
-                HistoryError::FolderFull(number)
+                "snapshot folder {number} cannot take more files, so changes of files that its \
+                 snapshot holds fail with ENOSPC: delete that snapshot, or take a new one, which \
+                 gets a folder of its own"
             );
         }
         FsError::NoSpace.into()

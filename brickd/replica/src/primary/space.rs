@@ -117,6 +117,20 @@ struct SpaceReport {
 }
 
 impl SpaceState {
+    /// Returns the free space of the local disk, measured at most `age` ago.
+    fn local_free(&mut self, measure: Measure<'_>, age: Duration) -> DiskSpace {
+        if let Some(own) = self.own
+            && own.at.elapsed() < age
+        {
+            return own.free;
+        }
+        let disk = measure();
+        let free = self.unclaimed(&disk);
+        let at = mortar_sys::now();
+        self.own = Some(Measured { at, free, disk });
+        free
+    }
+
     /// Returns the free space of `disk`, less the changes in flight.
     fn unclaimed(&self, disk: &StatFs) -> DiskSpace {
         let mut free = free_space_of(disk);
@@ -171,8 +185,8 @@ impl SpaceTracker {
     /// figures. Replicas that have never reported are ignored. `measure` reads the local disk if
     /// the cached value has expired.
     fn min_free(&self, measure: Measure<'_>, in_sync: &[BrickId]) -> Space {
-        let own = self.local_free(measure, MEASUREMENT_TTL);
-        let inner = self.lock();
+        let mut inner = self.lock();
+        let own = inner.local_free(measure, MEASUREMENT_TTL);
         let others = in_sync.iter().filter_map(|brick| inner.others.get(brick));
         let left = others.clone().map(|report| report.free).fold(own, least);
         Space {
@@ -212,17 +226,7 @@ impl SpaceTracker {
     }
 
     fn local_free(&self, measure: Measure<'_>, age: Duration) -> DiskSpace {
-        let mut inner = self.lock();
-        if let Some(own) = inner.own
-            && own.at.elapsed() < age
-        {
-            return own.free;
-        }
-        let disk = measure();
-        let free = inner.unclaimed(&disk);
-        let at = mortar_sys::now();
-        inner.own = Some(Measured { at, free, disk });
-        free
+        self.lock().local_free(measure, age)
     }
 
     fn lock(&self) -> MutexGuard<'_, SpaceState> {
@@ -261,6 +265,13 @@ impl<'a> SpaceManager<'a> {
     /// Subtracts the space of `planned`, which is being ordered, from the free space of every
     /// replica. The caller keeps the result until the change is complete.
     pub(super) fn charge_plan(self, planned: &Planned) -> Charge<'a> {
+        if planned.space_bytes == 0 && planned.space_objects == 0 {
+            return Charge {
+                tracker: self.tracker,
+                bytes: 0,
+                needs_measurement: false,
+            };
+        }
         self.charge(DiskSpace {
             bytes: planned.space_bytes,
             objects: planned.space_objects,
@@ -358,8 +369,9 @@ impl<'a> SpaceManager<'a> {
     }
 
     fn in_sync_bricks(self) -> Vec<BrickId> {
-        let in_sync = self.replica.lock_core().in_sync();
-        in_sync.into_iter().map(|(brick, _)| brick).collect()
+        let core = self.replica.lock_core();
+        let members = core.epoch().in_sync.iter();
+        members.map(|member| BrickId(member.brick)).collect()
     }
 }
 

@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use bytes::Bytes;
 use mortar_common::{BrickId, Incarnation};
 use mortar_net::Socket;
+use mortar_proto::OrderedRef;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Change, CopySynced, Ordered, PageCache};
 use mortar_proto::frame::{self, Kind};
@@ -25,7 +26,7 @@ use super::ack_reader::AckReader;
 const WRITE_BUFFER_BYTES: usize = 64 << 10;
 
 /// An ordered change with its payload: the unit that is sent, applied, retained and retransmitted.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct OrderedChange {
     /// The change, including its number and timestamp.
     pub change: Change,
@@ -260,15 +261,14 @@ impl OutgoingStream {
         to: BrickId,
         numbered: &Arc<OrderedChange>,
         complete: u64,
-        synced: Vec<CopySynced>,
+        synced: &[CopySynced],
         flush: FlushMode,
     ) {
         lock_unacked(&self.unacked).insert(numbered.change.number, Arc::clone(numbered));
-        let ordered = Ordered {
-            change: Some(numbered.change.clone()),
+        let ordered = OrderedRef {
+            change: &numbered.change,
             complete,
             synced,
-            ..Default::default()
         };
         self.write(to, &ordered, &numbered.payload);
         if flush == FlushMode::Now {
@@ -308,7 +308,7 @@ impl OutgoingStream {
         }
     }
 
-    fn write(&mut self, to: BrickId, ordered: &Ordered, payload: &Bytes) {
+    fn write(&mut self, to: BrickId, ordered: &impl prost::Message, payload: &Bytes) {
         let Some(writer) = &mut self.writer else {
             return;
         };

@@ -4,9 +4,11 @@
 //! a primary that has not yet taken over, or one with the state of an earlier tenure.
 
 use std::ops::{Deref, DerefMut};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Once};
 
 use brickd_namespace::session_state::Reclaim;
+use mortar_proto::data::EpochRef;
 use mortar_sys::{MutexGuard, now_ms};
 
 use super::leases::{DelegationTenure, WriteLeaseTenure};
@@ -54,6 +56,27 @@ impl RoleState {
     }
 }
 
+/// Copies of the core's fields that every request reads, as of the last release of its lock.
+#[derive(Default)]
+pub(crate) struct CoreSummary {
+    succession: AtomicU64,
+    epoch_id: AtomicU64,
+}
+
+impl CoreSummary {
+    fn update(&self, core: &Core) {
+        let fields = [
+            (&self.succession, core.succession().number),
+            (&self.epoch_id, core.epoch_ref().id),
+        ];
+        for (copy, value) in fields {
+            if copy.load(Ordering::Relaxed) != value {
+                copy.store(value, Ordering::SeqCst);
+            }
+        }
+    }
+}
+
 /// The locked core. If its role has changed, unlocking it begins or ends the tenure.
 pub(crate) struct CoreGuard<'a> {
     replica: &'a Replica,
@@ -76,6 +99,15 @@ impl DerefMut for CoreGuard<'_> {
 
 impl Drop for CoreGuard<'_> {
     fn drop(&mut self) {
+        self.update_tenure();
+        // Last, so that no request uses the number of a tenure that has not begun.
+        self.replica.core_summary.update(&self.state.core);
+    }
+}
+
+impl CoreGuard<'_> {
+    /// Begins or ends the tenure, if the role has changed.
+    fn update_tenure(&mut self) {
         let current = (*self.role() == Role::Primary).then(|| self.succession());
         if current.map(|it| it.number) == self.state.tenure.as_ref().map(|it| it.number) {
             return;
@@ -99,6 +131,17 @@ impl Replica {
             replica: self,
             state: self.role_state.lock(),
         }
+    }
+
+    /// Returns the number of the current [`Succession`], without the core's lock. During a change of
+    /// the role it may be the previous one, under which the core then orders nothing.
+    pub(super) fn succession_number(&self) -> u64 {
+        self.core_summary.succession.load(Ordering::SeqCst)
+    }
+
+    /// Returns whether `epoch` is the current one, without the core's lock.
+    pub(crate) fn is_in_epoch(&self, epoch: EpochRef) -> bool {
+        epoch.id != 0 && self.core_summary.epoch_id.load(Ordering::SeqCst) == epoch.id
     }
 
     /// Returns the current tenure, if this replica is primary.

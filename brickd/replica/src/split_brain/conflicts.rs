@@ -5,18 +5,28 @@ use std::collections::HashSet;
 
 use brickd_repair::split_brain::version::{self, Version};
 use brickd_store::brick::{BrickError, Store};
-use brickd_store::steps::step_info;
+use brickd_store::steps::changes_entry_in;
 use mortar_common::Gfid;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Change, ReadDir, ReadDirPage};
-use mortar_sys::Mutex;
+use mortar_sys::{MayBeEmpty, OftenEmpty};
 
 /// A cache of the `.split-brain` directory, which holds the fenced replica's version of each file in
 /// conflict. That directory is the only record of conflicts, and is replicated like any other.
 #[derive(Default)]
 pub struct Conflicts {
-    /// `None` if the directory has not been read since it last changed.
-    known: Mutex<Option<Listing>>,
+    known: OftenEmpty<Known>,
+}
+
+/// `None` if the directory has not been read since it last changed.
+#[derive(Default)]
+struct Known(Option<Listing>);
+
+impl MayBeEmpty for Known {
+    fn is_empty(&self) -> bool {
+        let listing = self.0.as_ref();
+        listing.is_some_and(|it| it.in_conflict.is_empty() && it.staged.is_empty())
+    }
 }
 
 struct Listing {
@@ -28,13 +38,19 @@ struct Listing {
 impl Conflicts {
     /// Invalidates the cache, so that the next query reloads it.
     pub fn invalidate(&self) {
-        *self.known.lock() = None;
+        self.known.lock().0 = None;
+    }
+
+    /// Returns `true` only if no file is in conflict or staged.
+    pub fn are_none(&self) -> bool {
+        let known = self.known.lock_unless_empty();
+        known.is_none_or(|known| known.is_empty())
     }
 
     /// Invalidates the cache if the applied `change` modifies entries of the `.split-brain`
     /// directory.
     pub fn on_change_applied(&self, change: &Change) {
-        let in_split_brain_dir = |step: &Step| step_info(step).changes_entry_in(Gfid::SPLIT);
+        let in_split_brain_dir = |step: &Step| changes_entry_in(step, Gfid::SPLIT);
         if change.step.as_ref().is_some_and(in_split_brain_dir) {
             self.invalidate();
         }
@@ -64,7 +80,10 @@ impl Conflicts {
         store: &dyn Store,
         test: impl FnOnce(&Listing) -> bool,
     ) -> Result<bool, BrickError> {
-        Ok(test(match &mut *self.known.lock() {
+        let Some(mut known) = self.known.lock_unless_empty() else {
+            return Ok(false);
+        };
+        Ok(test(match &mut known.0 {
             Some(listing) => listing,
             unknown => unknown.insert(Listing::read(store)?),
         }))

@@ -35,7 +35,7 @@ use super::disk_format::EntryName;
 use super::inode_cache::Touch;
 use super::open_brick::OpenBrick;
 use super::store::BrickError;
-use crate::steps::{Effect, is_batched, is_heal, is_memory_only, step_info};
+use crate::steps::{Effect, effects_of, is_batched, is_heal, is_memory_only, step_info};
 
 /// The timestamp and change number that the primary assigned to a change.
 #[derive(Clone, Copy)]
@@ -261,9 +261,8 @@ fn ballast_use_of(step: &Step) -> Option<BallastUse> {
 
 /// Describes a change for an error message: its number, its operation and the objects involved.
 fn describe(number: u64, step: &Step) -> String {
-    let facts = step_info(step);
-    let mut what = format!("change {number}, {}", facts.verb);
-    for effect in facts.effects() {
+    let mut what = format!("change {number}, {}", step_info(step).verb);
+    for effect in &effects_of(step) {
         match effect {
             Effect::Name { parent, name, .. } => {
                 what += &format!(" '{}' in {parent}", String::from_utf8_lossy(name));

@@ -279,7 +279,11 @@ impl OpenBrick {
             return self.load_dir(gfid, root);
         }
         let name = HandleName::of(gfid);
-        let generation = self.missing.begin_lookup(&name).ok_or(Errno::NOENT)?;
+        // Only the absence of pointers is cached.
+        let generation = match gfid.is_pointer() {
+            true => Some(self.missing.begin_lookup(&name).ok_or(Errno::NOENT)?),
+            false => None,
+        };
         let of = XattrTarget::Entry(self.handle.as_fd(), name.c_str());
         let mut buffer = [0; XATTR_BYTES_MAX];
         let walk = self.walks();
@@ -304,7 +308,7 @@ impl OpenBrick {
                 })?;
                 return self.load_dir(gfid, dir);
             }
-            Err(Errno::NOENT) if gfid.is_pointer() => {
+            Err(Errno::NOENT) if let Some(generation) = generation => {
                 self.missing.insert(&name, generation);
                 return Err(Errno::NOENT);
             }

@@ -356,13 +356,13 @@ impl InodeCache {
     fn put(
         &self,
         shard: &mut Shard,
-        inode: CachedInode,
+        mut inode: CachedInode,
         to_write: &mut Vec<Arc<CachedInode>>,
     ) -> Arc<CachedInode> {
         if shard.objects.len() >= SHARD_OBJECTS_MAX {
             self.evict(shard, to_write);
         }
-        let has_descriptor = inode.descriptor().is_some();
+        let has_descriptor = inode.descriptor.get_mut().is_some();
         if has_descriptor && shard.open.insert(inode.gfid) {
             self.descriptors.acquire();
         }

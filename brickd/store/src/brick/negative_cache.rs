@@ -3,6 +3,8 @@
 //! In a volume with several replica sets, every name is also looked up in its parent's pointer
 //! directory, and most directories have none.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use mortar_sys::{HashSet, Mutex};
 
 use super::disk_format::HandleName;
@@ -11,7 +13,11 @@ use super::disk_format::HandleName;
 const ENTRIES_MAX: usize = 16_384;
 
 #[derive(Default)]
-pub(super) struct MissingHandles(Mutex<NegativeEntries>);
+pub(super) struct MissingHandles {
+    entries: Mutex<NegativeEntries>,
+    /// Set before the first lookup. In a volume of one replica set, there may never be one.
+    is_used: AtomicBool,
+}
 
 #[derive(Default)]
 struct NegativeEntries {
@@ -29,14 +35,17 @@ impl MissingHandles {
     /// the handle is known to be missing. Otherwise returns a token to pass to `insert` if the disk
     /// lookup finds nothing.
     pub fn begin_lookup(&self, name: &HandleName) -> Option<LookupGeneration> {
-        let entries = self.0.lock();
+        if !self.is_used.load(Ordering::SeqCst) {
+            self.is_used.store(true, Ordering::SeqCst);
+        }
+        let entries = self.entries.lock();
         (!entries.missing.contains(name)).then_some(LookupGeneration(entries.generation))
     }
 
     /// Caches the gfid handle `name` as missing. Does nothing if any handle was created since
     /// `begin_lookup` returned `generation`. A full cache is emptied first.
     pub fn insert(&self, name: &HandleName, generation: LookupGeneration) {
-        let mut entries = self.0.lock();
+        let mut entries = self.entries.lock();
         if entries.generation != generation.0 {
             return;
         }
@@ -49,7 +58,10 @@ impl MissingHandles {
     /// Removes the newly created handle `name` from the negative cache, and prevents lookups in
     /// flight from caching a miss.
     pub fn invalidate(&self, name: &HandleName) {
-        let mut entries = self.0.lock();
+        if !self.is_used.load(Ordering::SeqCst) {
+            return;
+        }
+        let mut entries = self.entries.lock();
         entries.generation += 1;
         entries.missing.remove(name);
     }
@@ -81,6 +93,6 @@ mod tests {
             let name = HandleName::of(Gfid::ROOT.pointer(number));
             missing.insert(&name, missing.begin_lookup(&name).unwrap());
         }
-        assert_eq!(missing.0.lock().missing.len(), 1);
+        assert_eq!(missing.entries.lock().missing.len(), 1);
     }
 }

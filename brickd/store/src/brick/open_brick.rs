@@ -12,7 +12,7 @@ use std::time::Instant;
 use mortar_common::name::PRIVATE_DIR;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::Time;
-use mortar_sys::{Mutex, MutexGuard, RwLock};
+use mortar_sys::{Mutex, MutexGuard, OftenEmpty, RwLock};
 use rustix::fs::{AtFlags, StatVfsMountFlags};
 use rustix::io::Errno;
 
@@ -93,7 +93,7 @@ pub(super) struct OpenBrick {
     /// and acknowledge inodes that the first has not written yet. Taken before `writing_back`.
     pub writing_back_all: Mutex<()>,
     /// Number of tree walks done to rebuild handles.
-    pub walks: Mutex<u64>,
+    pub walks: OftenEmpty<u64>,
     pub missing: MissingHandles,
     pub failed: OnceLock<Failure>,
     pub stop: AtomicBool,

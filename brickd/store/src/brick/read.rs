@@ -23,6 +23,7 @@ use super::handle::{Target, each_entry, gfid_of};
 use super::inode_cache::CachedInode;
 use super::lost_ranges::FileLosses;
 use super::open_brick::OpenBrick;
+use super::store::{BrickError, ErrorContext};
 use super::xattr;
 use crate::steps::BLOCK_BYTES;
 
@@ -45,7 +46,10 @@ impl OpenBrick {
             self.stat(&target)
                 .map(|it| (it, it.st_size.max(0).cast_unsigned()))
         })?;
-        let size = inode.sums.lock().size(size);
+        let size = match inode.is_file() {
+            true => inode.sums.lock().size(size),
+            false => size,
+        };
         // A leaked file is about to be freed.
         if stat.st_nlink == 1
             && !inode.is_dir()
@@ -86,13 +90,21 @@ impl OpenBrick {
         })
     }
 
-    pub fn lookup(&self, parent: Gfid, name: &[u8]) -> Result<Object, Errno> {
+    pub fn lookup(&self, parent: Gfid, name: &[u8]) -> Result<Object, BrickError> {
+        let failed = |error| self.error(error, || ErrorContext::Lookup(parent, name.into()));
         if parent == Gfid::ROOT && name == PRIVATE_DIR.as_bytes() {
-            return Err(Errno::NOENT);
+            return Err(failed(Errno::NOENT));
         }
-        let name = EntryName::new(parent, name)?;
-        let (inode, dir) = self.dir(parent)?;
-        self.object_at((&inode, &dir), &name)
+        let name = EntryName::new(parent, name).map_err(failed)?;
+        let (inode, dir) = self.dir(parent).map_err(failed)?;
+        match self.object_at((&inode, &dir), &name) {
+            Ok(object) => Ok(object),
+            Err(Errno::NOENT) => {
+                self.check_searched_directory((&inode, &dir))?;
+                Err(failed(Errno::NOENT))
+            }
+            Err(error) => Err(failed(error)),
+        }
     }
 
     /// Returns the attributes of the object at the entry `name` in `dir`. Fails with ENOENT if the

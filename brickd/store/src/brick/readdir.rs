@@ -16,7 +16,7 @@ use mortar_common::Gfid;
 use mortar_common::name::PRIVATE_DIR;
 use mortar_common::placement::name_hash;
 use mortar_proto::data::{DirEntry, ReadDir, ReadDirPage};
-use mortar_sys::{HashMap, Mutex};
+use mortar_sys::{HashMap, MayBeEmpty, Mutex, OftenEmpty};
 use rustix::fs::AtFlags;
 use rustix::io::Errno;
 
@@ -45,7 +45,13 @@ const ENTRY_PLUS_BYTES: usize = 160;
 
 /// The cache of directory snapshots of a brick.
 pub(super) struct ListingCache {
-    state: Mutex<CacheState>,
+    state: OftenEmpty<CacheState>,
+}
+
+impl MayBeEmpty for CacheState {
+    fn is_empty(&self) -> bool {
+        self.snapshots.is_empty()
+    }
 }
 
 struct CacheState {
@@ -169,7 +175,7 @@ impl ListingCache {
 
     pub fn new() -> Self {
         ListingCache {
-            state: Mutex::new(CacheState::default()),
+            state: OftenEmpty::new(CacheState::default()),
         }
     }
 
@@ -178,7 +184,9 @@ impl ListingCache {
     /// once more than 8192 entries have been added to it.
     pub fn add_entry(&self, dir: Gfid, name: &[u8], file_type: u32) {
         let snapshot = {
-            let mut state = self.state.lock();
+            let Some(mut state) = self.state.lock_unless_empty() else {
+                return;
+            };
             let Some(snapshot) = state.snapshots.get(&dir).cloned() else {
                 return;
             };

@@ -18,7 +18,7 @@ impl OpenBrick {
     /// Blocks while a rebuild is running. [`OpenBrick::rewrite_handles`] takes this number to detect
     /// that another thread has rebuilt the index in the meantime.
     pub fn walks(&self) -> u64 {
-        *self.walks.lock()
+        self.walks.lock_unless_empty().map_or(0, |walks| *walks)
     }
 
     /// Rebuilds the gfid index `.mortar/handle` by walking the brick's tree and `.mortar/orphan`.

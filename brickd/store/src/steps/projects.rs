@@ -5,7 +5,7 @@ use mortar_proto::data::HealObjectStep;
 use mortar_proto::data::change::Step;
 use smallvec::SmallVec;
 
-use super::{Effect, step_info};
+use super::{Effect, for_each_effect};
 
 /// One value for each object whose charge a step may change. Only a rename has two.
 pub type PerObject<T> = SmallVec<[T; 2]>;
@@ -46,31 +46,27 @@ pub fn assigned_project(step: &Step) -> ProjectId {
 
 /// Returns the objects that `step` may create, resize, tag or free, each once.
 pub fn charged_objects(step: &Step) -> PerObject<Gfid> {
-    let mut objects =
-        PerObject::from_iter(
-            step_info(step)
-                .effects()
-                .filter_map(|effect| match *effect {
-                    Effect::Creates(gfid)
-                    | Effect::Changes(gfid)
-                    | Effect::Unlinks(gfid)
-                    | Effect::Removes(gfid)
-                    | Effect::Frees(gfid) => Some(gfid),
-                    Effect::Name { .. }
-                    | Effect::Renames(_)
-                    | Effect::Writes(..)
-                    | Effect::Reads(..)
-                    | Effect::Syncs(_)
-                    | Effect::TouchesVisibleParent(_)
-                    | Effect::Needs(_)
-                    | Effect::MovesDirectory
-                    | Effect::Opens(..)
-                    | Effect::OpensForRequester
-                    | Effect::Closes(..)
-                    | Effect::Locks(..)
-                    | Effect::Session(_) => None,
-                }),
-        );
+    let mut objects = PerObject::new();
+    for_each_effect(step, |effect| match *effect {
+        Effect::Creates(gfid)
+        | Effect::Changes(gfid)
+        | Effect::Unlinks(gfid)
+        | Effect::Removes(gfid)
+        | Effect::Frees(gfid) => objects.push(gfid),
+        Effect::Name { .. }
+        | Effect::Renames(_)
+        | Effect::Writes(..)
+        | Effect::Reads(..)
+        | Effect::Syncs(_)
+        | Effect::TouchesVisibleParent(_)
+        | Effect::Needs(_)
+        | Effect::MovesDirectory
+        | Effect::Opens(..)
+        | Effect::OpensForRequester
+        | Effect::Closes(..)
+        | Effect::Locks(..)
+        | Effect::Session(_) => {}
+    });
     objects.dedup();
     objects
 }

@@ -36,11 +36,10 @@ fn all_effects_of_a_rename_fit() {
         moves_directory: true,
         ..Default::default()
     });
-    let info = step_info(&step);
-    assert_eq!(info.effects().count(), 6);
-    assert!(info.effects().any(|it| *it == Effect::MovesDirectory));
-    assert!(info.changes_entry_in(Gfid::ROOT) && info.changes_entry_in(Gfid::SPLIT));
-    assert!(info.moves_out_of(Gfid::SPLIT) && !info.moves_out_of(Gfid::ROOT));
+    assert_eq!(effects_of(&step).len(), 6);
+    assert!(has_effect(&step, |it| *it == Effect::MovesDirectory));
+    assert!(changes_entry_in(&step, Gfid::ROOT) && changes_entry_in(&step, Gfid::SPLIT));
+    assert!(moves_out_of(&step, Gfid::SPLIT) && !moves_out_of(&step, Gfid::ROOT));
 }
 
 #[test]
@@ -56,9 +55,8 @@ fn whiteout_of_a_pointer_changes_an_entry_of_the_visible_directory() {
         to_shown_in: Some(Gfid::ROOT),
         ..Default::default()
     });
-    let info = step_info(&step);
-    assert_eq!(info.effects().count(), 8);
-    assert!(info.changes_entry_in(Gfid::ROOT));
+    assert_eq!(effects_of(&step).len(), 8);
+    assert!(changes_entry_in(&step, Gfid::ROOT));
 }
 
 #[test]
@@ -76,7 +74,7 @@ fn largest_rename_keeps_its_last_effect() {
         ..Default::default()
     });
     assert!(matches!(
-        step_info(&step).effects().last(),
+        effects_of(&step).last(),
         Some(Effect::MovesDirectory)
     ));
 }

@@ -14,7 +14,7 @@ use mortar_proto::locator::IfDown;
 use mortar_sys::now_ms;
 
 use super::incarnation::{SessionIncarnation, SlotGuard};
-use super::route::BrickSearch;
+use super::route::{BrickSearch, Choice};
 use super::{Call, CallReply, Idempotency, Journal, Precondition, RECHECK_AFTER_MS};
 use super::{IdleConnection, OPEN_POLL_INTERVAL, Session, WaitPolicy};
 use crate::connection::{BrickClock, Connection, ConnectionError};
@@ -257,9 +257,14 @@ impl Session {
         loop {
             self.check_wait(waiting)?;
             self.record_use();
-            let set = self.refresh_set_view()?;
-            let version = self.route.version();
-            let Some(brick) = self.route.choose(&set, search) else {
+            let set = self.set_view().ok_or(FsError::NotConnected)?;
+            let Some(Choice {
+                brick,
+                version,
+                epoch,
+                served_epoch,
+            }) = self.route.choose(&set, search)
+            else {
                 let since = search.waiting_since();
                 self.route.report_wait(self.set, since, || {
                     search
@@ -270,10 +275,10 @@ impl Session {
                 self.route.back_off(search);
                 continue;
             };
-            request.epoch = self.route.served_epoch();
+            request.epoch = served_epoch;
             request.changed_in = self.caches.changed_in();
             request.locked_in = incarnation.locked_in();
-            let ticket = self.stamp_lease(request);
+            let ticket = self.stamp_lease_in(epoch, request);
             let sent_at = mortar_sys::now();
             let keep_waiting = || {
                 self.route
@@ -282,7 +287,7 @@ impl Session {
                     && self.check_wait(waiting).is_ok()
             };
             let message = (&mut *request, payload);
-            match self.exchange(&set, &brick, incarnation, message, attempts, &keep_waiting)? {
+            match self.exchange(&set, brick, incarnation, message, attempts, &keep_waiting)? {
                 Ok((reply, payload)) => match reply.status() {
                     ReplyStatus::ReplyOk => {
                         self.callbacks.record_use();
@@ -291,9 +296,7 @@ impl Session {
                         incarnation.record_locks(request, &reply);
                         self.is_denied.store(false, Ordering::Relaxed);
                         self.report_outage(brick.brick, BrickClock::received(reply.clock_ms));
-                        self.route
-                            .confirm_primary(brick.brick, reply.epoch.as_ref());
-                        self.route.set_served_epoch(reply.epoch);
+                        self.route.record_served(brick.brick, reply.epoch);
                         if reply.layout_version > set.layout_version {
                             // The reply may refer to objects that only the newer layout can locate.
                             self.view
@@ -323,7 +326,7 @@ impl Session {
                             return Err(FsError::Io);
                         }
                         self.brick_reachable.store(true, Ordering::Release);
-                        self.record_redirect(&brick, &reply, search);
+                        self.record_redirect(brick, &reply, search);
                         waiting.set_last_error(search.problem());
                     }
                     ReplyStatus::ReplySilent => {
@@ -392,7 +395,7 @@ impl Session {
         (request, payload): (&mut Request, &[u8]),
         attempts: &mut Attempts<'_>,
         keep_waiting: &dyn Fn() -> bool,
-    ) -> Result<Result<(Reply, Bytes), ConnectionError>, FsError> {
+    ) -> Result<Result<(Box<Reply>, Bytes), ConnectionError>, FsError> {
         let should_cancel = || !keep_waiting();
         let report_outage = |clock| self.report_outage(brick.brick, clock);
         request.layout_version = set.layout_version;
@@ -444,12 +447,12 @@ impl Session {
         if answer.0.status() == ReplyStatus::ReplyOk {
             self.caches.record_served(connection.page_caches());
         }
-        self.keep_idle(IdleConnection {
+        self.keep_idle(Box::new(IdleConnection {
             connection,
             brick: brick.clone(),
             session: incarnation.id(),
             used_at: mortar_sys::now(),
-        });
+        }));
         Ok(Ok(answer))
     }
 
@@ -574,7 +577,7 @@ impl<'a> Attempts<'a> {
         (request, payload): (&mut Request, &[u8]),
         should_cancel: &dyn Fn() -> bool,
         report_outage: &dyn Fn(BrickClock) -> bool,
-    ) -> Result<Result<(Reply, Bytes), ConnectionError>, FsError> {
+    ) -> Result<Result<(Box<Reply>, Bytes), ConnectionError>, FsError> {
         match self.deadline_ms.is_some() && report_outage(connection.clock()) {
             true => self.check_precondition()?,
             false => self.recheck_if_late()?,
@@ -603,7 +606,7 @@ impl<'a> Attempts<'a> {
         connection: &mut Connection,
         (request, payload): (&mut Request, &[u8]),
         should_cancel: &dyn Fn() -> bool,
-    ) -> Result<(Reply, Bytes), ConnectionError> {
+    ) -> Result<(Box<Reply>, Bytes), ConnectionError> {
         let deadline = self.deadline_ms.and_then(|it| connection.time_at_brick(it));
         request.deadline_ms = deadline.map_or(0, NonZeroU64::get);
         let outcome = connection.exchange(request, &[payload], should_cancel);

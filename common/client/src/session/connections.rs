@@ -105,7 +105,11 @@ impl Session {
     /// Takes an idle connection to `brick` for `session` from the pool. Connections that the brick
     /// has closed are discarded, because a request sent on one would wrongly count as possibly
     /// executed.
-    pub(super) fn take_idle(&self, brick: &BrickAddress, session: u64) -> Option<IdleConnection> {
+    pub(super) fn take_idle(
+        &self,
+        brick: &BrickAddress,
+        session: u64,
+    ) -> Option<Box<IdleConnection>> {
         let mut idle = self.idle.lock();
         loop {
             let at = idle
@@ -118,7 +122,7 @@ impl Session {
         }
     }
 
-    pub(super) fn keep_idle(&self, mut one: IdleConnection) {
+    pub(super) fn keep_idle(&self, mut one: Box<IdleConnection>) {
         one.used_at = mortar_sys::now();
         let mut idle = self.idle.lock();
         if idle.len() >= IDLE_CONNECTIONS_MAX {
@@ -130,7 +134,7 @@ impl Session {
     pub(super) fn close_unused_connections(&self) {
         let mut idle = self.idle.lock();
         let unused = idle.extract_if(.., |one| one.used_at.elapsed() >= IDLE_TIMEOUT);
-        let unused: Vec<IdleConnection> = unused.collect();
+        let unused = Vec::from_iter(unused);
         drop(idle);
         drop(unused);
     }

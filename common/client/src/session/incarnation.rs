@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::records::{Kept, Store};
@@ -12,7 +13,7 @@ use mortar_proto::SLOTS_PER_SESSION;
 use mortar_proto::data::op::Op;
 use mortar_proto::data::{EpochRef, Reply, Request, SlotSeq};
 use mortar_proto::mount;
-use mortar_sys::{Mutex, Signal};
+use mortar_sys::{Mutex, MutexGuard, Signal};
 
 /// Delay before reusing a slot whose request was abandoned without a reply. That request may still
 /// arrive.
@@ -40,6 +41,9 @@ pub struct SessionIncarnation {
     id: SessionId,
     number: IncarnationNumber,
     slots: Mutex<Slots>,
+    /// Set for good before the session first times out, takes a file lock or abandons a request.
+    /// Until then, requests have nothing of that to report, and need not lock `slots` for it.
+    has_to_report: AtomicBool,
     freed: Signal,
 }
 
@@ -63,6 +67,8 @@ pub struct SlotGuard {
     slot: u32,
     seq: u64,
     answered: bool,
+    /// How many slots were in use when this one was taken, including itself.
+    pub in_use: u32,
 }
 
 impl SessionIncarnation {
@@ -73,6 +79,7 @@ impl SessionIncarnation {
             id: SessionId::random(),
             number,
             slots: Mutex::default(),
+            has_to_report: AtomicBool::new(false),
             freed: Signal::default(),
         }
     }
@@ -89,28 +96,20 @@ impl SessionIncarnation {
 
     /// Returns the epoch in which a lock was last taken or released.
     pub fn locked_in(&self) -> Option<EpochRef> {
-        self.slots.lock().kept.locked_in
-    }
-
-    /// Returns the number of slots that a new request could not take.
-    pub fn slots_in_use(&self) -> u32 {
-        let slots = self.slots.lock();
-        let reusable = slots
-            .abandoned
-            .partition_point(|it| it.0.elapsed() >= REUSE_DELAY);
-        (slots.seqs.len() - slots.free.len() - reusable) as u32
+        self.slots_to_report()?.kept.locked_in
     }
 
     /// Returns how often the primary had timed out this session when it was last resumed. Each
     /// request carries that count in `Request.silences`.
     pub fn silences(&self) -> u64 {
-        self.slots.lock().kept.silences
+        self.slots_to_report()
+            .map_or(0, |slots| slots.kept.silences)
     }
 
     /// Stores the primary's count of this session's timeouts after the session was resumed. The
     /// primary accepts requests again once they carry that count.
     pub fn set_silences(&self, silences: u64) {
-        self.slots.lock().kept.update(|it| it.silences = silences);
+        self.begin_report().kept.update(|it| it.silences = silences);
     }
 
     /// Replaces `old` with this incarnation in the record of the session with `set`, from which a
@@ -132,6 +131,7 @@ impl SessionIncarnation {
             id: SessionId(kept.id),
             number: IncarnationNumber(kept.number),
             freed: Signal::default(),
+            has_to_report: AtomicBool::new(true),
             slots: Mutex::new(Slots {
                 seqs: vec![seq; used.len()],
                 free: used.clone().rev().collect(),
@@ -157,6 +157,7 @@ impl SessionIncarnation {
             slot,
             seq: request.seq,
             answered: false,
+            in_use: slots.in_use(),
         })
     }
 
@@ -166,8 +167,7 @@ impl SessionIncarnation {
         if done.any(|(op, result)| {
             result.errno == 0 && matches!(op.op, Some(Op::Setlock(_) | Op::ReleaseOwner(_)))
         }) {
-            self.slots
-                .lock()
+            self.begin_report()
                 .kept
                 .update(|it| it.locked_in = reply.epoch);
         }
@@ -176,8 +176,21 @@ impl SessionIncarnation {
     /// Returns the requests that this client abandoned without a reply. The next modifying request
     /// asks the primary to cancel them, so that they cannot arrive late and overwrite its change.
     pub fn to_cancel(&self) -> Vec<SlotSeq> {
-        let slots = self.slots.lock();
-        slots.to_cancel.clone()
+        let slots = self.slots_to_report();
+        slots.map_or_else(Vec::new, |slots| slots.to_cancel.clone())
+    }
+
+    /// Locks the slots in order to record something that later requests report.
+    fn begin_report(&self) -> MutexGuard<'_, Slots> {
+        self.has_to_report.store(true, Ordering::SeqCst);
+        self.slots.lock()
+    }
+
+    /// Locks the slots, unless they have nothing to report.
+    fn slots_to_report(&self) -> Option<MutexGuard<'_, Slots>> {
+        self.has_to_report
+            .load(Ordering::SeqCst)
+            .then(|| self.slots.lock())
     }
 
     /// Removes `requests` from the list of abandoned requests that still need cancelling, after the
@@ -203,6 +216,7 @@ impl SessionIncarnation {
                     slot,
                     seq,
                     answered: false,
+                    in_use: slots.in_use(),
                 });
             }
             may_wait()?;
@@ -212,6 +226,14 @@ impl SessionIncarnation {
 }
 
 impl Slots {
+    /// Returns the number of slots that no new request can take.
+    fn in_use(&self) -> u32 {
+        let reusable = self
+            .abandoned
+            .partition_point(|it| it.0.elapsed() >= REUSE_DELAY);
+        (self.seqs.len() - self.free.len() - reusable) as u32
+    }
+
     fn take(&mut self) -> Option<(u32, u64)> {
         let slot = match self.free.pop() {
             Some(slot) => slot,
@@ -260,16 +282,15 @@ impl SlotGuard {
 
 impl Drop for SlotGuard {
     fn drop(&mut self) {
-        let mut slots = self.incarnation.slots.lock();
         if self.answered {
-            slots.free.push(self.slot);
+            self.incarnation.slots.lock().free.push(self.slot);
         } else {
             let (slot, seq) = self.number();
+            let mut slots = self.incarnation.begin_report();
             slots.abandoned.push_back((mortar_sys::now(), slot));
             slots.to_cancel.retain(|it| it.slot != slot);
             slots.to_cancel.push(SlotSeq { slot, seq });
         }
-        drop(slots);
         self.incarnation.freed.notify_one();
     }
 }

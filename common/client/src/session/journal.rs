@@ -20,6 +20,8 @@ const HELD_SLOTS_MAX: u32 = SLOTS_PER_SESSION * 3 / 4;
 #[derive(Debug)]
 pub struct Journal {
     fuse_request: u64,
+    /// Whether a predecessor has begun the request.
+    is_inherited: bool,
     state: Mutex<State>,
 }
 
@@ -36,6 +38,7 @@ impl Journal {
     pub fn new(fuse_request: u64, store: Store) -> Self {
         Journal {
             fuse_request,
+            is_inherited: false,
             state: Mutex::new(State {
                 record: store.empty(),
                 answered: None,
@@ -51,6 +54,7 @@ impl Journal {
             .and_then(|(session, request)| session.incarnation().reserve(request));
         Journal {
             fuse_request: call.fuse_request,
+            is_inherited: true,
             state: Mutex::new(State {
                 record: call.take_record(),
                 answered: None,
@@ -79,7 +83,8 @@ impl Journal {
     }
 
     pub(super) fn take_inherited(&self) -> Option<SlotGuard> {
-        self.state.lock().inherited.take()
+        self.is_inherited
+            .then(|| self.state.lock().inherited.take())?
     }
 
     pub(super) fn record(&self, set: SetIndex, request: &mut Request, effect: Idempotency) {
@@ -103,7 +108,7 @@ impl Journal {
     /// get its cached reply. Returns a slot for the caller to free: the one kept before, if any, or
     /// `slot` itself if too many are in use.
     pub(super) fn hold(&self, slot: SlotGuard) -> Option<SlotGuard> {
-        match slot.incarnation().slots_in_use() < HELD_SLOTS_MAX {
+        match slot.in_use < HELD_SLOTS_MAX {
             true => self.state.lock().answered.replace(slot),
             false => Some(slot),
         }

@@ -57,6 +57,11 @@ impl Session {
     /// A keepalive renews nothing, so that no writer waits for an idle client. Returns the ticket
     /// with which to process the reply, or `None` if the mount uses no leases.
     pub(super) fn stamp_lease(&self, request: &mut Request) -> Option<Ticket> {
+        self.stamp_lease_in(self.route.epoch(), request)
+    }
+
+    /// Implements [`Session::stamp_lease`] for a request to the primary of `epoch`.
+    pub(super) fn stamp_lease_in(&self, epoch: u64, request: &mut Request) -> Option<Ticket> {
         let mut ticket =
             (self.mount.caching == Caching::Leases).then(|| self.lease_cache().ticket(now_ms()))?;
         ticket.request.renew = !matches!(
@@ -66,7 +71,7 @@ impl Session {
             }]
         );
         // The primary frees no file while a lease holder may have opens to report.
-        if !self.has_reclaimed_opens() {
+        if epoch != self.opens_confirmed_in.load(Ordering::Acquire) {
             ticket.request.settled = 0;
         }
         request.lease = Some(ticket.request);

@@ -14,7 +14,7 @@ mod suspects;
 mod tests;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use mortar_common::placement::SetIndex;
@@ -59,6 +59,8 @@ pub struct OpenTable {
     store: Store,
     /// Set before any file is entered with a replica set other than the first, and never cleared.
     uses_other_sets: AtomicBool,
+    /// Set for good before the first file lock is recorded. Lets other mounts skip the table's lock.
+    has_had_locks: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -186,6 +188,15 @@ impl OpenState {
     /// create.
     pub fn mark_registered(&self, gfid: Gfid) {
         self.lock().entry(gfid, self.set).stage = Stage::Registered;
+    }
+
+    /// Counts a handle of the file `gfid`, which the primary has just created and opened. No release
+    /// of such a file can be in flight.
+    pub fn open_created(&self, gfid: Gfid) {
+        let mut state = self.lock();
+        let held = state.entry(gfid, self.set);
+        held.add_handle();
+        held.stage = Stage::Registered;
     }
 
     /// Records that an `Open` or a create of `gfid` has failed, but may have been applied.
@@ -358,6 +369,7 @@ impl OpenState {
         if is_broken {
             self.table.suspects.lose(&lock);
         }
+        self.table.has_had_locks.store(true, Ordering::SeqCst);
         state.locked.insert(gfid);
         let locks = &mut state.entry(gfid, self.set).locks;
         if !locks.iter().any(|have| {
@@ -370,6 +382,9 @@ impl OpenState {
 
     /// Returns whether `owner` holds a lock of type `kind` on `gfid`.
     pub fn holds_lock(&self, gfid: Gfid, owner: u64, kind: LockKind) -> bool {
+        if !self.table.has_had_locks() {
+            return false;
+        }
         let state = self.lock();
         let held = state.held.get(&gfid);
         held.is_some_and(|held| held.locks.iter().any(|lock| lock.is_of(owner, kind)))
@@ -474,6 +489,9 @@ impl OpenState {
     }
 
     fn take_locks(&self, gfid: Gfid, of: impl Fn(&HeldLock) -> bool) -> Vec<HeldLock> {
+        if !self.table.has_had_locks() {
+            return Vec::new();
+        }
         let mut state = self.lock();
         let Some(held) = state.held.get_mut(&gfid) else {
             return Vec::new();
@@ -516,7 +534,11 @@ impl OpenTable {
 
     /// Returns whether the mount may hold a file lock.
     pub fn has_locks(&self) -> bool {
-        !self.lock().locked.is_empty()
+        self.has_had_locks() && !self.lock().locked.is_empty()
+    }
+
+    fn has_had_locks(&self) -> bool {
+        self.has_had_locks.load(Ordering::SeqCst)
     }
 
     /// Returns the holders of the locks in the replica sets `sets`.

@@ -8,6 +8,7 @@
 //! Changes can also be lost with their epoch, as in a forced start. So each request names the epoch
 //! of the client's last change, and the primary replies whether it has the changes of that epoch.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use mortar_proto::data::{EpochRef, PageCache, Reply, Request};
@@ -22,6 +23,8 @@ use mortar_proto::mount;
 #[derive(Debug, Default)]
 pub struct PageCaches {
     state: Mutex<State>,
+    /// Set for good before the first loss is counted. Lets readers skip the lock.
+    has_losses: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -32,18 +35,11 @@ struct State {
     last_renewal: Option<Instant>,
 }
 
-impl State {
-    /// Records that the changes sent so far may be lost.
-    fn record_loss(&mut self) {
-        self.kept.update(|it| it.losses += 1);
-        self.last_loss = Some(mortar_sys::now());
-    }
-}
-
 impl PageCaches {
     /// Continues with the state `kept`.
     pub fn new(kept: Kept<mount::PageCaches>) -> Self {
         PageCaches {
+            has_losses: AtomicBool::new(kept.losses > 0),
             state: Mutex::new(State {
                 kept,
                 last_loss: None,
@@ -114,7 +110,7 @@ impl PageCaches {
     pub fn check_for_loss(&self) -> bool {
         let saw_new_cache = self.lock().kept.saw_new_cache;
         if saw_new_cache {
-            self.lock().record_loss();
+            self.record_loss(&mut self.lock());
         }
         saw_new_cache
     }
@@ -129,7 +125,7 @@ impl PageCaches {
     pub fn record_reply(&self, request: &Request, reply: &Reply, effect: Option<Idempotency>) {
         let mut state = self.lock();
         if reply.lost_changes && state.kept.changed_in == request.changed_in {
-            state.record_loss();
+            self.record_loss(&mut state);
             state.kept.update(|it| it.changed_in = None);
             tracing::info!(
                 "the primary lacks changes that were acknowledged, after a forced start, a restore or \
@@ -148,8 +144,17 @@ impl PageCaches {
 
     /// Returns how many times writes may have been lost, and when that was last noticed.
     pub fn losses(&self) -> (u64, Option<Instant>) {
+        if !self.has_losses.load(Ordering::SeqCst) {
+            return (0, None);
+        }
         let state = self.lock();
         (state.kept.losses, state.last_loss)
+    }
+
+    fn record_loss(&self, state: &mut State) {
+        self.has_losses.store(true, Ordering::SeqCst);
+        state.kept.update(|it| it.losses += 1);
+        state.last_loss = Some(mortar_sys::now());
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {

@@ -82,6 +82,18 @@ pub struct BrickSearch {
     rejection: Option<String>,
 }
 
+/// The brick to which an attempt goes, and what the session knew when it chose that brick.
+pub struct Choice<'a> {
+    pub brick: &'a BrickAddress,
+    /// See [`Route::version`].
+    pub version: u64,
+    /// See [`Route::epoch`].
+    pub epoch: u64,
+    /// The epoch in which a primary last executed an operation of this client. That epoch has all of
+    /// the client's changes.
+    pub served_epoch: Option<EpochRef>,
+}
+
 impl Default for BrickSearch {
     fn default() -> Self {
         BrickSearch {
@@ -153,24 +165,29 @@ impl Route {
     /// Returns the next brick to send a request to, preferring the presumed primary and skipping
     /// those that `search` lists as failed. Returns `None` if all have failed; the caller should
     /// then back off. Also logs a change of primary.
-    pub fn choose(&self, set: &SetView, search: &mut BrickSearch) -> Option<BrickAddress> {
-        let (primary, epoch, logged_primary) = {
-            let mut state = self.lock();
-            let logged_primary = state.logged_primary;
-            state.logged_primary = state.primary;
-            (state.primary, state.epoch, logged_primary)
-        };
+    pub fn choose<'a>(&self, set: &'a SetView, search: &mut BrickSearch) -> Option<Choice<'a>> {
+        let mut state = self.lock();
+        self.follow_newer_primary(&mut state, set.primary, &set.epoch);
+        let version = self.version();
+        let State { primary, epoch, .. } = *state;
+        let served_epoch = state.served.epoch;
+        let logged_primary = std::mem::replace(&mut state.logged_primary, primary);
+        drop(state);
         let address = set.bricks.iter().find(|it| Some(it.brick) == primary);
         if let Some(address) = address.filter(|it| Some(it.brick) != logged_primary) {
             let set = set.index.0;
             tracing::info!(set, "the brick on {address} is primary in epoch {epoch}");
         }
         let open = |address: &&BrickAddress| !search.failed.contains(&address.brick);
-        set.bricks
-            .iter()
-            .find(|address| Some(address.brick) == primary && open(address))
-            .or_else(|| set.bricks.iter().find(open))
-            .cloned()
+        let brick = address
+            .filter(open)
+            .or_else(|| set.bricks.iter().find(open))?;
+        Some(Choice {
+            brick,
+            version,
+            epoch,
+            served_epoch,
+        })
     }
 
     /// Logs why a request blocks, if it has waited longer than a failover takes. Rate-limited.
@@ -213,11 +230,13 @@ impl Route {
     /// report is accepted only if `epoch` is newer than the known epoch, or if no primary is known
     /// yet. Does nothing if `primary` is `None`.
     pub fn update_primary(&self, primary: Option<BrickId>, epoch: &EpochRef) {
+        self.follow_newer_primary(&mut self.lock(), primary, epoch);
+    }
+
+    fn follow_newer_primary(&self, state: &mut State, primary: Option<BrickId>, epoch: &EpochRef) {
         let Some(primary) = primary else { return };
-        let mut state = self.lock();
-        let newer = epoch.number > state.epoch;
-        if newer || state.primary.is_none() {
-            self.set_primary(&mut state, primary, epoch.number);
+        if epoch.number > state.epoch || state.primary.is_none() {
+            self.set_primary(state, primary, epoch.number);
         }
     }
 
@@ -250,9 +269,22 @@ impl Route {
     /// Records a successful reply from `brick`, and makes it the presumed primary unless `epoch` is
     /// older than the known epoch.
     pub fn confirm_primary(&self, brick: BrickId, epoch: Option<&EpochRef>) {
+        self.confirm(&mut self.lock(), brick, epoch);
+    }
+
+    /// Records that `brick` has executed a request of this session as the primary of `epoch`.
+    pub fn record_served(&self, brick: BrickId, epoch: Option<EpochRef>) {
+        let mut state = self.lock();
+        self.confirm(&mut state, brick, epoch.as_ref());
+        if state.served.epoch != epoch {
+            state.served.update(|it| it.epoch = epoch);
+        }
+    }
+
+    fn confirm(&self, state: &mut State, brick: BrickId, epoch: Option<&EpochRef>) {
         self.last_reply_ms.store(self.now_ms(), Ordering::Relaxed);
         let number = epoch.map_or(0, |epoch| epoch.number);
-        let (mut state, now_ms) = (self.lock(), mortar_sys::now_ms());
+        let now_ms = mortar_sys::now_ms();
         state.outage.reset(now_ms);
         if state
             .served
@@ -262,7 +294,7 @@ impl Route {
             state.served.update(|it| it.time_ms = Some(now_ms));
         }
         if number >= state.epoch && (state.primary != Some(brick) || number > state.epoch) {
-            self.set_primary(&mut state, brick, number);
+            self.set_primary(state, brick, number);
         }
     }
 
@@ -284,20 +316,6 @@ impl Route {
     /// Returns whether [`Route::time_outage`] may have missed a pause of this host.
     pub fn has_lost_clock(&self) -> bool {
         self.lock().outage.has_lost_clock()
-    }
-
-    /// Records the epoch in which a primary last executed an operation of this client.
-    pub fn set_served_epoch(&self, epoch: Option<EpochRef>) {
-        let mut state = self.lock();
-        if state.served.epoch != epoch {
-            state.served.update(|it| it.epoch = epoch);
-        }
-    }
-
-    /// Returns the epoch in which a primary last executed an operation of this client. That epoch
-    /// has all of the client's changes.
-    pub fn served_epoch(&self) -> Option<EpochRef> {
-        self.lock().served.epoch
     }
 
     /// Returns the number of the newest known epoch.
@@ -498,13 +516,16 @@ mod tests {
         let (route, mut search, set) = (Route::default(), BrickSearch::default(), set());
         route.update_primary(Some(BrickId(2)), &epoch(1));
         let mut tried = Vec::new();
-        while let Some(address) = route.choose(&set, &mut search) {
+        while let Some(Choice { brick: address, .. }) = route.choose(&set, &mut search) {
             tried.push(address.brick.0);
             search.failed(address.brick, "gone".into());
         }
         assert_eq!(tried, [2, 1, 3]);
         route.back_off(&mut search);
-        assert_eq!(route.choose(&set, &mut search).unwrap().brick, BrickId(2));
+        assert_eq!(
+            route.choose(&set, &mut search).unwrap().brick.brick,
+            BrickId(2)
+        );
     }
 
     #[test]

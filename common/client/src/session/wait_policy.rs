@@ -18,6 +18,7 @@ pub struct WaitPolicy {
     ends_when_down: bool,
     pub(super) ends_at_close: bool,
     pid: u32,
+    began: Instant,
     caller: Mutex<CallerCheck>,
     last_error: Mutex<Option<String>>,
 }
@@ -53,6 +54,7 @@ impl WaitPolicy {
             ends_when_down: false,
             ends_at_close: false,
             pid: caller.pid,
+            began: now,
             caller: Mutex::new(CallerCheck {
                 at: now,
                 is_dying: false,
@@ -112,6 +114,9 @@ impl WaitPolicy {
         let now = mortar_sys::now();
         if self.deadline.is_some_and(|deadline| now >= deadline) {
             return Err(FsError::TimedOut);
+        }
+        if now < self.began + CALLER_CHECK_INTERVAL {
+            return Ok(());
         }
         let mut caller = self.caller.lock();
         match caller.is_dying(now, || caller_is_dying(self.pid)) {

@@ -167,7 +167,7 @@ fn pages_are_stale_for_all_callers_until_invalidated() {
 fn every_reader_waits_until_a_new_size_has_been_raised() {
     let (inodes, node, sent_at) = (table(), NodeId(9), Instant::now());
     let report = |size| {
-        let (_, attrs) = inodes.add_lookup(&object(9, 1, size), sent_at).unwrap();
+        let (_, attrs, _) = inodes.add_lookup(&object(9, 1, size), sent_at).unwrap();
         inodes.record_reported(node, &attrs);
         inodes.needs_refresh(node, &attrs)
     };

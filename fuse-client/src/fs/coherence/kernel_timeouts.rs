@@ -41,11 +41,12 @@ impl Fs {
         attrs: &Attrs,
         sent_at: Instant,
     ) -> FsResult<Duration> {
-        if self.cached_pages().must_see_readers(gfid) {
+        let is_open = attrs.file_type() == libc::S_IFREG && self.handles.is_open(gfid);
+        if is_open && self.cached_pages().must_see_readers(gfid) {
             return Ok(Duration::ZERO);
         }
         // The kernel must ask again before it reads.
-        let has_stale_pages = self.cached_pages().are_stale(gfid, attrs);
+        let has_stale_pages = is_open && self.cached_pages().are_stale(gfid, attrs);
         let is_reported = |object: &Object| {
             let cached = Attrs::from_object(object).map(|(_, it)| Attrs {
                 begins: attrs.begins,

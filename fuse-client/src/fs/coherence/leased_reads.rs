@@ -22,24 +22,26 @@ impl Fs {
         let session = self.router.session_with(set).ok()?;
         let now_ms = now_ms();
         let mut cache = session.leased()?;
-        let object = *cache.attributes(gfid, DirTimes::Recent, now_ms)?;
-        (!cache.claim_renewal(now_ms)).then_some(object)
+        let mut object = cache.attributes(gfid, DirTimes::Recent, now_ms).copied();
+        if object.is_some() && cache.claim_renewal(now_ms) {
+            object = None;
+        }
+        object
     }
 
     /// Returns an inode's attributes if they can be used without a request, and when they were
     /// current.
     pub(in crate::fs) fn cached_attrs(&self, node: NodeId, gfid: Gfid) -> Option<(Attrs, Instant)> {
         let set = self.homes().home_of(gfid);
-        if self.router.session_with(set).ok()?.leased().is_none() {
-            let sent_at = self.inodes.sent_at(node)?;
-            return Some((self.inodes.unexpired_attrs(node)?.0, sent_at));
-        }
         let asked_at = mortar_sys::now();
-        Some((
-            self.inodes
-                .update_attrs(&self.leased_object(set, gfid)?, asked_at)?,
-            asked_at,
-        ))
+        if let Some(object) = &self.leased_object(set, gfid) {
+            return Some((self.inodes.update_attrs(object, asked_at)?, asked_at));
+        }
+        if self.router.session_with(set).ok()?.leased().is_some() {
+            return None;
+        }
+        let sent_at = self.inodes.sent_at(node)?;
+        Some((self.inodes.unexpired_attrs(node)?.0, sent_at))
     }
 
     /// Answers `lookup` without a request for the name, if possible. May fetch the directory's

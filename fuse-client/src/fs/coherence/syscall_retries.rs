@@ -14,7 +14,7 @@
 //! resume after any delay.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use mortar_common::FsError;
@@ -48,9 +48,11 @@ pub enum Cause {
 /// The threads of one mount that may be retrying.
 #[derive(Debug, Default)]
 pub struct SyscallRetries {
-    threads: Mutex<HashMap<u32, Syscall>>,
+    threads: Mutex<HashMap<u32, Box<Syscall>>>,
     /// The size of `threads`, to skip the lock while it is empty.
     len: AtomicUsize,
+    /// Whether any entry of `threads` may have a retry. Most only remember a create.
+    may_have_retry: AtomicBool,
     session_losses: AtomicU64,
 }
 
@@ -97,24 +99,28 @@ impl SyscallRetries {
 
     /// Calls `update` with the record of `thread`, which may be new, and the time.
     pub fn record<T>(&self, thread: u32, update: impl FnOnce(&mut Syscall, Instant) -> T) -> T {
-        let (mut threads, now) = (self.threads.lock(), mortar_sys::now());
-        let mut syscall = threads.remove(&thread).unwrap_or_default();
+        let mut threads = self.threads.lock();
+        let now = mortar_sys::now();
+        let syscall = threads.entry(thread).or_default();
         let thread_time = syscall.served_since.unwrap_or(now);
-        let result = update(&mut syscall, thread_time);
-        if !syscall.is_empty() {
-            if threads.len() == THREADS_MAX {
-                threads.retain(|_, it| {
-                    it.retries
-                        .iter()
-                        .flatten()
-                        .any(|it| now < it.last + LOOKUP_WAIT_MAX)
-                });
-            }
-            if threads.len() < THREADS_MAX {
-                threads.insert(thread, syscall);
-            }
+        let result = update(syscall, thread_time);
+        let is_empty = syscall.is_empty();
+        if syscall.retries.iter().any(Option::is_some) {
+            self.may_have_retry.store(true, Ordering::Relaxed);
+        }
+        if !is_empty && threads.len() > THREADS_MAX {
+            threads.retain(|other, syscall| {
+                let mut retries = syscall.retries.iter().flatten();
+                *other == thread || retries.any(|retry| now < retry.last + LOOKUP_WAIT_MAX)
+            });
+        }
+        if is_empty || threads.len() > THREADS_MAX {
+            threads.remove(&thread);
         }
         self.len.store(threads.len(), Ordering::Relaxed);
+        if threads.is_empty() {
+            self.may_have_retry.store(false, Ordering::Relaxed);
+        }
         result
     }
 
@@ -148,7 +154,8 @@ impl SyscallRetries {
 
     /// Returns whether the request of `thread` may belong to a retry, at most once for each ESTALE.
     pub fn take_estale(&self, thread: u32, cause: Cause) -> bool {
-        self.with(thread, |it, now| it.take_retry(cause, now).is_some())
+        self.may_have_retry.load(Ordering::Relaxed)
+            && self.with(thread, |it, now| it.take_retry(cause, now).is_some())
     }
 
     /// Ends the kernel's retry of the system call of `thread` after ESTALE, and returns whether
@@ -165,7 +172,7 @@ impl SyscallRetries {
     /// Records the reply to a request of `thread`, so that the time spent serving it does not count
     /// against the window in which a retry after ESTALE is recognized.
     pub fn end_request(&self, thread: u32) {
-        self.with(thread, |it, _| it.skip_served_time(mortar_sys::now()));
+        self.with(thread, |it, _| it.end_request());
     }
 }
 
@@ -203,6 +210,11 @@ impl Syscall {
         self.file_retry()
             .as_ref()
             .is_some_and(|it| now < it.last + RETRY_WINDOW)
+    }
+
+    /// Implements [`SyscallRetries::end_request`].
+    pub fn end_request(&mut self) {
+        self.skip_served_time(mortar_sys::now());
     }
 
     fn skip_served_time(&mut self, now: Instant) {

@@ -1,46 +1,55 @@
 //! The part of a file or directory handle that outlives this process: what it is, and the errors that it
 //! has yet to report. A possible loss of unsynced data is reported once, by the next fsync.
 
+use std::sync::atomic::{AtomicI32, Ordering};
+
 use mortar_client::records::Kept;
 use mortar_client::session::LossCount;
+use mortar_common::FsError;
 use mortar_common::placement::SetIndex;
-use mortar_common::{FsError, ProjectId};
 use mortar_proto::mount;
 use mortar_sys::Mutex;
 
-use crate::fs::locking::service_locks::Origin;
 use crate::fs::{FsResult, InFlight};
 
 /// The stored state of one handle.
 #[derive(Debug)]
-pub struct HandleRecord(Mutex<Kept<mount::Handle>>);
+pub struct HandleRecord {
+    kept: Mutex<Kept<mount::Handle>>,
+    /// A copy of the record's field, which every close reads.
+    write_errno: AtomicI32,
+}
 
 impl HandleRecord {
     pub(super) fn new(kept: Kept<mount::Handle>) -> Self {
-        HandleRecord(kept.into())
+        HandleRecord {
+            write_errno: kept.write_errno.into(),
+            kept: kept.into(),
+        }
     }
 
     pub(super) fn get(&self) -> mount::Handle {
-        mount::Handle::clone(&self.0.lock())
+        mount::Handle::clone(&self.kept.lock())
     }
 
-    /// Records who has opened a file, and its era and quota at that time.
-    pub(super) fn opened_by(self, opener: Origin, era: u32, project: ProjectId) -> Self {
-        self.0.lock().update(|it| {
-            (it.opener, it.service_locks) = (Some(opener.process), opener.service_locks);
-            (it.open_era, it.project) = (era, project.0);
-        });
-        self
+    /// Returns the record of a handle that no other thread knows yet.
+    pub(super) fn unshared(&mut self) -> &mount::Handle {
+        self.kept.get_mut()
+    }
+
+    /// Returns the errno with which buffered writes were lost, or 0.
+    pub(super) fn write_errno(&self) -> i32 {
+        self.write_errno.load(Ordering::SeqCst)
     }
 
     /// Erases the record of a closed handle. Its locks must have been released.
     pub fn erase(&self) {
-        self.0.lock().take_record();
+        self.kept.lock().take_record();
     }
 
     /// Returns the number by which the kernel knows the handle.
     pub fn number(&self) -> u64 {
-        self.0.lock().number
+        self.kept.lock().number
     }
 
     /// Returns the replica set whose losses are tracked.
@@ -53,7 +62,7 @@ impl HandleRecord {
     /// # Errors
     /// [`FsError::Io`] if the count has grown since the open or the previous check, or another loss is unreported.
     pub fn check(&self, losses: LossCount) -> FsResult<()> {
-        let mut kept = self.0.lock();
+        let mut kept = self.kept.lock();
         // The file may have migrated since `losses` was read.
         let seen = kept.losses_seen.max(if kept.loss_set == losses.set.0 {
             losses.count
@@ -71,7 +80,7 @@ impl HandleRecord {
     /// Follows a migration from the replica set with the count `from` to that with `to`. An unreported loss
     /// in the old set still fails the next fsync. Does nothing unless the old set is tracked.
     pub fn record_migration(&self, from: LossCount, to: LossCount) {
-        let mut kept = self.0.lock();
+        let mut kept = self.kept.lock();
         if kept.loss_set == from.set.0 && from.set != to.set {
             kept.update(|it| {
                 it.has_unreported_loss |= it.losses_seen < from.count;
@@ -82,20 +91,21 @@ impl HandleRecord {
 
     /// Makes the next fsync fail.
     pub fn record_loss(&self) {
-        self.0.lock().update(|it| it.has_unreported_loss = true);
+        self.kept.lock().update(|it| it.has_unreported_loss = true);
     }
 
     /// Records that buffered writes are lost. Every later write, fsync and close fails with the first `error`.
     pub fn record_lost_writes(&self, error: FsError) {
-        let mut kept = self.0.lock();
+        let mut kept = self.kept.lock();
         if kept.write_errno == 0 {
             kept.update(|it| it.write_errno = error.errno());
+            self.write_errno.store(error.errno(), Ordering::SeqCst);
         }
     }
 
     /// Makes a successor expect the truncation with which the kernel undoes a failed direct write.
     pub fn record_failed_direct_write(&self) {
-        self.0
+        self.kept
             .lock()
             .update(|it| it.failed_direct_write_ms = Some(mortar_sys::now_ms()));
     }

@@ -37,6 +37,8 @@ use mortar_proto::mount;
 /// The state of an open file handle.
 #[derive(Debug)]
 pub struct File {
+    /// The number by which the kernel names this open file.
+    handle: u64,
     /// The gfid of the open file.
     pub gfid: Gfid,
     /// Set when session fencing has revoked a lock held through this handle. Every later use fails
@@ -113,16 +115,18 @@ pub struct PrefetchedData {
 
 impl File {
     /// Creates the state of a file handle. `head` is the start of the file, if the open prefetched it.
-    pub fn new(record: HandleRecord, head: Option<PrefetchedData>) -> Self {
-        let stored = record.get();
-        let (gfid, flags) = (stored.object.unwrap_or_default(), stored.flags());
-        File {
-            gfid,
+    #[inline]
+    pub fn new(mut record: HandleRecord, head: Option<PrefetchedData>) -> Arc<Self> {
+        let stored = record.unshared();
+        let flags = stored.flags();
+        Arc::new(File {
+            handle: stored.number,
+            gfid: stored.object.unwrap_or_default(),
             locks_lost: Arc::default(),
             open_era: stored.open_era,
             project: mortar_common::ProjectId(stored.project),
             opener: stored.opener,
-            service_locks: stored.service_locks,
+            service_locks: stored.service_locks.clone(),
             discards: AtomicU32::new(0),
             pages: match flags & libc::O_DIRECT {
                 0 => PageCacheMode::Keep,
@@ -136,7 +140,7 @@ impl File {
             local_open: OnceLock::new(),
             is_writable: flags & libc::O_ACCMODE != libc::O_RDONLY,
             record,
-        }
+        })
     }
 
     /// Checks that no lock held through this handle has been lost.
@@ -156,7 +160,7 @@ impl File {
     /// # Errors
     /// The error with which the write failed.
     pub fn check_writes(&self) -> FsResult<()> {
-        match self.record.get().write_errno {
+        match self.record.write_errno() {
             0 => Ok(()),
             errno => Err(FsError::from_errno(errno)),
         }
@@ -224,7 +228,7 @@ struct Files {
     by_object: HashMap<Gfid, InodeHandles>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct InodeHandles {
     files: Vec<Arc<File>>,
     eof_zeros: Arc<EofZeroRanges>,
@@ -255,14 +259,25 @@ impl Readers {
 }
 
 impl Files {
-    fn add(&mut self, handle: u64, mut file: File, size: u64) -> Arc<File> {
-        let inode = self.by_object.entry(file.gfid).or_default();
-        if inode.files.is_empty() {
-            inode.eof_zeros.record_eof(size);
-        }
+    /// Adds `shared`, which no other thread knows yet.
+    fn add(&mut self, handle: u64, mut shared: Arc<File>, size: u64) -> Arc<File> {
+        let file = Arc::get_mut(&mut shared).expect("the handle is new");
+        let inode = self.by_object.entry(file.gfid).or_insert_with(|| {
+            // The first handle lends its own, unused state.
+            match Arc::get_mut(&mut file.eof_zeros) {
+                Some(zeros) => zeros.record_first_eof(size),
+                None => file.eof_zeros.record_eof(size),
+            }
+            InodeHandles {
+                files: Vec::new(),
+                eof_zeros: file.eof_zeros.clone(),
+                range_changes: file.range_changes.clone(),
+                readers_total: 0,
+            }
+        });
         file.eof_zeros = inode.eof_zeros.clone();
         file.range_changes = inode.range_changes.clone();
-        let file = Arc::new(file);
+        let file = shared;
         inode.readers_total += u64::from(file.pages != PageCacheMode::Direct);
         inode.files.push(file.clone());
         self.by_handle.insert(handle, file.clone());
@@ -296,6 +311,17 @@ impl Handles {
     /// Numbers and stores a new handle of `object`. Only a file has `flags`. `losses` counts the events so
     /// far in which the replica set may have lost unsynced data; fsync reports only later ones.
     pub fn new_record(&self, object: Gfid, flags: Option<i32>, losses: LossCount) -> HandleRecord {
+        self.record_with(object, flags, losses, mount::Handle::default())
+    }
+
+    /// Like [`Handles::new_record`], with the other fields of the record from `rest`.
+    pub fn record_with(
+        &self,
+        object: Gfid,
+        flags: Option<i32>,
+        losses: LossCount,
+        rest: mount::Handle,
+    ) -> HandleRecord {
         // The kernel's ids stay unique across client processes.
         let number = InFlight::current().map_or_else(
             || self.last.fetch_add(1, Ordering::Relaxed) + 1,
@@ -307,7 +333,7 @@ impl Handles {
             flags,
             loss_set: losses.set.0,
             losses_seen: losses.count,
-            ..Default::default()
+            ..rest
         }))
     }
 
@@ -338,8 +364,9 @@ impl Handles {
     /// Registers an open file and returns its handle number. `size` is the file's current size. It
     /// is recorded so that writeback can tell file data from the zeros with which the kernel pads
     /// the last cached page.
-    pub fn add_file(&self, file: File, size: u64) -> u64 {
-        let handle = file.record.get().number;
+    #[inline]
+    pub fn add_file(&self, file: Arc<File>, size: u64) -> u64 {
+        let handle = file.handle;
         let file = self.files.write().add(handle, file, size);
         if file.purpose == OpenPurpose::ReadWrite {
             file.eof_zeros.keep_in(self.store, file.gfid);

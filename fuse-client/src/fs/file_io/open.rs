@@ -279,15 +279,19 @@ impl Fs {
         if truncated {
             self.cached_pages().wait_for_raised_size(gfid);
         }
-        let is_size_stale = self.inodes.is_kernel_size_stale(node, attrs.data_counter);
-        let first = match (cached, is_size_stale) {
-            _ if truncated => InvalidateOnOpen::Nothing,
-            (PageCacheState::Stale, _) => InvalidateOnOpen::Pages {
+        let first = match cached {
+            // The reply to a CREATE brings the attributes, and invalidates nothing.
+            _ if truncated || flags & libc::O_CREAT != 0 => InvalidateOnOpen::Nothing,
+            PageCacheState::Stale => InvalidateOnOpen::Pages {
                 size: self.handles.is_open(gfid).then_some(attrs.size),
                 data_counter: attrs.data_counter,
             },
-            (PageCacheState::Empty | PageCacheState::Current, true) => InvalidateOnOpen::Attributes,
-            (PageCacheState::Empty | PageCacheState::Current, false) => InvalidateOnOpen::Nothing,
+            PageCacheState::Empty | PageCacheState::Current => {
+                match self.inodes.is_kernel_size_stale(node, attrs.data_counter) {
+                    true => InvalidateOnOpen::Attributes,
+                    false => InvalidateOnOpen::Nothing,
+                }
+            }
         };
         let pages = match cached {
             _ if direct => PageCacheMode::Direct,
@@ -300,13 +304,20 @@ impl Fs {
             libc::O_RDONLY => Origin::of_thread(caller.pid),
             _ => self.callers.origin_of(caller),
         };
-        let file = File::new(
-            self.handles
-                .new_record(gfid, Some(flags), session.loss_count())
-                .opened_by(opener, self.router.open_era(), attrs.project),
-            prefetched,
-        );
-        let handle = self.handles.add_file(file, attrs.size);
+        let opened_by = mortar_proto::mount::Handle {
+            opener: Some(opener.process),
+            service_locks: opener.service_locks,
+            open_era: self.router.open_era(),
+            project: attrs.project.0,
+            ..Default::default()
+        };
+        let losses = session.loss_count();
+        let record = self
+            .handles
+            .record_with(gfid, Some(flags), losses, opened_by);
+        let handle = self
+            .handles
+            .add_file(File::new(record, prefetched), attrs.size);
         self.takeover_fence().fence_late_open(caller, handle);
         OpenOutcome {
             handle,
@@ -337,13 +348,20 @@ impl Fs {
         if file.check_locks().is_err() {
             self.lock_checker().discard_pages_of_holders(caller, handle);
         }
-        let incarnation = session.incarnation_number();
+        let incarnation = self
+            .router
+            .open_table()
+            .has_locks()
+            .then(|| session.incarnation_number());
         // Remove the local records before the locks are released; see `FileLocker::unlock`.
-        let taken = opens.take_locks_of(file.gfid, owner, LockKind::LockPosix);
+        let taken = match incarnation {
+            Some(_) => opens.take_locks_of(file.gfid, owner, LockKind::LockPosix),
+            None => Vec::new(),
+        };
         // Lifts the fence for a lost POSIX lock. Other kinds have another owner and last until
         // RELEASE.
         self.router.open_table().suspects().closed(handle, owner);
-        if !taken.is_empty() {
+        if let Some(incarnation) = incarnation.filter(|_| !taken.is_empty()) {
             let release = ReleaseOwner {
                 gfid: Some(file.gfid),
                 owner,

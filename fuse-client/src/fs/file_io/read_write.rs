@@ -385,7 +385,7 @@ impl Fs {
         for changing in &write_back.changing {
             stored.remove(changing.clone());
         }
-        if let Some(op::Op::Write(sent)) = InFlight::replayed_change() {
+        if let Some(op::Op::Write(sent)) = InFlight::replayed_change().map(|it| *it) {
             // A predecessor has sent the ranges up to this one.
             stored.remove(0..sent.offset + u64::from(sent.len));
             self.change_op(caller, op::Op::Write(sent), Idempotency::Overwrites)?;

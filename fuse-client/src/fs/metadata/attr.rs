@@ -50,8 +50,7 @@ impl Fs {
         let gfid = self.inodes.gfid(node)?;
         self.write_buffers.flush_file(caller, gfid)?;
         let report = |attrs: Attrs, sent_at| {
-            self.inodes.record_reported(node, &attrs);
-            self.inodes.record_acl_refresh(node, &attrs);
+            self.inodes.record_getattr(node, &attrs);
             Ok((attrs, self.attr_timeout(gfid, &attrs, sent_at)?))
         };
         if let Some((attrs, sent_at)) = self.cached_attrs(node, gfid) {

@@ -63,8 +63,8 @@ impl Fs {
             }
             self.change_op(caller, op::Op::Create(create), Idempotency::NonIdempotent)
         })?;
-        let (object, sent_at) = self.with_full_attrs(caller, target_object(&result)?, sent_at)?;
-        let entry = self.entry(caller, (parent_gfid, name), &object, sent_at)?;
+        let object = target_object(&result)?;
+        let entry = self.complete_entry(caller, (parent_gfid, name), object, sent_at)?;
         self.record_dentry(
             parent,
             parent_gfid,
@@ -88,13 +88,14 @@ impl Fs {
         mode: u32,
         how: OpenArgs,
     ) -> FsResult<(Entry, OpenOutcome)> {
-        for _ in 1..CREATE_ATTEMPTS_MAX {
-            if let Some(created) = self.try_create_or_open(caller, parent, name, mode, how)? {
-                return Ok(created);
+        for _ in 0..CREATE_ATTEMPTS_MAX {
+            match self.try_create_or_open(caller, parent, name, mode, how) {
+                Ok(Some(created)) => return Ok(created),
+                Ok(None) => {}
+                Err(error) => return Err(error),
             }
         }
-        let created = self.try_create_or_open(caller, parent, name, mode, how)?;
-        created.ok_or(FsError::Stale)
+        Err(FsError::Stale)
     }
 
     /// Makes one attempt to create and open a regular file. If the file exists and O_EXCL is not
@@ -131,18 +132,22 @@ impl Fs {
         };
         let object = target_object(&result)?;
         let gfid = object.gfid.ok_or(FsError::Io)?;
-        let entry = self
-            .with_full_attrs(caller, object, sent_at)
-            .and_then(|(object, sent_at)| self.entry(caller, (parent_gfid, name), &object, sent_at))
-            .inspect_err(|_| self.abandon_open(Some(gfid).filter(|_| result.created)))?;
-        self.record_dentry(parent, parent_gfid, name, &entry, gfid);
+        let entry = self.complete_entry(caller, (parent_gfid, name), object, sent_at);
+        let entry = match &entry {
+            Ok(entry) => entry,
+            Err(error) => {
+                self.abandon_open(Some(gfid).filter(|_| result.created));
+                return Err(*error);
+            }
+        };
+        self.record_dentry(parent, parent_gfid, name, entry, gfid);
         let opened = if result.created {
-            self.open_created(caller, (&entry, gfid), how, session_losses)
+            self.open_created(caller, (entry, gfid), how, session_losses)
         } else {
             self.open_inode(caller, entry.node, how, true)
         };
         match opened {
-            Ok(opened) => Ok(Some((entry, opened))),
+            Ok(opened) => Ok(Some((*entry, opened))),
             Err(error) => {
                 self.inodes.forget(entry.node, 1);
                 match error {
@@ -308,16 +313,15 @@ impl Fs {
         caller: Caller,
         attempt: impl Fn() -> FsResult<(data::Result, Instant)>,
     ) -> FsResult<(data::Result, Instant)> {
-        match InFlight::replayed_change() {
+        if let Some(sent) = InFlight::replayed_change() {
+            let op::Op::Open(open) = &*sent else {
+                return self.change_op(caller, *sent, Idempotency::NonIdempotent);
+            };
             // A predecessor has found the file, and gone on to truncate it.
-            Some(op::Op::Open(open)) => {
-                let get = op::Op::getattr(open.gfid.unwrap_or_default());
-                return self
-                    .read_op(caller, get)
-                    .map(|(result, _, sent_at)| (result, sent_at));
-            }
-            Some(create) => return self.change_op(caller, create, Idempotency::NonIdempotent),
-            None => {}
+            let get = op::Op::getattr(open.gfid.unwrap_or_default());
+            return self
+                .read_op(caller, get)
+                .map(|(result, _, sent_at)| (result, sent_at));
         }
         loop {
             match attempt() {
@@ -377,9 +381,7 @@ impl Fs {
     /// Returns the session with the file's replica set.
     fn register_open(&self, gfid: Gfid) -> FsResult<Arc<Session>> {
         let session = self.session_of(gfid)?;
-        // No release of a new file can be in flight, so this never blocks.
-        let _ = session.open_state().begin_open(gfid, &|| Ok(()));
-        session.open_state().mark_registered(gfid);
+        session.open_state().open_created(gfid);
         Ok(session)
     }
 

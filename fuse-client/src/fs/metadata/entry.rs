@@ -6,7 +6,7 @@ use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, Object};
 
 use crate::cache::NodeId;
-use crate::cache::{DirLocation, Place};
+use crate::cache::{DirLocation, KernelAcls, Place};
 use crate::fs::{Entry, Fs, FsResult};
 
 impl Fs {
@@ -20,9 +20,27 @@ impl Fs {
         object: &Object,
         sent_at: Instant,
     ) -> FsResult<Entry> {
-        let entry = self.tentative_entry(caller, name, object, sent_at)?;
-        self.inodes.record_reported(entry.node, &entry.attrs);
-        Ok(entry)
+        let entry = self.tentative_entry(caller, name, object, sent_at);
+        if let Ok(entry) = &entry {
+            self.inodes.record_reported(entry.node, &entry.attrs);
+        }
+        entry
+    }
+
+    /// Like [`Fs::entry`], but first fetches the attributes if `object` is in another replica set
+    /// than its name.
+    pub(super) fn complete_entry(
+        &self,
+        caller: Caller,
+        name: (Gfid, &[u8]),
+        object: &Object,
+        sent_at: Instant,
+    ) -> FsResult<Entry> {
+        if !object.elsewhere {
+            return self.entry(caller, name, object, sent_at);
+        }
+        let (object, sent_at) = self.with_full_attrs(caller, object, sent_at)?;
+        self.entry(caller, name, &object, sent_at)
     }
 
     /// Builds a FUSE entry (node ID, attributes and TTLs) for `object` and increments the inode's
@@ -40,11 +58,11 @@ impl Fs {
         let gfid = object.gfid.ok_or(FsError::Io)?;
         // The inode table then has newer attributes than `object`.
         self.write_buffers.flush_file(caller, gfid)?;
-        let (node, attrs) = self.inodes.add_lookup(object, sent_at)?;
-        let attr_timeout = match self.inodes.has_stale_acls(node, &attrs) {
+        let (node, attrs, acls) = self.inodes.add_lookup(object, sent_at)?;
+        let attr_timeout = match acls {
             // A zero TTL forces a GETATTR, before which the kernel drops its cached ACLs.
-            true => Duration::ZERO,
-            false => self.attr_timeout(gfid, &attrs, sent_at)?,
+            KernelAcls::Stale => Duration::ZERO,
+            KernelAcls::Current => self.attr_timeout(gfid, &attrs, sent_at)?,
         };
         Ok(Entry {
             node,

@@ -129,7 +129,7 @@ impl Fs {
         if object.nlink == 0 {
             return Err(FsError::Stale);
         }
-        let (node, attrs) = self.inodes.add_lookup(&object, sent_at)?;
+        let (node, attrs, _) = self.inodes.add_lookup(&object, sent_at)?;
         self.inodes.record_reported(node, &attrs);
         Ok(Entry {
             node,

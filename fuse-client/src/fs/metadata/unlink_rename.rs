@@ -70,7 +70,7 @@ impl Fs {
         ];
         let mut moved = self.names.lock().gfid(from_gfid, from.1);
         let mut replaced = self.names.lock().gfid(to_gfid, to.1);
-        if let Some(op::Op::Rename(sent)) = InFlight::replayed_change() {
+        if let Some(op::Op::Rename(sent)) = InFlight::replayed_change().as_deref() {
             (moved, replaced) = (sent.gfid, sent.to_gfid);
         } else {
             moved = moved.or_else(|| self.find_inherited(caller, from_gfid, from.1));
@@ -199,7 +199,7 @@ impl Fs {
         target: Option<Gfid>,
     ) -> FsResult<(Answered, Instant)> {
         if let Some(sent) = InFlight::replayed_change() {
-            return self.change_op(caller, sent, Idempotency::NonIdempotent);
+            return self.change_op(caller, *sent, Idempotency::NonIdempotent);
         }
         let Some(layout) = self.router.layout().filter(|_| from != to) else {
             return self.send_rename(caller, rename.clone(), target);

@@ -101,6 +101,12 @@ impl EofZeroRanges {
         self.update(|it| it.ranges.add(eof_padding(size)));
     }
 
+    /// Implements [`Self::record_eof`] for a file that is just being opened, and has no record yet.
+    pub fn record_first_eof(&mut self, size: u64) {
+        self.last_page.mark_cached_unshared();
+        self.state.get_mut().ranges.add(eof_padding(size));
+    }
+
     /// Records a read of `range` into the page cache. The first `bytes_read` bytes are file data.
     /// The rest is the kernel's zero padding after EOF, which page writeback must skip.
     pub fn record_read(&self, range: Range<u64>, bytes_read: u64) {

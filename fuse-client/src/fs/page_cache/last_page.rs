@@ -66,6 +66,11 @@ impl LastPage {
         self.lock().may_be_cached = true;
     }
 
+    /// Implements [`Self::mark_cached`] before other threads know the file.
+    pub fn mark_cached_unshared(&mut self) {
+        self.state.get_mut().may_be_cached = true;
+    }
+
     /// Records a READ of `thread` before its data is fetched. First blocks while READs are held
     /// back for a raise of the kernel's file size, unless `is_raise_blocked` reports that the raise
     /// itself waits for a page.

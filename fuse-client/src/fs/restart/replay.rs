@@ -85,16 +85,11 @@ impl InFlight {
     }
 
     /// Returns the change of this thread's request, if [`Fs::replayed_reply`] has its outcome.
-    pub(in crate::fs) fn replayed_change() -> Option<Op> {
-        CURRENT.with_borrow(|it| {
-            change_of(
-                &it.as_ref()?
-                    .replay
-                    .as_ref()
-                    .filter(|it| it.outcome.lock().is_some())?
-                    .call,
-            )
-            .cloned()
+    pub(in crate::fs) fn replayed_change() -> Option<Box<Op>> {
+        CURRENT.with_borrow(|request| {
+            let replay = request.as_ref()?.replay.as_ref()?;
+            let change = change_of(&replay.call).filter(|_| replay.outcome.lock().is_some())?;
+            Some(Box::new(change.clone()))
         })
     }
 

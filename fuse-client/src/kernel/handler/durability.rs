@@ -98,9 +98,6 @@ impl Handler {
         op: &Operation<'_>,
         execute: impl FnOnce() -> Reply,
     ) -> Reply {
-        if self.durability == Durability::OnRequest {
-            return execute();
-        }
         let (names, began) = (changed_names(node, op), mortar_sys::now());
         let changes_node = self.durability == Durability::All
             && matches!(

@@ -40,7 +40,7 @@ impl Handler {
         let Request { caller, node, op } = *request;
         let fs = &self.fs;
         let snapshots = fs.snapshots();
-        let reply = match op {
+        let mut reply = match op {
             Operation::Lookup { name } => or_error(fs.lookup(caller, node, name), Reply::Entry),
             Operation::GetAttr { .. }
             | Operation::GetXattr { .. }
@@ -102,6 +102,6 @@ impl Handler {
             | Operation::RemoveXattr { .. }
             | Operation::Fallocate { .. } => Reply::Error(FsError::ReadOnly),
         };
-        response.complete_and_return(reply);
+        response.complete_and_return(&mut reply);
     }
 }

@@ -14,8 +14,8 @@ use mortar_client::records::Store;
 use mortar_client::session::Lineage;
 
 use super::{Connection, Mount, ReplySender, Response};
-use crate::os::network;
 use crate::os::scheduler::{self, Process, sleep};
+use crate::os::{costs, network};
 
 const MEMORY_WORDS: usize = 8 << 20;
 
@@ -83,14 +83,22 @@ impl Client {
         let Some((handler, _)) = self.state().worker.clone() else {
             return;
         };
-        self.run(move || handler.forget(node, lookups));
+        self.run(move || {
+            let _charged = costs::charge_to(Process::current());
+            handler.forget(node, lookups);
+        });
     }
 
     fn run(&self, work: impl FnOnce() + Send + 'static) {
         let is_killable = self.state().is_killable;
-        self.process().enter(|| match is_killable {
-            true => drop(std::thread::spawn(work)),
-            false => work(),
+        // The copies of `work` are the simulator's.
+        let work = Box::new(work);
+        self.process().enter(|| {
+            let _exempt = costs::exempt();
+            match is_killable {
+                true => drop(std::thread::spawn(work)),
+                false => work(),
+            }
         });
     }
 }
@@ -162,6 +170,7 @@ impl Connection {
         drop(state);
         let connection = self.clone();
         self.client.run(move || {
+            let _charged = costs::charge_to(Process::current());
             let _pending = released.map(|_| handler.pending_releases().begin());
             released.map(|it| connection.client.state().queued_releases.remove(&it));
             let in_flight = inherited.unwrap_or_else(|| InFlight::new(id, fs.store()));
@@ -194,6 +203,11 @@ impl Connection {
 impl Mount {
     fn client(&self) -> &Client {
         &self.connection.client
+    }
+
+    /// Returns the current client process.
+    pub fn process(&self) -> Process {
+        self.client().process()
     }
 
     /// Stalls the client and its applications.

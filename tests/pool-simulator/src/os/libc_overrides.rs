@@ -1,4 +1,4 @@
-//! Replaces the C library's threads, futexes, clocks and entropy.
+//! Replaces the C library's threads, futexes, clocks and entropy, and counts its copies.
 //!
 //! The linker prefers these definitions to the library's. So the standard library, tokio and every other
 //! crate block in the scheduler. Threads outside the simulation get the real functions.
@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use libc::{clockid_t, pthread_attr_t, pthread_t, timespec};
 
+use super::costs::{self, Cost};
 use super::scheduler::{self, Event, NewThread, Process, Thread, Wakeup};
 
 /// Calls the C library's function `$name`.
@@ -177,6 +178,28 @@ extern "C" fn getpid() -> libc::pid_t {
         Some(_) => Process::current().id() as libc::pid_t,
         None => real_syscall(libc::SYS_getpid, [0; 6]) as libc::pid_t,
     }
+}
+
+unsafe extern "C" {
+    /// The C library's `memmove` under another name. It aborts if `len` exceeds `room`.
+    fn __memmove_chk(to: *mut c_void, from: *const c_void, len: usize, room: usize) -> *mut c_void;
+}
+
+#[unsafe(no_mangle)]
+unsafe extern "C" fn memmove(to: *mut c_void, from: *const c_void, len: usize) -> *mut c_void {
+    costs::record(Cost::BytesCopied, len);
+    // If the compiler knew the room, it would call this function instead.
+    let room = std::hint::black_box(usize::MAX);
+    // SAFETY: the caller upholds the contract of `memmove`.
+    unsafe { __memmove_chk(to, from, len, room) }
+}
+
+#[unsafe(no_mangle)]
+unsafe extern "C" fn memcpy(to: *mut c_void, from: *const c_void, len: usize) -> *mut c_void {
+    costs::record(Cost::BytesCopied, len);
+    let room = std::hint::black_box(usize::MAX);
+    // SAFETY: the contract of `memcpy` includes that of `memmove`.
+    unsafe { __memmove_chk(to, from, len, room) }
 }
 
 type ThreadBody = extern "C" fn(*mut c_void) -> *mut c_void;

@@ -93,6 +93,7 @@ impl Subscriber for Log {
     }
 
     fn event(&self, event: &Event<'_>) {
+        let _exempt = super::costs::exempt();
         let (level, target) = (*event.metadata().level(), event.metadata().target());
         let is_printed = PRINTED.is_some_and(|it| level <= it);
         let is_destruction = target == "mortar_common::destruction";

@@ -139,6 +139,11 @@ pub fn start(mut random: Random) {
     std::thread::spawn(deliver_forever);
 }
 
+/// Replaces the one-way latency that the seed has drawn.
+pub fn set_latency(latency: Duration) {
+    lock().latency_us = latency.as_micros() as u64;
+}
+
 /// Returns the shortest round trip between two hosts.
 pub fn round_trip() -> Duration {
     2 * Duration::from_micros(lock().latency_us)

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
-use super::Host;
+use super::{Host, costs};
 use crate::random::Random;
 use baton::Baton;
 
@@ -219,6 +219,7 @@ fn switch(mut scheduler: MutexGuard<'_, Scheduler>) {
 
 /// Blocks until `event` is signalled, or the monotonic clock reaches `deadline`.
 pub fn wait(event: Event, deadline: Option<Duration>) -> Wakeup {
+    let _exempt = costs::exempt();
     let mut scheduler = lock();
     scheduler.threads[me().0].awaits = Some((event, deadline));
     scheduler.waiters.entry(event).or_default().push(me());
@@ -229,6 +230,7 @@ pub fn wait(event: Event, deadline: Option<Duration>) -> Wakeup {
 
 /// Wakes up to `count` threads, and returns how many it woke.
 pub fn wake(event: Event, count: usize) -> usize {
+    let _exempt = costs::exempt();
     lock().wake(event, count)
 }
 
@@ -237,6 +239,7 @@ pub fn sleep(duration: Duration) {
 }
 
 pub fn yield_now() {
+    let _exempt = costs::exempt();
     let mut scheduler = lock();
     scheduler.runnable.push(me());
     switch(scheduler);
@@ -288,6 +291,13 @@ pub fn preempt() {
     }
 }
 
+/// Makes all threads run until they block, from now on.
+pub fn end_preemption() {
+    let mut scheduler = lock();
+    scheduler.switches_per_mille = 0;
+    scheduler.delays_per_million = 0;
+}
+
 /// Now and then slows the calling thread down for its next locks, so that others overtake it.
 pub fn maybe_slow_down() {
     if lock().random.percent(SLOW_PERCENT) {
@@ -325,11 +335,13 @@ impl NewThread {
     pub fn enter(self) {
         self.1.wait();
         CURRENT.set(Some(self.0));
+        std::mem::forget(costs::charge_to(Process::current()));
     }
 }
 
 /// Takes the calling thread out of the simulation.
 pub fn exit() {
+    std::mem::forget(costs::exempt());
     let mut scheduler = lock();
     scheduler.threads[me().0].has_exited = true;
     scheduler.wake(Event::Exit(me()), usize::MAX);
@@ -442,6 +454,7 @@ impl Process {
     /// Like [`Process::run`], but begins even if the process is stopped.
     pub fn enter<T>(self, work: impl FnOnce() -> T) -> T {
         let outer = std::mem::replace(&mut lock().threads[me().0].process, self);
+        let _charged = costs::charge_to(self);
         let result = work();
         lock().threads[me().0].process = outer;
         result

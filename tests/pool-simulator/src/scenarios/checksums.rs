@@ -382,8 +382,11 @@ fn a_file_that_is_cut_during_a_blackout_keeps_its_synced_data(world: &World, _: 
         file.write(0, &content(1, size)).unwrap();
         file.fsync().and_then(|()| file.close()).unwrap();
     }
-    // The checksums are written back.
-    sleep(Duration::from_millis(2_200));
+    // The checksums are written back, but the bricks do not become idle.
+    for _ in 0..10 {
+        app.store("/top/busy", b"").unwrap();
+        sleep(Duration::from_millis(250));
+    }
     let replicas = pool.replicas_of(0);
     for (path, _) in files {
         let file = fs::File::options()

@@ -44,7 +44,10 @@ impl Context<'_> {
 /// Plans the destination set's part of a `RENAME_EXCHANGE` between replica sets: swaps its entry
 /// with the one that the source set has sent, or records a refusal. A repeated request gets the
 /// recorded outcome.
-pub(in crate::plan) fn decide(op: &Arrive, context: &Context<'_>) -> Result<Planned, PlanError> {
+pub(in crate::plan) fn decide(
+    op: &Arrive,
+    context: &Context<'_>,
+) -> Result<Box<Planned>, PlanError> {
     let decision = Decision::of(op).ok_or(FsError::Invalid)?;
     let incoming = op.pointer.ok_or(FsError::Invalid)?;
     let found = lookup(context.store, Gfid::DECISIONS, &decision.name())?;
@@ -71,7 +74,7 @@ fn exchange(
     decision: Decision,
     is_staged: bool,
     context: &Context<'_>,
-) -> Result<Planned, PlanError> {
+) -> Result<Box<Planned>, PlanError> {
     let parent = context.gfid_or_previous(op.parent)?;
     let incoming = op.pointer.ok_or(FsError::Invalid)?;
     let pointer = Pointer {
@@ -123,7 +126,7 @@ fn exchange(
     Ok(exchanged(planned, own.pointer_id, &own.pointer))
 }
 
-fn exchanged(mut planned: Planned, id: Gfid, pointer: &Pointer) -> Planned {
+fn exchanged(mut planned: Box<Planned>, id: Gfid, pointer: &Pointer) -> Box<Planned> {
     planned.remote_objects = vec![Object {
         gfid: Some(id),
         elsewhere: true,
@@ -140,7 +143,7 @@ pub(in crate::plan) fn install(
     own: &PointerEntry,
     reply: &data::Result,
     context: &Context<'_>,
-) -> Result<Planned, PlanError> {
+) -> Result<Box<Planned>, PlanError> {
     // The exchange is committed, so nothing here may fail it.
     let wait = || PlanError::Frozen(Gfid::DECISIONS);
     let (Some(id), Some(result::Ok::Bytes(text))) =

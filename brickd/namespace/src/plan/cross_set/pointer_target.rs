@@ -15,7 +15,7 @@ use crate::plan::{Context, PlanError, Planned};
 pub(in crate::plan) fn create_pointer_target(
     op: &MakeAway,
     context: &Context<'_>,
-) -> Result<Planned, PlanError> {
+) -> Result<Box<Planned>, PlanError> {
     let step = op.step.as_ref().ok_or(FsError::Invalid)?;
     let gfid = step.gfid.ok_or(FsError::Invalid)?;
     let is_draining = context.others.is_some_and(|it| it.migrations.is_draining());

@@ -405,7 +405,7 @@ impl Context<'_> {
         (parent, name): (Gfid, &Bytes),
         pointer_id: Gfid,
         pointer: &Pointer,
-    ) -> Result<Planned, PlanError> {
+    ) -> Result<Box<Planned>, PlanError> {
         let step = CreateStep {
             shown_in: self.directory_to_timestamp(parent),
             ..self.pointer_step((parent, name), pointer_id, pointer)?
@@ -442,7 +442,7 @@ impl Context<'_> {
         &self,
         step: CreateStep,
         op: &mortar_proto::data::Create,
-    ) -> Result<Planned, PlanError> {
+    ) -> Result<Box<Planned>, PlanError> {
         if step.name.is_empty() {
             return self.create_unnamed_remote(step, op);
         }

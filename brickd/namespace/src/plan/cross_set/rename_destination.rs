@@ -72,7 +72,7 @@ impl Arrival<'_> {
         } else {
             Gfid::STAGED_POINTERS
         };
-        let durably = |mut planned: Planned, directory| {
+        let durably = |mut planned: Box<Planned>, directory| {
             planned.dir_to_sync.get_or_insert(directory);
             Ok(planned.into())
         };
@@ -304,7 +304,7 @@ impl Arrival<'_> {
         Err(Prerequisite::Local(vec![stage]).into())
     }
 
-    fn refuse(&self, error: FsError) -> Result<Planned, PlanError> {
+    fn refuse(&self, error: FsError) -> Result<Box<Planned>, PlanError> {
         let mut planned = self.roll_back()?;
         if planned.work == Work::Nothing && self.op.intent.is_none() {
             return Err(error.into());
@@ -316,7 +316,7 @@ impl Arrival<'_> {
     /// Plans undoing the preparation of a rename: removes the new entry from the staging directory,
     /// if it is there. The link that the object's replica set has added for that entry is removed
     /// first.
-    fn roll_back(&self) -> Result<Planned, PlanError> {
+    fn roll_back(&self) -> Result<Box<Planned>, PlanError> {
         let Arrival { op, context, .. } = *self;
         let Some(staged) = &self.staged else {
             return Ok(Planned::nothing(Vec::new()));

@@ -146,7 +146,7 @@ fn rename(
     replaced: Option<&PointerEntry>,
     whiteout: Option<&Whiteout>,
     context: &Context<'_>,
-) -> Planned {
+) -> Box<Planned> {
     let mut step = RenameStep {
         from_parent: Some(at.dir),
         from_name: op.from_name.clone(),
@@ -198,7 +198,7 @@ fn replace_local(
     (to_parent, gfid, object): (Gfid, Gfid, Object),
     whiteout: Option<&Whiteout>,
     context: &Context<'_>,
-) -> Result<Planned, PlanError> {
+) -> Result<Box<Planned>, PlanError> {
     check_types(at.is_dir(), object.is_dir())?;
     let (mut steps, replaced) = match object.is_dir() {
         true => {
@@ -237,7 +237,7 @@ fn replace_without_detaching(
     (to_parent, gfid, object): (Gfid, Gfid, Object),
     whiteout: Option<&Whiteout>,
     context: &Context<'_>,
-) -> Result<Planned, PlanError> {
+) -> Result<Box<Planned>, PlanError> {
     if let Some(link) = context.missing_hidden_link(at, to_parent, &op.to_name)? {
         return Err(Prerequisite::Local(vec![link]).into());
     }

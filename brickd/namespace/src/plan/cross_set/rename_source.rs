@@ -221,7 +221,7 @@ fn conclude(
     intent: &RenameIntent,
     from_parent: Gfid,
     context: &Context<'_>,
-) -> Result<Planned, PlanError> {
+) -> Result<Box<Planned>, PlanError> {
     let mut steps = Vec::new();
     if intent.whiteout.is_some() && context.store.object(from_parent).is_ok() {
         let name = &intent.rename.from_name;
@@ -308,7 +308,7 @@ fn remove_source_entry(
     dentry: Dentry,
     remote_name: Bytes,
     context: &Context<'_>,
-) -> Result<Planned, PlanError> {
+) -> Result<Box<Planned>, PlanError> {
     let (op, object) = (&intent.rename, intent.object());
     let from_parent = op.from_parent.unwrap_or_default();
     let rename = |from: (Gfid, Bytes), gfid, to: (Gfid, Bytes)| RenameStep {

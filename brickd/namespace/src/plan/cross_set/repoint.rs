@@ -12,7 +12,10 @@ use crate::plan::{Context, PlanError, Planned};
 /// Plans updating a local directory entry whose object has migrated from one remote replica set to
 /// another, so that the entry names the new set. Plans no change if the entry already reflects this
 /// or a later migration.
-pub(in crate::plan) fn repoint(op: &Repoint, context: &Context<'_>) -> Result<Planned, PlanError> {
+pub(in crate::plan) fn repoint(
+    op: &Repoint,
+    context: &Context<'_>,
+) -> Result<Box<Planned>, PlanError> {
     let pointer_id = context.gfid_or_previous(op.pointer)?;
     context.object(pointer_id)?;
     let home = SetIndex::from_home(op.home).ok_or(FsError::Invalid)?;

@@ -16,7 +16,7 @@ use crate::session_state::SessionStatus;
 pub(in crate::plan) fn take_over(
     op: &TakeOver,
     context: &Context<'_>,
-) -> Result<Planned, PlanError> {
+) -> Result<Box<Planned>, PlanError> {
     let step = op.object.as_ref().ok_or(FsError::Invalid)?;
     let wanted = step.object.ok_or(FsError::Invalid)?;
     let gfid = context.gfid_or_previous(wanted.gfid)?;

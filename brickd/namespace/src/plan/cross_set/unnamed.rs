@@ -42,7 +42,7 @@ impl Context<'_> {
         &self,
         step: CreateStep,
         op: &Create,
-    ) -> Result<Planned, PlanError> {
+    ) -> Result<Box<Planned>, PlanError> {
         if self.others.is_none_or(|it| it.level < LEVEL_SPILL) {
             return Err(FsError::NotSupported.into());
         }
@@ -70,7 +70,7 @@ impl Context<'_> {
         op: &Link,
         (object, parent): (Gfid, Gfid),
         intent: LinkIntent<'_>,
-    ) -> Result<Planned, PlanError> {
+    ) -> Result<Box<Planned>, PlanError> {
         if !(intent.is_valid)() {
             return Err(FsError::Again.into());
         }

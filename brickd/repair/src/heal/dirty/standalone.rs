@@ -3,7 +3,7 @@
 //! replica that heals it.
 
 use brickd_store::brick::store::handle_bucket;
-use brickd_store::steps::{Effect, step_info};
+use brickd_store::steps::{Effect, has_effect, moves_out_of};
 use mortar_common::Gfid;
 use mortar_proto::data::change::Step;
 
@@ -101,11 +101,10 @@ impl DirtyRecords {
     /// that this replica has changed, or may have. Protects local changes during a split-brain
     /// merge. If `step` is an unlink, `link` says whether it removes the object's last hard link.
     pub fn would_lose(&self, step: &Step, link: Link) -> bool {
-        let facts = step_info(step);
         // The merge itself put the entries in the split-brain versions directory. Moving one into
         // place loses nothing, even if everything counts as changed.
-        let is_brought = facts.moves_out_of(Gfid::SPLIT);
-        facts.effects().any(|effect| match effect {
+        let is_brought = moves_out_of(step, Gfid::SPLIT);
+        has_effect(step, |effect| match effect {
             Effect::Name {
                 parent,
                 name,

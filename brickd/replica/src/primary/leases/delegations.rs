@@ -22,7 +22,7 @@ use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, JobFence, Op, Request, SplitBrainWork};
 use mortar_proto::quota::Resource;
 use mortar_proto::wire::LEVEL_DELEGATIONS;
-use mortar_sys::{HashMap, Mutex, now_ms};
+use mortar_sys::{HashMap, Mutex, MutexGuard, now_ms};
 
 use self::stalled_sessions::{EvictedMounts, is_unresponsive};
 use super::writes::FREE_BYTES_MIN;
@@ -235,6 +235,7 @@ impl Delegations<'_> {
     /// first.
     pub(in crate::primary) fn held_by_others(
         self,
+        sessions: MutexGuard<'_, SessionTable>,
         operation: &Operation<'_>,
         keys: &Keys,
     ) -> Vec<Gfid> {
@@ -250,11 +251,8 @@ impl Delegations<'_> {
                     None
                 }
             });
-        let held = held_by_others(
-            &self.replica.lock_session_state(),
-            used,
-            operation.requester(),
-        );
+        let held = held_by_others(&sessions, used, operation.requester());
+        drop(sessions);
         let is_own_removal = |gfid: &Gfid| {
             !is_mount
                 && matches!(operation.op.op, Some(OpKind::Rmdir(_)))

@@ -15,7 +15,9 @@ use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{Recorded, ReplyStatus, SplitBrainWork};
 use mortar_sys::{is_planted, now_ms};
+use smallvec::SmallVec;
 
+use super::duplicate_requests::outcome_in;
 use super::operation::{Operation, PrimaryProof};
 use super::pipeline::{Guards, Pipeline};
 use super::{NotServed, READY_TIMEOUT, brick_failed};
@@ -144,19 +146,23 @@ impl Replica {
         };
         loop {
             let guard = self.lock_keys(keys.clone());
-            if let Some(recorded) = self.cached_outcome(operation.origin)? {
+            let sessions = self.lock_session_state();
+            if let Some(recorded) = outcome_in(&sessions, operation.origin)? {
                 return Ok(Attempt::Cached(recorded));
             }
-            if let delegated @ [_, ..] = &self.delegations().held_by_others(operation, &keys)[..] {
+            let delegated = self
+                .delegations()
+                .held_by_others(sessions, operation, &keys);
+            if !delegated.is_empty() {
                 drop(guard);
                 self.delegations()
-                    .recall_for(operation, delegated)
+                    .recall_for(operation, &delegated)
                     .map_err(unexecuted)?;
                 continue;
             }
             let context = self.plan_context(operation, &keys, others);
             let mut next = self.plan_change(operation, &context, &mut retries, saves)?;
-            let mut recalled = vec![self.recall_for(&next, operation)];
+            let mut recalled = SmallVec::from_buf([self.recall_for(&next, operation)]);
             if recalled[0].had_holders {
                 // Only now is it known whether a former holder has a removed file open.
                 next = self.plan_change(operation, &context, &mut retries, saves)?;
@@ -264,14 +270,13 @@ impl Replica {
     ) -> Option<(Box<Planned>, Guards<'_>)> {
         let mut keys = operation.keys();
         loop {
-            let guard = self
-                .scheduler
-                .try_acquire(keys.clone())?
-                .in_tenure(self.lock_core().succession());
-            if self.cached_outcome(operation.origin).ok()?.is_some()
+            let guard = self.scheduler.try_acquire(keys.clone())?;
+            let guard = guard.in_tenure(self.succession_number());
+            let sessions = self.lock_session_state();
+            if outcome_in(&sessions, operation.origin).ok()?.is_some()
                 || !self
                     .delegations()
-                    .held_by_others(operation, &keys)
+                    .held_by_others(sessions, operation, &keys)
                     .is_empty()
             {
                 return None;
@@ -434,7 +439,7 @@ impl Replica {
     /// Acquires conflict keys, blocking until no earlier request conflicts with them.
     pub fn lock_keys(&self, keys: Keys) -> KeyGuard<'_> {
         let guard = self.scheduler.acquire(keys);
-        guard.in_tenure(self.lock_core().succession())
+        guard.in_tenure(self.succession_number())
     }
 
     fn plan_change(

@@ -14,7 +14,7 @@
 //! without executing it.
 
 use brickd_namespace::Origin;
-use brickd_namespace::session_state::{CacheLookup, RequestDisposition};
+use brickd_namespace::session_state::{CacheLookup, RequestDisposition, SessionTable};
 use mortar_common::{Gfid, SessionId};
 use mortar_proto::SLOTS_PER_SESSION;
 use mortar_proto::data::change::Step;
@@ -41,16 +41,7 @@ impl Replica {
     /// Call this under the operation's conflict keys: another thread may complete a rename between
     /// replica sets, which caches its reply and removes the old name atomically.
     pub(super) fn cached_outcome(&self, origin: Origin) -> Result<Option<Recorded>, NotServed> {
-        let session = SessionId(origin.session);
-        let table = self.lock_session_state();
-        match table.cached_result(session, origin.slot, origin.seq, origin.index) {
-            CacheLookup::New => Ok(None),
-            CacheLookup::Done(recorded) => {
-                debug!(?origin, "duplicate request served from the reply cache");
-                Ok(Some(recorded))
-            }
-            CacheLookup::Stale => Err(stale_sequence_error()),
-        }
+        outcome_in(&self.lock_session_state(), origin)
     }
 
     /// Registers `request` in its slot of the session's reply cache (as in NFSv4.1), and rejects an
@@ -97,6 +88,22 @@ impl Replica {
             lost_name: None,
         };
         self.order_step(Step::Settled(settled), origin, None)
+    }
+}
+
+/// Implements [`Replica::cached_outcome`] for a caller that has locked the session `table`.
+pub(super) fn outcome_in(
+    table: &SessionTable,
+    origin: Origin,
+) -> Result<Option<Recorded>, NotServed> {
+    let session = SessionId(origin.session);
+    match table.cached_result(session, origin.slot, origin.seq, origin.index) {
+        CacheLookup::New => Ok(None),
+        CacheLookup::Done(recorded) => {
+            debug!(?origin, "duplicate request served from the reply cache");
+            Ok(Some(recorded))
+        }
+        CacheLookup::Stale => Err(stale_sequence_error()),
     }
 }
 

@@ -10,6 +10,7 @@ use mortar_common::SessionId;
 use mortar_proto::data::{Reply, ReplyStatus, Request};
 use mortar_sys::{is_planted, now_ms};
 
+use super::duplicate_requests::outcome_in;
 use super::{NotServed, Operation};
 use crate::Replica;
 
@@ -47,24 +48,22 @@ impl Replica {
     /// Makes the client repeat the request if a lock of the caller may have ended while `operation` waited.
     /// The caller holds the conflict keys, so no change of the next holder can come in between.
     pub(super) fn check_in_time(&self, operation: &Operation<'_>) -> Result<(), NotServed> {
-        // An unlock may have cancelled it.
-        self.cached_outcome(operation.origin)?;
         let request = operation.request;
+        let sessions = self.lock_session_state();
+        // An unlock may have cancelled it.
+        outcome_in(&sessions, operation.origin)?;
+        let has_timed_out = sessions.silences(SessionId(request.session)) > request.silences;
+        drop(sessions);
         let is_confirmed = operation.passes.iter().all(|it| it.is_valid(now_ms()));
         let reason = if !is_confirmed {
             "the service lock of the caller must be confirmed again"
         } else if is_late(request) {
             "the change has waited too long, so the client must confirm its locks"
-        } else if self.has_timed_out_since(request) {
+        } else if has_timed_out {
             "the session has timed out while the change waited"
         } else {
             return Ok(());
         };
         Err(NotServed::not_ready(reason).without_effect())
-    }
-
-    fn has_timed_out_since(&self, request: &Request) -> bool {
-        let state = self.lock_session_state();
-        state.silences(SessionId(request.session)) > request.silences
     }
 }

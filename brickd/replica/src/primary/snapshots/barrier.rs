@@ -13,6 +13,7 @@
 //! again.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use brickd_snapshots::Catalog;
@@ -50,6 +51,8 @@ enum Phase {
 pub(super) struct Barrier {
     state: Mutex<State>,
     changed: Signal,
+    /// Whether the catalog is loaded and has no job's fence. Every change asks that.
+    is_unfenced: AtomicBool,
 }
 
 #[derive(Default)]
@@ -92,6 +95,16 @@ impl Pass {
         drop(state);
         Some(Pass(tenure, Phase::Held))
     }
+
+    /// Admits a change at once, if the loaded catalog has no snapshot and changes are not held.
+    pub(super) fn without_snapshots(tenure: &Arc<Tenure>) -> Option<Pass> {
+        let mut state = tenure.snapshots.barrier.state.lock();
+        if state.catalog.as_ref()?.newest(..).is_some() || state.phase == Phase::Held {
+            return None;
+        }
+        state.running[Phase::Held as usize] += 1;
+        Some(Pass(tenure.clone(), Phase::Held))
+    }
 }
 
 impl Barrier {
@@ -102,12 +115,17 @@ impl Barrier {
 
     /// Makes `catalog` the current one, and returns it.
     pub fn install(&self, catalog: Catalog) -> Arc<Catalog> {
-        self.state.lock().catalog.insert(Arc::new(catalog)).clone()
+        let mut state = self.state.lock();
+        self.is_unfenced
+            .store(catalog.fences.raised.is_empty(), Ordering::SeqCst);
+        state.catalog.insert(Arc::new(catalog)).clone()
     }
 
     /// Drops the catalog, so that its next user loads it from the brick.
     pub fn unload(&self) {
-        self.state.lock().catalog = None;
+        let mut state = self.state.lock();
+        self.is_unfenced.store(false, Ordering::SeqCst);
+        state.catalog = None;
     }
 
     /// Blocks until the hold phase is over.
@@ -144,6 +162,12 @@ impl Barrier {
 }
 
 impl Snapshots<'_> {
+    /// Returns `true` only if no job, such as a restore, has raised a fence in this replica set.
+    pub fn has_no_fence(self) -> bool {
+        let tenure = self.replica.tenure();
+        tenure.is_some_and(|it| it.snapshots.barrier.is_unfenced.load(Ordering::SeqCst))
+    }
+
     /// Admits an operation that may change two replica sets, one after the other. Blocks while the
     /// barrier is closed. No snapshot is cut until the result is dropped, so none shows half of the
     /// operation. Returns `None` unless this replica is primary.

@@ -67,7 +67,13 @@ impl Snapshots<'_> {
         if steps.peek().is_none() || context.others.is_some_and(|it| it.migration.is_some()) {
             return Ok((Vec::new(), None));
         }
-        let (tenure, catalog) = self.loaded_catalog().ok_or(Delay::Load)?;
+        let tenure = self.replica.tenure().ok_or(Delay::Load)?;
+        if let Some(pass) = Pass::without_snapshots(&tenure)
+            && self.state.preceding.load(Ordering::Relaxed) == 0
+        {
+            return Ok((Vec::new(), Some(pass)));
+        }
+        let catalog = tenure.snapshots.barrier.catalog().ok_or(Delay::Load)?;
         let born = catalog
             .newest(..)
             .unwrap_or(0)

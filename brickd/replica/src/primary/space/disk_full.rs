@@ -58,7 +58,7 @@ impl SpaceManager<'_> {
         let began = mortar_sys::now();
         let mut wait_guard = None;
         loop {
-            let failure = match self.replica.apply_locally(numbered) {
+            let failure = match self.replica.apply_own_change(numbered) {
                 Ok(applied) => return Ok(applied),
                 Err(failure) => failure,
             };

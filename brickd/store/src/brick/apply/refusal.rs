@@ -19,7 +19,7 @@ use crate::brick::prepare::is_btrfs;
 use crate::brick::recover::names_in;
 use crate::brick::store::BrickError;
 use crate::brick::xattr::{self, XattrTarget};
-use crate::steps::{BLOCK_BYTES, Effect, StepKind, charged_objects, kind_of, step_info};
+use crate::steps::{BLOCK_BYTES, Effect, StepKind, charged_objects, effects_of, kind_of};
 
 /// A disk with this much free space is not too full for a name or an attribute. Users leave more.
 const ROOMY_BYTES: u64 = 64 << 20;
@@ -145,7 +145,7 @@ impl OpenBrick {
 
     /// Returns whether every directory entry that `step` changes is as the primary has found it.
     fn are_entries_unchanged(&self, step: &Step) -> Result<bool, Errno> {
-        for effect in step_info(step).effects() {
+        for effect in &effects_of(step) {
             if let Effect::Name {
                 parent,
                 name,

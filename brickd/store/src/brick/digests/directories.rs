@@ -15,14 +15,14 @@ use std::time::Duration;
 use mortar_common::Gfid;
 use mortar_common::link_dir::LinkDir;
 use mortar_common::name::PRIVATE_DIR;
-use mortar_sys::{Mutex, is_planted};
+use mortar_sys::{Mutex, OftenEmpty, is_planted};
 use rustix::io::Errno;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::brick::disk_format::EntryName;
 use crate::brick::durable;
 use crate::brick::handle::each_entry;
-use crate::brick::inode_cache::{CachedInode, Dirty};
+use crate::brick::inode_cache::{CachedInode, Dirty, InodeState};
 use crate::brick::open_brick::OpenBrick;
 use crate::brick::store::BrickError;
 
@@ -136,7 +136,7 @@ pub(super) struct Directories {
     pub are_verified: AtomicBool,
     /// Whether a heal has replaced the directory checksums that the last stop had outdated.
     pub are_healed: AtomicBool,
-    pub damaged: Mutex<BTreeMap<Gfid, Prospect>>,
+    pub damaged: OftenEmpty<BTreeMap<Gfid, Prospect>>,
     queued: Mutex<BTreeSet<Gfid>>,
     /// When a missing object next makes the brick verify its [`LinkDir`]s.
     link_dirs_due_ms: AtomicU64,
@@ -173,9 +173,8 @@ enum Counted {
     WithGfid,
 }
 
-/// Returns whether another program has changed `directory` since its write-back.
-fn has_foreign_mtime(directory: &CachedInode, fd: &OwnedFd) -> Result<bool, Errno> {
-    let state = *directory.state();
+/// Returns whether another program has changed the directory `fd` since `state` was written back.
+fn has_foreign_mtime(state: &InodeState, fd: &OwnedFd) -> Result<bool, Errno> {
     if state.names.is_none() || state.dirty != Dirty::Clean || is_planted("ignore-foreign-mtime") {
         return Ok(false);
     }
@@ -201,17 +200,16 @@ impl OpenBrick {
             .try_for_each(|it| self.mark_as_changing(it))
             .and_then(|()| call());
         let are_kept = self.digests.are_kept();
-        for change in changes.into_iter().filter(|_| changed.is_ok()) {
-            self.update(change.directory(), |state| {
-                state.names = state
-                    .names
-                    .filter(|_| are_kept)
-                    .map(|it| change.apply_to(it));
-                state.mark_dirty(Dirty::Attributes);
-            });
-        }
         for directory in directories() {
+            let is_made_here = |change: &EntryChange<'_>| {
+                changed.is_ok() && change.directory().gfid == directory.gfid
+            };
             self.update(directory, |state| {
+                for change in changes.into_iter().filter(is_made_here) {
+                    let total = state.names.filter(|_| are_kept);
+                    state.names = total.map(|total| change.apply_to(total));
+                    state.mark_dirty(Dirty::Attributes);
+                }
                 if state.total_on_disk == StoredTotal::Changing {
                     state.total_on_disk = StoredTotal::Marked;
                     state.mark_dirty(Dirty::Attributes);
@@ -265,11 +263,29 @@ impl OpenBrick {
         gfid: Gfid,
         occasion: Occasion,
     ) -> Result<(), BrickError> {
+        self.check_with(gfid, || self.verify_directory(gfid, occasion))
+    }
+
+    /// Implements [`OpenBrick::check_directory`] after a failed lookup in a directory that is open.
+    pub(in crate::brick) fn check_searched_directory(
+        &self,
+        (inode, fd): (&CachedInode, &OwnedFd),
+    ) -> Result<(), BrickError> {
+        self.check_with(inode.gfid, || {
+            self.verify_open_directory((inode, fd), Occasion::Lookup)
+        })
+    }
+
+    fn check_with(
+        &self,
+        gfid: Gfid,
+        verify: impl FnOnce() -> Result<bool, Errno>,
+    ) -> Result<(), BrickError> {
         let directories = &self.digests.directories;
         if !directories.are_verified.load(Ordering::Relaxed) || is_planted("trust-directories") {
             return Ok(());
         }
-        let is_intact = match self.verify_directory(gfid, occasion) {
+        let is_intact = match verify() {
             Ok(is_intact) => is_intact,
             // The caller's own operation reports that error.
             Err(Errno::NOENT | Errno::NOTDIR) => return Ok(()),
@@ -332,14 +348,27 @@ impl OpenBrick {
     /// result, unless a new verification is due on this `occasion`.
     fn verify_directory(&self, gfid: Gfid, occasion: Occasion) -> Result<bool, Errno> {
         let (inode, fd) = self.dir(gfid)?;
+        self.verify_open_directory((&inode, &fd), occasion)
+    }
+
+    fn verify_open_directory(
+        &self,
+        (inode, fd): (&CachedInode, &OwnedFd),
+        occasion: Occasion,
+    ) -> Result<bool, Errno> {
+        let gfid = inode.gfid;
+        let state = *inode.state();
         let occasion = match occasion {
-            Occasion::Lookup if has_foreign_mtime(&inode, &fd)? => Occasion::Listing,
+            Occasion::Lookup if has_foreign_mtime(&state, fd)? => Occasion::Listing,
             Occasion::Lookup | Occasion::Listing | Occasion::Decision => occasion,
         };
         let directories = &self.digests.directories;
         let schedule = &inode.schedule;
-        let is_listed = || directories.damaged.lock().contains_key(&gfid);
-        if inode.state().names.is_none() || !schedule.is_due(occasion, self.now_ms()) {
+        let is_listed = || {
+            let damaged = directories.damaged.lock_unless_empty();
+            damaged.is_some_and(|damaged| damaged.contains_key(&gfid))
+        };
+        if state.names.is_none() || !schedule.is_due(occasion, self.now_ms()) {
             return Ok(!is_listed());
         }
         let _changing = inode.changing.lock();
@@ -363,7 +392,7 @@ impl OpenBrick {
         } else {
             Counted::All
         };
-        let (mut found, entries) = match self.scan_names((gfid, &fd), counted, entries_max) {
+        let (mut found, entries) = match self.scan_names((gfid, fd), counted, entries_max) {
             Err(Errno::TOOBIG) => {
                 schedule.postpone(self.now_ms(), 0);
                 self.queue_verification(gfid);
@@ -372,15 +401,15 @@ impl OpenBrick {
             scanned => scanned?,
         };
         if found != expected && counted == Counted::All {
-            found = self.scan_names((gfid, &fd), Counted::WithGfid, u64::MAX)?.0;
+            found = self.scan_names((gfid, fd), Counted::WithGfid, u64::MAX)?.0;
         }
-        let is_in_doubt = self.is_directory_in_doubt(&inode);
+        let is_in_doubt = self.is_directory_in_doubt(inode);
         if found != expected && !is_in_doubt {
-            self.record_damaged_directory(&inode, entries);
+            self.record_damaged_directory(inode, entries);
             return Ok(false);
         }
         if is_in_doubt {
-            self.set_total(&inode, Some(found));
+            self.set_total(inode, Some(found));
             self.digests.counters.lock().totals.adopted_directories += u64::from(found != expected);
         }
         schedule.postpone(self.now_ms(), entries);

@@ -1,6 +1,7 @@
 //! Rebuilds the table of open files and locks from the records of a dead client process.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use mortar_common::Gfid;
 use mortar_common::placement::SetIndex;
@@ -71,6 +72,7 @@ impl OpenTable {
                     .iter()
                     .any(|it| it.is_of(holder.owner, kind) && it.holder.handle == holder.handle)
             {
+                self.has_had_locks.store(true, Ordering::SeqCst);
                 locked.insert(file);
                 held.locks.push(HeldLock {
                     holder,

@@ -11,6 +11,7 @@ use mortar_sys::net::{AsyncStream, SocketOption, Stream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::{End, EndId, Network, Packet, lock};
+use crate::os::costs;
 
 /// Its send buffer has no limit, so a write never blocks.
 #[derive(Debug)]
@@ -25,6 +26,7 @@ impl End {
     }
 
     fn peek(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        let _exempt = costs::exempt();
         let len = into.len().min(self.received.len());
         match self.error {
             // Linux reports an error once, and then an EOF.
@@ -41,6 +43,7 @@ impl End {
     }
 
     fn receive(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        let _exempt = costs::exempt();
         let len = self.peek(into)?;
         self.received.drain(..len);
         Ok(len)
@@ -95,6 +98,7 @@ impl Stream for Socket {
     }
 
     fn writev(&self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
+        let _exempt = costs::exempt();
         let mut network = lock();
         let end = network.end(self.id);
         if end.error.is_some() || end.has_sent_fin {

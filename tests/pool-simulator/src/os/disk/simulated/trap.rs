@@ -103,6 +103,7 @@ fn registers(context: &mut libc::ucontext_t) -> (c_long, Arguments, &mut u64) {
 
 /// Does not allocate for a path of the real machine, because the allocator may be the caller.
 extern "C" fn handle(_: c_int, _: *mut libc::siginfo_t, context: *mut c_void) {
+    let _exempt = crate::os::costs::exempt();
     // SAFETY: the kernel passes the context of this thread, and the arguments are those of a system call.
     // The location of errno is valid for the calling thread.
     unsafe {

@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use brickd_namespace::keys::Mode;
 use brickd_namespace::plan::READ_BYTES_MAX;
+use brickd_store::brick::{BrickError, Prospect};
 use bytes::Bytes;
 use mortar_common::history::{FileKind, HistoryName};
 use mortar_common::name::check_entry_name;
@@ -97,6 +98,9 @@ impl History<'_> {
                 Mode::Use
             },
         )?;
+        if matches!(what, What::Name(_) | What::List(_)) {
+            self.check_live_names(owner)?;
+        }
         if owner == Gfid::ROOT
             && self
                 .context
@@ -113,6 +117,20 @@ impl History<'_> {
                     .as_ref()
                     .is_some_and(|it| it.covers(confined_to, project))
         })
+    }
+
+    /// Fails while this replica waits for a repair of the live `directory`. The names that a
+    /// snapshot has saved do not depend on that repair, but their unchanged objects do.
+    fn check_live_names(&self, directory: Gfid) -> Result<()> {
+        let digests = self.context.store.digests();
+        match digests.map(|it| it.check_directory(directory)) {
+            Some(Err(error @ BrickError::DamagedDirectory(_, Prospect::Unknown)))
+                if !mortar_sys::is_planted("trust-saved-names") =>
+            {
+                Err(error.into())
+            }
+            Some(_) | None => Ok(()),
+        }
     }
 }
 

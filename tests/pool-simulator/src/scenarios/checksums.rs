@@ -7,11 +7,11 @@ use libc::{O_CREAT, O_RDWR};
 use mortar_common::FsError;
 
 use super::{Ending, SPREAD, WITHOUT_CHECKSUMS, assert_fails, scenarios};
-use crate::kernel::Failed;
+use crate::kernel::{App, Failed};
 use crate::os::damage::{self, Damage, NameDamage};
 use crate::os::disk::corrupt;
 use crate::os::scheduler::sleep;
-use crate::plan::Part;
+use crate::plan::{OTHER_CLIENT, Part};
 use crate::pool::{Replica, eventually};
 use crate::random::Random;
 use crate::workload::content;
@@ -26,6 +26,8 @@ scenarios! {
     a_power_loss_of_the_backup_undoes_no_write {}
     a_truncation_is_repaired_after_a_restart {}
     a_kill_cuts_off_no_append {}
+    a_lost_directory_that_is_still_open_is_not_empty {}
+    a_snapshot_shows_a_file_that_the_primary_has_lost {}
     a_file_that_is_cut_during_a_blackout_keeps_its_synced_data {}
     a_removed_directory_leaves_nothing_on_a_replica_that_had_lost_it {}
     a_kill_after_a_truncation_is_no_damage {}
@@ -376,7 +378,6 @@ fn an_object_that_one_replica_has_lost_is_found_through_its_pointer(world: &Worl
 fn a_file_that_is_cut_during_a_blackout_keeps_its_synced_data(world: &World, _: &mut Random) {
     let ([app, other, _], pool) = (world.apps(), &world.pool);
     let files = [("top/small", 30_000), ("top/large", 2_500_000)];
-    sleep(Duration::from_secs(35));
     for (path, size) in files {
         let file = app.open(&format!("/{path}"), O_CREAT | O_RDWR).unwrap();
         file.write(0, &content(1, size)).unwrap();
@@ -419,4 +420,33 @@ fn a_removed_directory_leaves_nothing_on_a_replica_that_had_lost_it(world: &Worl
         assert!(!handle.is_symlink(), "{damage:?} has left a handle");
         pool.wait_healed();
     }
+}
+
+/// The mount knows the directory, and so does not look it up in its parent.
+fn a_lost_directory_that_is_still_open_is_not_empty(world: &World, _: &mut Random) {
+    let ([app, ..], pool) = (world.apps(), &world.pool);
+    app.mkdir("/top/lost").unwrap();
+    app.store("/top/lost/f", b"data").unwrap();
+    let inside = pool.mount_with(OTHER_CLIENT, "/v/top/lost", "").unwrap();
+    sleep(Duration::from_secs(65));
+    let primary = pool.replicas_of(0).swap_remove(0);
+    NameDamage::Removed.inflict(&primary.path, &primary.path.join("top/lost"));
+    assert_eq!(App::new(&inside).load("/f").unwrap(), b"data");
+    pool.wait_healed();
+}
+
+/// The snapshot has saved the names of the directory, and reads the file by its gfid.
+fn a_snapshot_shows_a_file_that_the_primary_has_lost(world: &World, _: &mut Random) {
+    let ([app, other, _], pool) = (world.apps(), &world.pool);
+    app.store("/top/f", b"data").unwrap();
+    pool.mortar("snapshot create s v no-timestamp").unwrap();
+    app.store("/top/later", b"").unwrap();
+    sleep(Duration::from_secs(5));
+    let primary = pool.replicas_of(0).swap_remove(0);
+    NameDamage::Cleared.inflict(&primary.path, &primary.path.join("top/f"));
+    pool.run("stop v");
+    pool.run("start v");
+    assert_eq!(other.load("/top/.snaps/s/f").unwrap(), b"data");
+    pool.wait_healed();
+    crate::snapshots::delete_all(world);
 }

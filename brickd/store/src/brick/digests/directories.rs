@@ -483,7 +483,7 @@ impl OpenBrick {
     ) -> Result<(u64, u64), Errno> {
         let mut total = 0u64;
         let mut entries = 0;
-        each_entry(fd, &mut |name, _| {
+        let scanned = each_entry(fd, &mut |name, _| {
             entries += 1;
             if entries > entries_max {
                 return Err(Errno::TOOBIG);
@@ -500,8 +500,12 @@ impl OpenBrick {
                 total = total.wrapping_add(total_of([name.to_bytes()]));
             }
             Ok(())
-        })?;
-        Ok((total, entries))
+        });
+        match scanned {
+            // The directory was removed while it was open. Mortar removes only empty ones.
+            Err(Errno::NOENT) if !is_planted("trust-removed-directory") => Ok((0, 0)),
+            scanned => scanned.map(|()| (total, entries)),
+        }
     }
 
     fn queue_verification(&self, gfid: Gfid) {

@@ -269,6 +269,12 @@ impl SilentDamage {
                 });
                 wrong.map_or(Ok(()), |it| Err(it.0.display().to_string()))
             });
+        } else if self.incomplete.is_some() {
+            // Unless the lost name is found now, the next episode may damage the other replica.
+            eventually("a scrub starts", || {
+                world.pool.volume("bitrot v scrub ondemand")
+            });
+            sleep(Duration::from_secs(2));
         }
         self.remove(world);
     }

@@ -58,7 +58,8 @@ pub enum LockTarget {
 }
 
 impl LockTarget {
-    /// Returns the directory and the bytes of the POSIX lock that represents this target.
+    /// Returns the directory and the byte range on which to take the POSIX lock for this lock
+    /// target.
     pub fn range(self) -> (Gfid, RangeInclusive<u64>) {
         match self {
             LockTarget::WholeRoot => (Gfid::ROOT, 0..=i64::MAX as u64),
@@ -91,7 +92,9 @@ pub struct Precautions {
 }
 
 impl Precautions {
-    /// Returns the precautions for the `moves` of one rename.
+    /// Returns the locks to take and the ancestor paths to check so that `moves`, the directory
+    /// moves of one rename, cannot create a cycle. `layout` says whether old clients may be
+    /// mounted.
     pub fn of(moves: Vec<Move>, layout: &Layout) -> Self {
         let mut all = Precautions::default();
         for Move {

@@ -28,7 +28,8 @@ impl LinkDir {
         std::iter::once(LinkDir::Top).chain((0..GROUPS).map(LinkDir::Group))
     }
 
-    /// Returns the directory for a new link whose pointer is an entry of `parent`.
+    /// Returns the hidden directory in which to link an object whose new directory entry is in
+    /// `parent`, in another replica set than the object.
     pub fn for_entry_of(parent: Gfid) -> Self {
         match parent {
             Gfid::ROOT => LinkDir::Top,
@@ -36,7 +37,8 @@ impl LinkDir {
         }
     }
 
-    /// Returns the directory of the link that has the name `link`.
+    /// Returns the hidden directory that holds `link`, the internal name of an object whose entry
+    /// is in another replica set. The name's suffix encodes the directory.
     pub fn of(link: &[u8]) -> Self {
         let group = match *link {
             [.., b'-', tens @ b'0'..=b'9', ones @ b'0'..=b'9'] => {
@@ -58,7 +60,8 @@ impl LinkDir {
         }
     }
 
-    /// Returns the name of a group in [`Gfid::REMOTE`].
+    /// Returns this directory's name in [`Gfid::REMOTE`], or `None` if it is the top directory
+    /// itself.
     pub fn group_name(self) -> Option<String> {
         match self {
             LinkDir::Top => None,
@@ -68,7 +71,8 @@ impl LinkDir {
 }
 
 impl Gfid {
-    /// Returns the directory of the link that has the name `link`.
+    /// Returns the gfid of the hidden directory that holds `link`, the internal name of an object
+    /// whose entry is in another replica set.
     pub fn link_dir_of(link: &[u8]) -> Gfid {
         LinkDir::of(link).gfid()
     }

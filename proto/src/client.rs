@@ -68,8 +68,9 @@ impl Op {
         })
     }
 
-    /// Finds the directory that contains `gfid`. For a pointer, `link_group` is the low half of the gfid
-    /// of its target's link directory.
+    /// Builds the operation that finds the directory containing `gfid`. If `gfid` is a cross-set
+    /// entry, `link_group` is the low half of the gfid of the hidden directory in which its object
+    /// is linked.
     pub fn parent_of(gfid: Gfid, link_group: u64) -> Op {
         let what = Some(search::What::ParentOf(gfid));
         Op::Getattr(GetAttr {

@@ -52,7 +52,8 @@ impl SetTime {
         }
     }
 
-    /// Returns the time to set, unless it is that of the change.
+    /// Returns the explicit time to set, or `None` if no time is given or the current time is to be
+    /// used (`UTIME_NOW`).
     pub fn explicit(self) -> Option<Time> {
         match self.when? {
             set_time::When::At(time) => Some(time),

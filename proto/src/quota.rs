@@ -123,7 +123,7 @@ impl UsageTable {
 }
 
 impl Quota {
-    /// Returns the tag of the quota's objects.
+    /// Returns the project id that is stored in the objects of this quota.
     pub fn project(&self) -> ProjectId {
         ProjectId(self.id)
     }
@@ -144,7 +144,8 @@ impl Quota {
         }
     }
 
-    /// Returns whether the tree is being tagged or deleted.
+    /// Returns whether the quota's directory tree must be walked, to store the quota's id in its
+    /// objects or to delete them.
     pub fn needs_walk(&self) -> bool {
         match self.state() {
             QuotaState::QuotaScanning | QuotaState::QuotaDeleting => true,
@@ -173,7 +174,8 @@ impl Limit {
 }
 
 impl Quotas {
-    /// Returns the innermost quota of the objects with this tag.
+    /// Returns the innermost quota of the objects that store the quota id `tag`, or `None` if they
+    /// count towards no quota.
     pub fn of_tag(&self, tag: u32) -> Option<&Quota> {
         self.projects.get(self.heirs.get(&tag).unwrap_or(&tag))
     }
@@ -190,8 +192,9 @@ impl Quotas {
         self.chain(tag).any(|it| it.id == id)
     }
 
-    /// Returns whether the scan of the quota `id` must tag `object`, which lies in its tree. A file with
-    /// links in two projects stays in the first, unless that is an outer one.
+    /// Returns whether the scan of the quota `id` must store that id in `object`, which lies in its
+    /// tree. A file with hard links in two quotas keeps its current one, unless that quota encloses
+    /// `id`.
     pub fn must_tag(&self, id: u32, object: &Object) -> bool {
         let is_shared = !object.is_dir() && object.nlink > 1;
         let keeps = |other: &Quota| {
@@ -260,7 +263,8 @@ impl Volume {
             .collect()
     }
 
-    /// Sums what the primaries among `bricks` report. Sorted by path.
+    /// Returns one report per quota, sorted by path, with the usage summed over the primaries among
+    /// `bricks`. The list is empty if quotas are disabled.
     pub fn quota_reports(&self, bricks: &[BrickState]) -> Vec<QuotaReport> {
         let Some(quotas) = self.enabled_quotas() else {
             return Vec::new();

@@ -113,8 +113,8 @@ impl JobFence {
 }
 
 impl JobFences {
-    /// Returns whether the job that owns `fence` has ended in this replica set, or is too old to
-    /// tell.
+    /// Returns whether the job that owns `fence` has ended in this replica set. Also returns `true`
+    /// for a fence that is not in force and is older than the remembered ended jobs.
     pub fn has_lifted(&self, fence: &JobFence) -> bool {
         let is_forgotten = self.lifted.len() >= LIFTED_MAX && fence.number <= self.lifted[0].number;
         self.raised.iter().all(|it| it.id != fence.id)

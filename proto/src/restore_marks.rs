@@ -32,7 +32,8 @@ impl RestoreMark {
 }
 
 impl ReplicaSet {
-    /// Returns the marks in the set's ancestry, oldest first.
+    /// Returns the restore marks in the replica set's epoch history, oldest first. Each records
+    /// that the set has continued from other disks, which may have lacked its latest changes.
     pub fn restore_marks(&self) -> Vec<RestoreMark> {
         let entries = self.history.iter().enumerate();
         let marks = entries.filter(|(_, it)| it.in_sync.is_empty() && it.primary != 0);

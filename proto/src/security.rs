@@ -28,7 +28,8 @@ impl Security {
 }
 
 impl Client {
-    /// Returns the name of each right, by `VOLUME` or `VOLUME/PATH`.
+    /// Returns the name of each of this client's access rights, keyed by `VOLUME`, or by
+    /// `VOLUME/PATH` if the client is confined to a directory. `view` supplies the paths.
     pub fn rights_by_scope(&self, view: &View) -> BTreeMap<String, &'static str> {
         let scope = |volume: &String| {
             let Some(id) = self.projects.get(volume) else {

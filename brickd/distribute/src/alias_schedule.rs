@@ -25,7 +25,9 @@ struct State {
 }
 
 impl Distributor {
-    /// Brings the root aliases up to date with `root` in the background, if this replica is primary.
+    /// Updates this brick's root aliases (symlinks to the objects of the volume's root directory
+    /// that it stores) from the listing `root`. Runs in the background, and only if this replica is
+    /// primary.
     pub fn offer_root_listing(&self, root: Arc<RootNames>) {
         let versions = [self.epoch(), self.layout_version(), self.migrations.ended()];
         if !self.is_primary() || root.root.is_none() || self.pool_level() < LEVEL_MIGRATIONS {

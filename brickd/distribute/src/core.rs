@@ -132,7 +132,8 @@ fn confirm(set: &Distributor, site: Site, holds: bool, subject: Gfid) -> Result<
     }
 }
 
-/// Creates the directory for the link that has the name `link`, unless it exists.
+/// Creates, if it is missing, the hidden directory that must hold `link`: the internal name of a
+/// local object whose directory entry is in another replica set.
 fn ensure_link_dir(set: &Distributor, link: &[u8]) -> Result<(), PlanError> {
     order_planned(set, None, Keys::none(), |it| {
         it.ensure_link_dir(link).map(|_| Vec::new())

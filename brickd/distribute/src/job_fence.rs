@@ -46,8 +46,9 @@ impl Drop for Passage<'_> {
 }
 
 impl Gate {
-    /// Counts `operation` as in flight until the result is dropped. Returns `None` if it is no
-    /// change. Must be called before the operation is checked against the jobs' fences.
+    /// Counts `operation` as in flight until the result is dropped. Returns `None` unless it is a
+    /// mutating operation. Must be called before checking whether a restore, a clone or
+    /// geo-replication has reserved the operation's object.
     pub fn enter(&self, operation: &Operation<'_>) -> Option<Passage<'_>> {
         operation
             .op

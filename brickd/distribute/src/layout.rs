@@ -79,9 +79,9 @@ impl CurrentLayout {
         Ok(state.layout.clone())
     }
 
-    /// Returns the layout with which to execute the mutating operation `op`. A client's create first
-    /// waits for any fence to be lifted. A create that another set forwards has passed that set's
-    /// fence.
+    /// Returns the layout with which to execute the mutating `operation`, or `None` in a volume of
+    /// one replica set. A client's create first waits while a layout change pauses creates. A
+    /// create that another set forwards has already waited in that set.
     pub fn for_change(&self, operation: &Operation<'_>) -> Result<Option<Arc<Layout>>, NotServed> {
         let is_open = |state: &State| !state.layout.as_ref().is_some_and(|it| it.is_fenced());
         let paused = || {
@@ -112,8 +112,9 @@ impl CurrentLayout {
         Ok(state.layout.clone())
     }
 
-    /// Returns the gfid timestamp of the newest create, once the layout has reached `version`. Gives up
-    /// when the brick `is_stopped`, which cannot close meanwhile.
+    /// Waits until the layout has reached `version`, and returns the gfid timestamp of the newest
+    /// create, or `None` if none is recorded. Fails after a timeout, or once `is_stopped` is true,
+    /// because the brick cannot close during the wait.
     pub fn newest_create_us(
         &self,
         version: u64,

@@ -99,7 +99,9 @@ impl Distributor {
         level >= LEVEL_SPILL
     }
 
-    /// Completes the result of a granted delegation, so that the mount can compute the hints of new directories.
+    /// If `ops` is a single granted directory delegation, adds the placement policy and the limits
+    /// to its result in `results`. The mount needs the policy to compute the placement hints of new
+    /// directories.
     pub(super) fn attach_delegation_terms(&self, ops: &[Op], results: &mut [data::Result]) {
         if let (
             [

@@ -214,7 +214,8 @@ impl Distributor {
         round.pause_ms(scan_ms, elapsed_ms())
     }
 
-    /// Chooses the objects that even out the sets, or ends the round.
+    /// Chooses the objects to migrate so that this replica set is no fuller than the others. The
+    /// inner error is the outcome of a rebalance round that ends without a migration.
     fn select_surplus(
         &self,
         layout: &Layout,
@@ -268,7 +269,8 @@ impl Distributor {
         .map(Err)
     }
 
-    /// Chooses the next objects of a drain, or ends the round.
+    /// Chooses the next objects to migrate out of this replica set, which is being emptied. The
+    /// inner error is the outcome of the round if it ends here instead.
     fn select_all(&self, layout: &Layout) -> Result<Result<Selection, Round>, BrickError> {
         if layout.is_draining(self.index()) && selection::is_empty(self)? {
             return Ok(Err(self.report_rebalance_done("")));
@@ -305,7 +307,9 @@ impl Distributor {
         })))
     }
 
-    /// Migrates what snapshots have of removed objects. Returns `None` if there is nothing.
+    /// Migrates the data that snapshots keep of removed objects to replica set `to`, and returns
+    /// the outcome of the round. Returns `None` if listing that data fails, a batch makes no
+    /// progress, or the rebalance must stop.
     fn drain_history(&self, to: SetIndex) -> Option<Round> {
         let (verifier, mut last) = (Default::default(), Vec::new());
         loop {

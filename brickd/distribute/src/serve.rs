@@ -77,8 +77,9 @@ impl RequestHandler for Distributor {
 }
 
 impl Distributor {
-    /// Executes an operation of a process under `mortar lock`. A change fails with EIO if one of its locks has
-    /// ended, and otherwise holds up their next holders. See `registry/src/service_locks/fences.rs`.
+    /// Executes `operation` for a process that runs under `mortar lock`. A change fails with EIO if
+    /// one of the process's service locks has ended. Otherwise the next holders of those locks wait
+    /// for the change. See `registry/src/service_locks/fences.rs`.
     fn execute_for_service(
         &self,
         operation: &Operation<'_>,

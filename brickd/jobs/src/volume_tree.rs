@@ -149,7 +149,8 @@ impl Tree {
         self.with_volume(|it| read(it.quotas.as_ref().unwrap_or(&Quotas::default())))
     }
 
-    /// Returns the id of the quota of the last of `directories` that has one.
+    /// Returns the id of the quota on the last of `directories` that has a quota, or `None` if none
+    /// has.
     fn innermost_quota(&self, directories: &[Gfid]) -> Result<Option<u32>, FsError> {
         self.with_quotas(|quotas| {
             directories
@@ -437,8 +438,8 @@ pub fn components(path: &str) -> impl Iterator<Item = &str> {
     path.split('/').filter(|it| !["", "."].contains(it))
 }
 
-/// Returns whether `path` is inside a quarantine or `.split-brain`. Objects return from there to their
-/// own quota.
+/// Returns whether `path` is inside a quarantine directory (`lost+found`) or `.split-brain`. An
+/// object that is moved back from there returns to its original quota.
 pub fn is_set_aside(path: &str) -> bool {
     let mut names = components(path);
     names

@@ -165,8 +165,8 @@ impl LeaseTable {
             .for_each(|it| self.add_writer(it.0, it.1));
     }
 
-    /// Records the acknowledgements in a request of `session`, before it is executed. Returns the
-    /// value for [`Served::began`].
+    /// Records the lease recalls that `session` acknowledges in `request`, before the request is
+    /// executed. Returns the table's logical time, to be used as [`Served::began`].
     pub fn receive(&mut self, session: SessionId, request: Option<&LeaseRequest>) -> Stamp {
         match (
             self.indexes.get(&session).map(|it| &mut self.holders[*it]),
@@ -226,7 +226,8 @@ impl LeaseTable {
         }
     }
 
-    /// Recalls `keys`, and grants none of them until [`LeaseTable::end_change`].
+    /// Starts a change by `author`: recalls the leases on `keys`, and grants none of them until
+    /// [`LeaseTable::end_change`].
     pub fn begin_change(&mut self, keys: &[BrokenKey], author: Author, now_ms: u64) {
         let own = author
             .session()
@@ -262,7 +263,8 @@ impl LeaseTable {
         }
     }
 
-    /// Ends a [`LeaseTable::begin_change`], once the change is applied here or given up.
+    /// Allows leases on `keys` again, once the change that `author` started with
+    /// [`LeaseTable::begin_change`] is applied here or abandoned.
     pub fn end_change(&mut self, keys: &[BrokenKey], author: Author, now_ms: u64) {
         keys.iter()
             .for_each(|it| self.changes.end(it.0, author, now_ms));

@@ -95,7 +95,8 @@ pub enum PlanError {
 }
 
 impl PlanError {
-    /// Returns the errno for a caller that can neither retry elsewhere nor meet a prerequisite.
+    /// Converts this error to an errno, for a caller that cannot retry or run a preparatory action.
+    /// A `Prerequisite` becomes EIO, and `Frozen` becomes EAGAIN.
     pub fn fs_error(&self) -> FsError {
         match self {
             PlanError::Refused(error) => *error,
@@ -323,9 +324,10 @@ impl Planned {
         first.into_iter().chain(&mut self.next_steps)
     }
 
-    /// Returns the origin with which to order step number `at` of the operation `origin`. Only the
-    /// deciding step has one, so that duplicates are served from its result. A refusal stays out of
-    /// the reply cache.
+    /// Returns the origin (the client request's identity) to replicate with step number `at` of the
+    /// operation `origin`. Only the step that commits the operation gets one, so that
+    /// retransmissions are served from its cached result. Other steps, and a refusal, get an empty
+    /// origin.
     pub fn origin_of_step(&self, at: usize, origin: Origin) -> Origin {
         let own = matches!(self.reply, PlannedReply::Done { .. }).then_some(origin);
         let origin = self.recorded_as.or(own).filter(|_| at == self.commit_step);

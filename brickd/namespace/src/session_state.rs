@@ -433,7 +433,8 @@ impl SessionTable {
         self.unlinks.of(object)
     }
 
-    /// Returns some deferred unlinks that have been pending for so long that their directory entry may be back.
+    /// Returns the oldest pending unlinks that are due for a check at `now_ms`. They have waited so
+    /// long that their removed directory entry, in another replica set, may have reappeared.
     pub fn overdue_unlinks(&self, now_ms: u64) -> Vec<PendingUnlink> {
         self.unlinks.overdue(now_ms)
     }
@@ -467,7 +468,8 @@ impl SessionTable {
         Vec::from_iter(pointers.map(|(pointer, it)| (pointer, SetIndex(it.set))))
     }
 
-    /// Returns the new pointers in `directory` whose objects, in other replica sets, may not be durable yet.
+    /// Returns the gfids of the recent entries in `directory` whose objects, in other replica sets,
+    /// may not be durable yet.
     pub fn pointers_to_unsynced(&self, directory: Gfid) -> Vec<Gfid> {
         Vec::from_iter(self.unsynced.of(directory.pointer_dir()).map(|it| it.0))
     }
@@ -489,7 +491,8 @@ impl SessionTable {
         pointers.into_iter().for_each(|it| self.unsynced.forget(it));
     }
 
-    /// Returns whether a restart may have made this replica forget that `object` has a new entry or object in `set`.
+    /// Returns whether a restart may have made this replica forget that the local `object` depends
+    /// on an unsynced directory entry or child in the replica set `set`.
     pub fn may_have_forgotten_pointers(&self, object: Gfid, set: SetIndex) -> bool {
         self.unsynced.may_lack(object, set)
     }
@@ -531,7 +534,8 @@ impl SessionTable {
             .any(|it| !self.leases.is_presumed_open(it))
     }
 
-    /// Returns the local objects that wait for their free, or for a deferred unlink.
+    /// Returns the local objects that have been removed and will soon be freed, and those with a
+    /// link still to be unlinked because another replica set has removed its directory entry.
     pub fn removed_objects(&self, now_ms: u64) -> impl Iterator<Item = Gfid> {
         let freed = self.pending_frees().filter(|it| !it.is_pointer());
         freed.chain(self.unlinks.unlinking(now_ms))

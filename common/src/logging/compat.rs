@@ -42,7 +42,8 @@ const MOVED_AFTER_0_4: Moves = &[
     ),
 ];
 
-/// Returns the filter directives that select today what `directive` has selected in any release.
+/// Translates the log filter `directive`, which may name a module of an older release, into the
+/// directives that select the same code in this release.
 pub(super) fn with_current_targets(directive: &str) -> Vec<String> {
     let in_0_4 = moved(directive, MOVED_AFTER_0_3);
     let current = in_0_4.iter().flat_map(|it| moved(it, MOVED_AFTER_0_4));

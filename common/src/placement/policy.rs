@@ -53,7 +53,8 @@ impl LocalEntries {
         *count = count.saturating_add(1);
     }
 
-    /// Returns whether further entries of this kind are hashed.
+    /// Returns whether the directory has reached its limit of local entries of `kind`, so that
+    /// further ones are spread over the replica sets by hash.
     pub fn is_full(self, kind: NewKind) -> bool {
         match kind {
             NewKind::Directory => self.directories >= LOCAL_DIRECTORIES,

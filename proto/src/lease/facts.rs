@@ -67,7 +67,8 @@ impl Target {
     }
 }
 
-/// Returns the facts in the `results` of `request`. Omits results that a later operation may outdate.
+/// Returns the cacheable state of names and objects that the `results` of `request` report. Omits
+/// results that a later operation of the request may have made stale.
 pub fn facts_of<'a>(request: &'a Request, results: &'a [data::Result]) -> Vec<Fact<'a>> {
     if !request.logged.is_empty() {
         return facts_of_batch(request, results).unwrap_or_default();

@@ -11,8 +11,9 @@ use mortar_proto::data::op::Op as OpKind;
 use super::operation::ask_other_set;
 use crate::Distributor;
 
-/// Returns whether `operation` may not fail any more: the destination of a rename between sets has
-/// answered, or is about to.
+/// Returns whether `operation` must not fail any more, because it is part of a rename between
+/// replica sets that the destination set has answered or is about to answer. `replies` lists the
+/// requests that `operation` has sent to other sets.
 pub(super) fn must_complete(
     operation: &Operation<'_>,
     replies: &[(RemoteRequest, RemoteResult)],

@@ -13,8 +13,9 @@ use super::operation::OTHER_SET_TIMEOUT;
 use super::{op, request_one};
 use crate::Distributor;
 
-/// Syncs the recent entries of the local file `synced`, or the objects of the recent entries in the local directory
-/// `synced`, without their data. Returns the errno of a set that could not.
+/// Extends an fsync of the local object `synced` to other replica sets. For a file, syncs its
+/// recent directory entries there. For a directory, syncs the remote objects of its recent entries,
+/// without their data. The inner error is the errno of a set that failed to sync.
 ///
 /// # Errors
 /// The status with which the client is told to retry.
@@ -40,8 +41,9 @@ pub(super) fn extend_sync(
     sync_halves(set, layout, &names, entries)
 }
 
-/// Syncs the new objects in other sets that `op` puts in the place of existing ones. Otherwise a power loss of such a
-/// set would leave the name with neither.
+/// If the rename `op` replaces an existing object with a new one stored in another replica set,
+/// syncs the new object first. Otherwise a power loss of that set would leave the name with neither
+/// object. The inner error is the errno of a sync that has failed.
 pub(super) fn sync_replacements(
     set: &Distributor,
     layout: &Layout,
@@ -187,7 +189,9 @@ pub(super) fn is_gone(error: FsError) -> bool {
     matches!(error, FsError::Stale | FsError::NotFound)
 }
 
-/// Returns the directory in another set that holds the object of the local pointer `entry`, if that needs a sync.
+/// Returns the directory to fsync, and its replica set, to make the remote object of the local
+/// cross-set entry `entry` durable. Returns `None` if the object is a directory, which is durable
+/// from its creation, or is not in another current set.
 fn link_dir_of(
     set: &Distributor,
     layout: &Layout,

@@ -100,7 +100,8 @@ pub fn on_takeover(set: &Distributor) {
     }
 }
 
-/// Returns whether the local brick lacks the registry's generation, or cannot be read.
+/// Returns whether this replica set seems restored from a backup: the generation number on the
+/// local brick is lower than the one that the registry has recorded, or is unreadable.
 pub fn is_behind(set: &Distributor) -> bool {
     let Some(state) = set.generation.state.lock_unless_empty().map(|it| *it) else {
         return false;
@@ -159,8 +160,9 @@ fn recent_outcome(set: &Distributor) -> Option<bool> {
     (set.now() < at + (INTERVAL_PER_SET * sets).min(INTERVAL_MAX)).then_some(has_succeeded)
 }
 
-/// Raises the generation, at most once per interval. Afterwards, any backup that is older than that
-/// interval is behind.
+/// Raises this replica set's generation number on its bricks and in the registry, at most once per
+/// minimum interval. Afterwards, a backup older than that interval has a lower number, which
+/// reveals a restore from it.
 pub(super) fn raise(set: &Distributor) -> Result<(), SkipReason> {
     let _lock = set.lock_objects(key_of(Gfid::POINTERS));
     let epoch = set.epoch();

@@ -108,8 +108,9 @@ pub(super) fn resend(set: &Distributor, op: &Op, recorded: &Recorded, by: Option
     }
 }
 
-/// Returns the pointers that the completed operation `op` may have renamed. The cached result
-/// `recorded` names only one object, but an exchange moves two.
+/// Returns the gfids of the pointers (entries for objects in other replica sets) that the completed
+/// operation `op` may have renamed. Its cached result `recorded` names only one object, but an
+/// exchange moves two.
 fn renamed_pointers(set: &Distributor, op: &Op, recorded: &Recorded) -> BTreeSet<Gfid> {
     let mut pointers = BTreeSet::from_iter(recorded.gfid.filter(|gfid| gfid.is_pointer()));
     if let Some(OpKind::Rename(rename)) = &op.op {
@@ -218,8 +219,9 @@ pub fn receive(set: &Distributor, op: &Op) -> Result<(), NotServed> {
     }
 }
 
-/// Counts the link of `unlink` again, because its directory entry is back. Does nothing if the entry has been removed
-/// once more since `unlink` was listed.
+/// Cancels the pending `unlink` of a local file, because the removed directory entry in another
+/// replica set has reappeared. The link then counts in the file's link count again. Does nothing if
+/// the entry has been removed once more since `unlink` was listed.
 pub(super) fn cancel_pending_unlink(
     set: &Distributor,
     unlink: &PendingUnlink,

@@ -43,8 +43,9 @@ pub fn attach_homes(
     }
 }
 
-/// Returns whether a directory entry leads to the link `name` of `object` under [`Gfid::REMOTE`], or
-/// `None` if a set that may have it does not reply.
+/// Returns whether a directory entry in any replica set points to `name`, an internal link of the
+/// local `object` under [`Gfid::REMOTE`]. Returns `None` if a set that may hold the entry does not
+/// reply within `timeout`.
 pub(super) fn pointer_resolves_here(
     set: &Distributor,
     object: Gfid,

@@ -258,7 +258,8 @@ pub fn migrate(set: &Distributor, batch: &Batch<'_>) -> Result<Migrated, SkipRea
     result.map(|objects| Migrated { objects, skipped })
 }
 
-/// Settles the migration `record` after a failure in either set. Returns whether it is gone.
+/// Finishes or aborts the migration in `record` after a failure of its source or target set.
+/// Returns `true` if the record has been removed, and `false` if recovery must try again later.
 pub(super) fn recover(set: &Distributor, record: Record) -> Result<bool, SkipReason> {
     if !record.phase.is_outgoing() {
         return target::settle(set, record.id);

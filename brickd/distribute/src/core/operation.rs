@@ -300,8 +300,9 @@ fn is_handover(op: &Op, replies: &[(RemoteRequest, RemoteResult)]) -> bool {
         || matches!(&op.op, Some(OpKind::Link(link)) if link.parent.is_some_and(|it| it.is_link_dir()))
 }
 
-/// Returns the object locks that `op` holds while `request` is in flight. A directory does not migrate
-/// while the other set has made a change that still lacks its entry.
+/// Returns the object locks that `op` must hold while its `request` to another replica set is in
+/// flight. They keep the directory from migrating between the other set's change and the matching
+/// update of the local entry.
 fn locks_for(op: &Op, request: &RemoteRequest) -> Keys {
     let mut objects = Keys::none();
     if let Some(directory) = op.op.as_ref().and_then(mortar_proto::routing_target) {
@@ -472,7 +473,8 @@ fn unblock_opposing_rename(set: &Distributor, op: &Op, error: FsError) {
     }
 }
 
-/// Returns whether `op` is an outgoing rename that its destination set cannot accept yet.
+/// Returns whether `op` is a rename that `planned` refuses with EAGAIN, because the destination
+/// replica set cannot accept it yet.
 fn is_rename_deferred(op: &Op, planned: &Planned) -> bool {
     let is_rename = matches!(op.op, Some(OpKind::Rename(_) | OpKind::EndMove(_)));
     is_rename && planned.reply == PlannedReply::Refused(FsError::Again)
@@ -486,7 +488,8 @@ fn cross_set_rename_source(set: &Distributor, op: &Op) -> Option<Gfid> {
     inspect(set, &Keys::none(), |it| it.destination_set(rename)).and(rename.from_parent)
 }
 
-/// Returns whether the old name of the failed `rename` may be a pointer to a directory in this set.
+/// Returns whether the failed `rename` may have left its old name as a pointer (a cross-set entry)
+/// to a directory that is stored in this same replica set.
 fn may_have_detached(set: &Distributor, rename: &Rename) -> bool {
     let store = set.store();
     let is_local = |gfid| store.object(gfid).is_ok_and(|it| it.is_dir());

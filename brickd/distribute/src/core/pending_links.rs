@@ -22,8 +22,9 @@ pub(super) struct PendingLink<'a> {
 }
 
 impl PendingLinks {
-    /// Chooses a pointer for the transmission `attempt` of `operation`, if that is a client's link of an
-    /// unnamed file and the pool `level` allows link intents.
+    /// Chooses the gfid of the cross-set entry that transmission number `attempt` of `operation`
+    /// will create, and registers it until the result is dropped. Returns `None` unless `operation`
+    /// is a client's link of an unnamed file and the pool `level` allows link intents.
     pub(super) fn begin(
         &self,
         operation: &Operation<'_>,

@@ -164,8 +164,9 @@ fn has_content(set: &Distributor, remote: &PointerTarget) -> bool {
     }
 }
 
-/// Quarantines those of the objects `names` that still have no pointer. A new quarantine directory
-/// gets `new_gfid`, which must be placed in this set.
+/// Rechecks the local objects `names`, and moves those that still have no directory entry in any
+/// replica set to the quarantine directory (`lost+found`). Returns what could not be moved. If that
+/// directory is created, it gets `new_gfid`, which must map to this set.
 ///
 /// # Errors
 /// Any error from the brick.

@@ -99,8 +99,9 @@ pub(super) fn run(set: &Distributor) -> Result<(), SkipReason> {
     generation::store(set, target, epoch)
 }
 
-/// Returns the sets that are not behind. Fails with EAGAIN until it is this set's turn, and the
-/// migrations that could change an owner are settled.
+/// Returns the other replica sets that are up to date, and so can be trusted to reconcile this set
+/// after a restore from a backup. Fails with EAGAIN while another restored set must go first, or an
+/// unfinished migration could change which set owns an object.
 fn authorities(set: &Distributor, layout: &Layout) -> Result<Vec<SetIndex>, SkipReason> {
     let (this, mut authorities) = (set.index(), Vec::new());
     let rank = (generation::stored(set)?, this);
@@ -137,7 +138,8 @@ fn count_renames(
 }
 
 impl Reconciler<'_> {
-    /// Returns the current attributes of those of `gfids` that an authority owns.
+    /// Returns the current attributes of those of `gfids` that another, up-to-date replica set
+    /// owns.
     fn owned_elsewhere(
         &self,
         gfids: impl IntoIterator<Item = Gfid>,

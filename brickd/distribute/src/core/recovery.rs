@@ -33,8 +33,8 @@ const RESCAN_PAUSE_FACTOR: u32 = 20;
 /// Number of notices to one set that share an fsync.
 const NOTICE_BATCH: usize = 64;
 
-/// Returns whether there may be intents of `kind` that nobody is settling. If so, the caller must
-/// run [`recover`].
+/// Starts a recovery pass over the intents (records of unfinished cross-set operations) of `kind`,
+/// if one is due and none is running. If it returns `true`, the caller must run [`recover`].
 pub fn begin_if_due(set: &Distributor, kind: IntentKind) -> bool {
     let is_reclaiming = set.sessions(|sessions| sessions.reclaim()) == Reclaim::Running;
     match kind {
@@ -90,8 +90,9 @@ fn settle_all(set: &Distributor, kind: IntentKind) -> Result<usize, NotServed> {
     settle(set, intents)
 }
 
-/// Checks the pending unlinks of `file` at once if they are all its links, and `session` does not have it open.
-/// Whoever asks for such a file may have just looked up an entry that a power loss has brought back.
+/// Checks at once whether the removed directory entries of `file` have reappeared in other replica
+/// sets, if all its links await an unlink and `session` does not have it open. The client may have
+/// just looked up an entry that a power loss has brought back.
 pub fn check_pending_unlinks(
     set: &Distributor,
     file: Gfid,
@@ -111,7 +112,8 @@ pub fn check_pending_unlinks(
     Ok(())
 }
 
-/// Checks the oldest pending unlinks at once, whether they are due or not. A snapshot keeps its link counts for good.
+/// Checks at once, for the oldest pending unlinks, whether the removed directory entry has
+/// reappeared, even if no check is due. A wrong link count would stay in a snapshot permanently.
 pub fn check_oldest_unlinks(set: &Distributor) -> Result<(), NotServed> {
     let pending = set.sessions(|it| it.overdue_unlinks(u64::MAX));
     settle(
@@ -121,7 +123,8 @@ pub fn check_oldest_unlinks(set: &Distributor) -> Result<(), NotServed> {
     .map(drop)
 }
 
-/// Returns the number of `intents` that remain.
+/// Tries to finish the interrupted operations that `intents` record, and returns how many remain
+/// unfinished.
 fn settle(set: &Distributor, intents: Vec<Intent>) -> Result<usize, NotServed> {
     let mut unsettled = 0;
     let mut outbox: BTreeMap<SetIndex, Vec<Notice>> = BTreeMap::new();

@@ -55,7 +55,9 @@ impl CompletedRmdirs {
         self.0.lock().retain(|it| it.directory != directory);
     }
 
-    /// Returns whether `operation`, which has failed with `errno`, is the first rmdir of a directory whose entry recovery has removed.
+    /// Returns whether `operation`, which has failed with `errno` ENOENT or ESTALE, is the first
+    /// client rmdir of a directory whose entry recovery has already removed. Remembers that
+    /// request, so that only its retransmissions get `true` again.
     pub(super) fn claim(&self, operation: &Operation<'_>, errno: i32) -> bool {
         let (Some(OpKind::Rmdir(rmdir)), request) = (&operation.op.op, operation.request) else {
             return false;
@@ -110,7 +112,9 @@ pub(super) fn is_marked(attributes: &Object) -> bool {
     attributes.mtime == Some(MARKED)
 }
 
-/// Removes the entry `name` of `parent`, a marked `pointer`, if its directory is gone. Otherwise removes the mark.
+/// Finishes an interrupted rmdir of a directory in another replica set. If the directory is gone,
+/// removes `pointer`, its entry `name` in `parent`. Otherwise clears the entry's rmdir-in-progress
+/// mark.
 pub(super) fn complete(
     set: &Distributor,
     (parent, name): (Gfid, &Bytes),

@@ -24,7 +24,8 @@ const SEARCH_ENTRIES_MAX: usize = 50_000;
 /// The disk space of an alias.
 const ALIAS_BYTES: u64 = 4096;
 
-/// Makes the aliases match `root`, a recent listing of the volume's root directory.
+/// Makes this brick's root aliases (symlinks to the objects of the volume's root directory that it
+/// stores) match `root`, a recent listing of that directory.
 ///
 /// # Errors
 /// If the brick is full or has failed, or this replica is no longer primary.

@@ -342,8 +342,9 @@ impl Survey {
         Ok(())
     }
 
-    /// Records one `link` of a non-directory. Returns the file unless it was seen before, or there are
-    /// too many files with several links.
+    /// Records the non-directory `object`, found at the entry `link`, and keeps it as a migration
+    /// candidate if it suits `goal`. Returns the file, or `None` if it was seen before or too many
+    /// files with several links are already recorded.
     fn add_file(
         &mut self,
         goal: Goal,
@@ -397,7 +398,9 @@ impl Survey {
         }
     }
 
-    /// Assigns the surveyed objects to the targets of `demand`, except the objects in `stuck`.
+    /// Chooses which of the objects found by the tree walk migrate to which replica set, for
+    /// `goal`. `demand` says how much each target set should receive. Objects in `stuck` are
+    /// skipped.
     pub fn select(self, goal: Goal, demand: Demand, stuck: &HashSet<Gfid>) -> Selection {
         let mut selector = Selector {
             targets: demand.targets,
@@ -493,8 +496,9 @@ impl Selector {
         }
     }
 
-    /// Returns the target and the file that even out the sets most, even if the file exceeds what that
-    /// target wants.
+    /// Returns the index of the target set and the one of `files` whose migration would best
+    /// balance the sets' usage, even if the file is larger than the amount planned for that target.
+    /// Returns `None` if no file would help.
     fn best_oversized<'a>(&self, files: impl Iterator<Item = &'a File>) -> Option<(usize, File)> {
         let gain = |file: &File, target: &Target| {
             let (bytes, gap) = (file.amount.bytes, target.gap_bytes);
@@ -512,7 +516,8 @@ impl Selector {
             .map(|(_, at, file)| (at, file.clone()))
     }
 
-    /// Assigns all of `group` to the first target that `wants` its size. Returns whether one does.
+    /// Assigns all objects of `group` to the first target set that has space for them and for which
+    /// `wants` accepts their total size. Returns whether there is such a target.
     fn offer_group(&mut self, group: &mut Group, wants: impl Fn(&Target, Amount) -> bool) -> bool {
         for file in group
             .files
@@ -531,7 +536,8 @@ impl Selector {
         whole.is_some()
     }
 
-    /// Assigns each part of `group` to the target with room that wants the most bytes.
+    /// Assigns the objects of `group` separately, each to the target set that has space for it and
+    /// should still receive the most bytes.
     fn split_group(&mut self, group: &mut Group) {
         self.assign_group(group, |targets, amount| {
             let fitting = (0..targets.len()).filter(|at| amount.fits_in(targets[*at].room));

@@ -45,9 +45,9 @@ impl DirectoryTable {
         self.get(directory).map(|it| it.entries).unwrap_or_default()
     }
 
-    /// Counts a create in `directory`; `local` is the kind of the new object if it is in this set.
-    /// Returns `false` if the directory must be listed: it is unknown, or it seems wide but may have
-    /// lost entries.
+    /// Counts a create in `directory`; `local` is the new object's kind if this replica set stores
+    /// it. Returns `false` if the caller must list the directory to recount its entries: it was
+    /// never listed, or its count has reached the limit for local placement and may be too high.
     pub fn count_entry(&mut self, directory: Gfid, local: Option<NewKind>, now_ms: u64) -> bool {
         let stats = self.get_or_reset(directory);
         let fullness =

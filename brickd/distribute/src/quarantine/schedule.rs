@@ -47,7 +47,8 @@ impl Schedule {
         }
     }
 
-    /// Schedules a scan for the end of the pause after the last one.
+    /// Requests a scan for objects without a directory entry. It runs as soon as the minimum pause
+    /// after the previous scan has passed.
     pub fn request_scan(&mut self) {
         self.scan_ms = 0;
     }

@@ -52,8 +52,9 @@ impl Resource {
         }
     }
 
-    /// Returns how much each of `sizes` holds beyond its share of their usage and of `more`. Shares
-    /// are proportional to capacity.
+    /// Returns, for each replica set in `sizes`, how much of this resource it uses beyond its fair
+    /// share (negative if less). The shares divide the total usage plus `more` in proportion to
+    /// capacity.
     fn surpluses(self, sizes: &[(SetIndex, StatFs)], more: u64) -> Vec<f64> {
         let used: f64 = sizes.iter().map(|(_, disk)| self.of(disk).0).sum();
         let capacity: f64 = sizes.iter().map(|(_, disk)| self.capacity(disk)).sum();
@@ -62,7 +63,8 @@ impl Resource {
         sizes.iter().map(|(_, disk)| surplus(disk)).collect()
     }
 
-    /// Returns how much `sizes[own]` should migrate to each of `sizes`.
+    /// Returns, for each replica set in `sizes`, how much of this resource the set at index `own`
+    /// should migrate to it. All amounts are 0 if the surplus of `own` is within the tolerance.
     fn quotas(self, own: usize, sizes: &[(SetIndex, StatFs)]) -> Vec<u64> {
         let (surpluses, disk) = (self.surpluses(sizes, 0), &sizes[own].1);
         let share = self.of(disk).0 - surpluses[own];
@@ -88,8 +90,8 @@ fn divide(amount: f64, surpluses: &[f64]) -> Vec<u64> {
         .collect()
 }
 
-/// Returns what the set `this` should migrate to even out the sets `sizes`. It has no targets if the
-/// set is within its share.
+/// Returns how much the replica set `this` should migrate to each other set to balance usage, given
+/// the disk usage of all sets in `sizes`. The result has no targets if `this` is within its share.
 pub fn of_rebalance(this: SetIndex, sizes: &[(SetIndex, StatFs)]) -> Demand {
     let Some(own) = sizes.iter().position(|(set, _)| *set == this) else {
         return Demand::default();
@@ -119,7 +121,8 @@ pub fn of_drain(content: Amount, sizes: &[(SetIndex, StatFs)]) -> Demand {
     demand(sizes, &bytes, &vec![0; sizes.len()])
 }
 
-/// Returns how much a nearly full set with the disk `own` should migrate, and which of `others` have room.
+/// Returns how many bytes a nearly full replica set, with the disk usage `own`, should migrate
+/// away, and which of the sets `others` have free space for them.
 pub fn of_spill(own: &StatFs, others: &[(SetIndex, StatFs)]) -> Relief {
     let kept = |total: u64| total / 100 * SPILL_FREE_PERCENT;
     let kept_bytes = |disk: &StatFs| kept(disk.blocks.saturating_mul(disk.block_size));

@@ -94,7 +94,8 @@ enum Outlook {
 }
 
 impl State {
-    /// Records a write to `file`, after which it has `attributes`. Without them, the write did not fit.
+    /// Records a write to `file`, to detect growing files. `attributes` are those after the write,
+    /// or `None` if it failed for lack of space, which also counts as growth.
     fn record_write(&mut self, file: Gfid, attributes: Option<&data::Object>, now_ms: u64) {
         let before = self.written.get(&file).copied();
         let (size, blocks) = attributes.map_or((0, 0), |it| (it.size, it.blocks));
@@ -180,7 +181,8 @@ impl Spill {
 }
 
 impl Distributor {
-    /// Forgets a past shortage. Rounds that have begun continue until they reach their goal.
+    /// Stops tracking growing files and forgets the past space shortage. Migration rounds that have
+    /// begun continue until they reach their goal.
     fn stop_watching_growth(&self) {
         let spill = &self.rebalancer.spill;
         if !spill.is_watching.load(Ordering::Relaxed) {
@@ -213,10 +215,12 @@ impl Distributor {
         *self.rebalancer.running.lock() == Some(Purpose::Spill)
     }
 
-    /// Takes note of a change in a distributed volume that has had `result`.
+    /// Tracks which files grow while this replica set is nearly full, from a write `operation` and
+    /// its `result`. A write that failed with ENOSPC may start a migration round.
     ///
     /// # Errors
-    /// The status that makes the client repeat a write that did not fit, because a migration may make room.
+    /// The status that makes the client retry a write that did not fit, because a migration may
+    /// free space.
     pub(crate) fn watch_growth(
         &self,
         operation: &Operation<'_>,
@@ -341,7 +345,8 @@ impl Distributor {
         Ok(selection)
     }
 
-    /// Returns how much this set should give away, and the sets that can take some of it now.
+    /// Returns how many bytes this nearly full replica set should migrate away, and the sets that
+    /// can accept some now. Fails if no migration is needed or possible.
     fn possible_relief(&self, layout: &Layout) -> Result<Relief, Outlook> {
         let this = self.index();
         let own = self.statfs_of_set(this).ok_or(Outlook::Nothing)?;

@@ -38,9 +38,10 @@ impl Verifiers {
 }
 
 impl Distributor {
-    /// Compares the replicas in the data, the hole or the size that `read` returns from a file
-    /// without checksums. Fails with EIO if that is damaged. A scrub's repair is not saved for
-    /// snapshots, so it would never reach a copy that has taken a rotten block.
+    /// Checks that the replicas agree on the data, hole or size that the snapshot `read` would
+    /// return from a file without checksums. Fails with EIO if that part is damaged. A scrub's
+    /// later repair is not saved for snapshots, so it would never reach a copy made from a corrupt
+    /// block.
     pub(super) fn verify_for_copy(&self, read: &SnapshotRead) -> Result<(), HistoryFailure> {
         if !matches!(
             read.what,

@@ -230,7 +230,8 @@ impl SnapshotTree {
         Ok(found)
     }
 
-    /// Returns the names that have changed since the snapshot, or `None` if any may have.
+    /// Returns the names in `directory` that have changed since the snapshot. Returns `None` if no
+    /// complete list is available, so that any name may have changed.
     pub(super) fn changed_names(
         &self,
         mut directory: Node,

@@ -26,11 +26,11 @@ pub(super) fn unless_removed<T: Default>(outcome: Result<T, FsError>) -> Result<
 }
 
 impl Tree {
-    /// Durably stores the id of `quota`, its *tag*, in every object below its directory. Stops at the
-    /// directories of inner quotas, and returns the ids of those.
+    /// Durably stores the id of `quota`, its *tag*, in every object below the quota's directory.
+    /// Stops at the directories of nested quotas, and returns the ids of those quotas.
     ///
-    /// A directory is tagged before it is listed, so later entries inherit the tag. The primaries keep
-    /// untagged objects from moving behind the cursor.
+    /// A directory is tagged before it is listed, so later entries inherit the tag. The primaries
+    /// keep untagged objects from moving into the part of the tree that has been walked.
     pub fn tag(&self, quota: &Quota) -> Result<BTreeSet<u32>, FsError> {
         let root = Node::new(quota.root());
         for _ in 0..PASSES_MAX {

@@ -82,7 +82,8 @@ impl Changes {
         self.end(key, Author::Server, self.swept_ms);
     }
 
-    /// Returns when `key` was last being changed, or 0.
+    /// Returns when the last change of the lease key `key` ended: `now_ms` if one is still running,
+    /// and 0 if none is recorded.
     pub fn last_change_ms(&self, key: LeaseKey, now_ms: u64) -> u64 {
         self.keys
             .get(&key)
@@ -105,7 +106,9 @@ impl Changes {
         (recent.ended, recent.ended_ms) = (self.now, now_ms);
     }
 
-    /// Returns whether nobody but `reader` has changed `key` since `began`, or is about to.
+    /// Returns whether no change of the lease key `key` is running, and nobody but `reader` has
+    /// changed it since the logical time `began`. Returns `false` if the records do not reach back
+    /// to `began`.
     pub fn is_stable(&self, key: LeaseKey, reader: Author, began: Stamp) -> bool {
         self.horizon <= began
             && self.keys.get(&key).is_none_or(|it| {

@@ -32,7 +32,8 @@ struct Granting<'a> {
 }
 
 impl LeaseTable {
-    /// Returns the lease part of the reply to `served`.
+    /// Builds the lease part of the reply to the request `served`: the recalls that its session has
+    /// not seen and, if the session's lease was renewed, the new grants.
     pub fn reply(&mut self, served: &Served<'_>, now_ms: u64) -> LeaseReply {
         let index = self.index_of(served.session);
         let mut grants = Vec::new();
@@ -64,7 +65,9 @@ impl LeaseTable {
         }
     }
 
-    /// Evicts the largest holder from a full table, so that one scan does not evict everybody.
+    /// Frees space in the lease table before a grant to the session with the number `index`.
+    /// Recalls all leases of that session if it is at its limit. If the table is full, recalls
+    /// those of the session with the most leases, so that one scan does not evict everybody.
     fn make_room(&mut self, index: usize) {
         if self.holders[index].keys >= KEYS_PER_SESSION_MAX {
             self.recall_all(index);

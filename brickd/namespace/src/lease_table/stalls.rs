@@ -43,13 +43,16 @@ impl LeaseTable {
             .map(|it| &mut self.holders[*it].owed)
     }
 
-    /// Records the arrival of a batch. Returns whether [`LeaseTable::end_batch`] must follow.
+    /// Records the arrival of a `batch` of changes from `session`. Returns `true` if it counts as
+    /// running, and the caller must then call [`LeaseTable::end_batch`]. An answered batch that is
+    /// retransmitted does not count.
     pub fn begin_batch(&mut self, session: SessionId, batch: BatchId) -> bool {
         let owed = self.owed_by(session).filter(|it| it.answered != batch);
         owed.map(|it| it.running_batches += 1).is_some()
     }
 
-    /// Records that a batch has been `answered`, or else must be sent again.
+    /// Records that a batch of changes from `session` has ended at `now_ms`. `answered` is its id,
+    /// or `None` if the client must send it again.
     pub fn end_batch(&mut self, session: SessionId, answered: Option<BatchId>, now_ms: u64) {
         if let Some(owed) = self.owed_by(session) {
             // A new tenure may have begun meanwhile.

@@ -70,7 +70,8 @@ impl LeaseTable {
         self.changes.touch(LeaseKey::write(file));
     }
 
-    /// Makes the holder stop buffering changes to `file`. Those that it has buffered are still awaited.
+    /// Tells the session with the write lease on `file` to stop buffering changes. Other sessions
+    /// still wait for the changes that it has already buffered.
     pub fn suspend_write(&mut self, file: Gfid) {
         if let Some(writer) = self.writers.get(&file) {
             self.push(writer.index, recall_of(file, RecallCause::RecallOwn));
@@ -154,8 +155,9 @@ impl LeaseTable {
             .any(|it| self.has_other_writer(*it, session) || has_ended(*it))
     }
 
-    /// Recalls the write lease on `file` for its use by `session`. Returns `None` once the holder has
-    /// flushed or is passed over, and otherwise the time at which to call again at the latest.
+    /// Recalls another session's write lease on `file`, so that `session` can use the file. Returns
+    /// `None` once there is nothing to wait for: the holder has flushed or timed out, or there is
+    /// none. Otherwise returns the latest time at which to call again.
     pub fn recall_write(
         &mut self,
         file: Gfid,

@@ -190,7 +190,8 @@ fn amend(
         .using_inodes(create.space_objects))
 }
 
-/// Fills in the `results` of the batch `ops`: the first that concerns an object gets its present attributes.
+/// Adds current attributes from `store` to the `results` of the batch `ops`. Each object's
+/// attributes appear only once, in the first successful result that concerns the object.
 pub fn describe_batch(ops: &[Op], results: &mut [data::Result], store: &dyn Store) {
     let mut described = HashSet::default();
     for (op, result) in ops

@@ -14,7 +14,8 @@ use crate::session_state::SessionTable;
 /// About a quarter of what an ext4 directory holds.
 pub(super) const ORPHANS_MAX: usize = 1 << 21;
 
-/// Fails with ENOSPC if `planned` adds an orphan beyond the limit, unless `op` has taken effect in another set.
+/// Fails with ENOSPC if `planned` would exceed the limit on orphans (unlinked but open files),
+/// unless `op` has already taken effect in another replica set.
 pub(super) fn check_limit(
     op: &Op,
     planned: &Planned,

@@ -59,9 +59,10 @@ pub(super) fn sync_bricks() -> Box<Planned> {
     Planned::disk(Step::Fsync(step), Vec::new())
 }
 
-/// Returns what `planned` adds to a project, if a limit may refuse that.
+/// Returns the quota project that `planned`, the plan of `op`, charges and the usage that it adds,
+/// or `None` if no quota limit applies.
 ///
-/// Removals, merges and migrations always pass. So does an `Update`, whose writes were acknowledged.
+/// Removals, merges and migrations are exempt. So is an `Update`, whose writes were acknowledged.
 pub fn growth_of(
     op: &Op,
     planned: &Planned,
@@ -102,12 +103,13 @@ impl Context<'_> {
         self.quotas.as_ref()?.of_tag(project)
     }
 
-    /// Returns whether an object with this tag counts in the quota `id`.
+    /// Returns whether an object that stores the quota id `tag` counts towards the quota `id`.
     pub(super) fn covers(&self, id: ProjectId, tag: u32) -> bool {
         self.quotas.as_ref().is_some_and(|it| it.covers(id.0, tag))
     }
 
-    /// Returns the parent quota, if `object` is the directory of an inner quota.
+    /// Returns the id of the enclosing quota if `object` is the directory of a nested quota, and
+    /// otherwise `None`.
     fn outer_project(&self, object: Option<Gfid>) -> Option<u32> {
         let mut quotas = self.quotas.as_ref()?.projects.values();
         quotas
@@ -211,8 +213,10 @@ impl Context<'_> {
         }
     }
 
-    /// Returns the project that the destination directory of the rename `op` between sets must have.
-    /// An object returns from `.split-brain` to its own project, and a quota's directory to its parent.
+    /// Returns the quota project in which the destination directory of the cross-set rename `op`
+    /// must be. That is normally the source directory's project. For an object that leaves
+    /// `.split-brain` it is the object's own, and for the directory of a nested quota it is the
+    /// enclosing one.
     pub(super) fn departing_project(&self, op: &Rename) -> Result<u32, PlanError> {
         let parent = op.from_parent.unwrap_or_default();
         let moved = op.gfid.filter(|_| op.how() != RenameMode::RenameExchange);

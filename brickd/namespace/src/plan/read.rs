@@ -94,9 +94,10 @@ pub fn read(
     }
 }
 
-/// Returns the conflict keys under which a lookup or listing must be repeated, if its `result`
-/// may lack an entry. Both read a directory and then its pointers, so they miss a pointer that a
-/// local object replaces in between. `collapses` was read before the operation.
+/// Returns the locks under which the lookup or listing `op` must be repeated, or `None` if its
+/// `result` cannot have missed an entry. Both read the local entries and then the cross-set ones,
+/// so they miss a cross-set entry that becomes local in between. `collapses` is the count of such
+/// conversions before the operation.
 pub fn keys_to_repeat_under(
     op: &Op,
     context: &Context<'_>,

@@ -49,8 +49,8 @@ pub(super) fn rename(op: &Rename, context: &Context<'_>) -> Result<Plan, PlanErr
     resolved.plan(context)
 }
 
-/// Plans the rename of a local object to the name of a pointer, which it then hides. Leaves the
-/// pointer in place.
+/// Plans the rename `op` of a local object to a name held by an entry for an object in another
+/// replica set. That entry stays on the brick, hidden by the renamed object.
 pub(super) fn rename_onto_pointer(op: &Rename, context: &Context<'_>) -> Result<Plan, PlanError> {
     let resolved = ResolvedRename {
         pointer: None,

@@ -49,7 +49,8 @@ pub(super) fn search(search: &Search, context: &Context<'_>) -> Result<data::Res
     Ok(located(gfid, home.map(|it| SetIndex(it.this))))
 }
 
-/// Returns the pointer that is the entry of `directory`, whose link is in `link_dir`.
+/// Returns the gfid and replica set of the cross-set entry that points to the local `directory`.
+/// `link_dir` is the hidden directory in which `directory` is linked on this brick.
 fn pointer_of(
     directory: Gfid,
     link_dir: Gfid,

@@ -129,10 +129,11 @@ impl Context<'_> {
         }
     }
 
-    /// Estimates the disk space that a write of `len` bytes at `offset` takes.
+    /// Estimates the disk space that a write of `len` bytes at `offset` in `object` takes.
     ///
-    /// An overwrite counts in full where a disk copies on write. On a full volume it is still free if its blocks
-    /// are not shared here. Another replica may share them, so that ends before the reserve is at risk.
+    /// On a copy-on-write disk, an overwrite counts in full. On a full volume it counts as 0 if its
+    /// blocks are not shared on this brick. Another replica may share them, so this exemption ends
+    /// before the disk's reserve is at risk.
     pub(super) fn bytes_for_write(
         &self,
         object: &Object,

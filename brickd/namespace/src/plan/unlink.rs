@@ -75,8 +75,8 @@ pub(super) fn unlink_local(
     planned
 }
 
-/// Returns whether another replica set has announced the unlink of `name`. The ctime of `file` was
-/// updated then.
+/// Returns whether another replica set has already reported that the link `name` of `file` is to be
+/// unlinked. The file's ctime was updated at that time.
 fn is_announced(file: Gfid, name: &[u8], context: &Context<'_>) -> bool {
     context
         .others

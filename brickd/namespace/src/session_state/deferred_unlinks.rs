@@ -164,7 +164,8 @@ impl DeferredUnlinks {
         lost
     }
 
-    /// Returns whether the unlink of `name` was announced and has not been applied yet.
+    /// Returns whether the link `name` of `object` is still to be unlinked, after another replica
+    /// set has reported the removal of its directory entry.
     pub fn has_pending_unlink(&self, object: Gfid, name: &[u8]) -> bool {
         let pending = self.pending_unlinks.get(&object);
         pending.is_some_and(|names| names.contains_key(name))

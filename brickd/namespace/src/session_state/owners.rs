@@ -22,7 +22,8 @@ pub(super) enum Owner {
 }
 
 impl SessionTable {
-    /// Returns whether the holder of `key` may use `session`, and binds an unbound session to it.
+    /// Returns whether the client with the key fingerprint `key` may use `session`: the session
+    /// belongs to that key, or is unknown. A session without an owner is first bound to `key`.
     pub fn bind_owner(&mut self, session: SessionId, key: Fingerprint) -> bool {
         self.sessions.get_mut(session).is_none_or(|it| {
             if it.owner == Owner::Unknown {
@@ -54,7 +55,7 @@ impl SessionTable {
             .filter(|it| *it < SUSPENSION_MS)
     }
 
-    /// Makes every later claim of `session` fail.
+    /// Revokes `session`, so that no client key is accepted for it any more.
     pub fn revoke(&mut self, session: SessionId) {
         if let Some(session) = self.sessions.get_mut(session) {
             session.owner = Owner::Revoked;

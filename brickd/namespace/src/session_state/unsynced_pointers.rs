@@ -80,7 +80,8 @@ impl UnsyncedPointers {
         }
     }
 
-    /// Follows the pointers and the links that `change` creates, renames, removes or syncs.
+    /// Updates this table of possibly unsynced cross-set directory entries with the entries and
+    /// links that `change` creates, renames, removes or syncs.
     pub fn apply(&mut self, change: &Change) {
         let Some(step) = &change.step else { return };
         let record = |half: Gfid, pointer: Gfid, set: u32| UnsyncedPointer {
@@ -136,7 +137,8 @@ impl UnsyncedPointers {
         }
     }
 
-    /// Forgets the pointers that the periodic sync of the other set has covered at `now_ms`.
+    /// Forgets the cross-set entries that are old enough at `now_ms` for the other replica set's
+    /// periodic sync to have made them durable.
     pub fn expire(&mut self, now_ms: u64) {
         self.now_ms = now_ms;
         if let Coverage::Partial(gap) = &mut self.coverage

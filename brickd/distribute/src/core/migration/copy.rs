@@ -164,7 +164,8 @@ impl<'a> Copier<'a> {
         self.push(Item::TakeOver(take_over))
     }
 
-    /// Returns the objects of all copied pointers.
+    /// Returns the gfids of the objects that the copied pointers (cross-set directory entries)
+    /// refer to.
     pub fn pointer_targets(&self) -> impl Iterator<Item = Gfid> {
         let entries = self.pointers.values().flat_map(|it| it.entries.values());
         entries.map(|(_, object)| *object)

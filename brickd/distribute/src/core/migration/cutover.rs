@@ -142,7 +142,9 @@ impl<'a> Run<'a> {
         Ok(objects)
     }
 
-    /// Leaves out the roots that have changed since they were prepared, and thaws them.
+    /// Drops from the batch the top-level objects that have changed since they were prepared, and
+    /// unblocks requests for them. Fails if nothing is left to migrate, or if such an object is the
+    /// root directory or has been copied already.
     fn drop_changed_roots(&mut self) -> Result<(), SkipReason> {
         for mut root in std::mem::take(&mut self.roots) {
             let prepared: Vec<Gfid> = root.children.iter().map(|(_, gfid)| *gfid).collect();
@@ -241,8 +243,9 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Returns the opens and locks of `gfid`, in terms of each client's session with the target set.
-    /// Fails with EBUSY if a client has not reported one. That includes any lock on a directory.
+    /// Returns the sessions that have `gfid` open and the locks on it, with each session id
+    /// replaced by that of the same client in the target set. Fails with EBUSY if a client has not
+    /// reported such a session, which is always the case for a lock on a directory.
     fn holders(&self, gfid: Gfid) -> Result<(Vec<u64>, Vec<Lock>), FsError> {
         let holders = self.set.sessions(|sessions| sessions.holders(gfid));
         let holders = holders.ok_or(FsError::Again)?;
@@ -277,8 +280,9 @@ impl<'a> Run<'a> {
         })
     }
 
-    /// Fails unless every set reports that no rename and no other migration concerns `involved`.
-    /// Either would look for a pointer or an object where it no longer is.
+    /// Polls every replica set until no rename and no other migration concerns the objects
+    /// `involved`, and fails with EBUSY after too many polls. Such an operation would look for an
+    /// entry or an object at its old location. `copier` supplies the request timeout.
     fn wait_until_idle(
         &self,
         involved: &HashSet<Gfid>,

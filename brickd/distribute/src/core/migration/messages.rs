@@ -108,8 +108,9 @@ fn execute(set: &Distributor, message: &Migrate, payload: Bytes) -> Result<Bytes
     Ok(Bytes::new())
 }
 
-/// Returns the objects whose pointers this set is changing with another set, apart from those of the
-/// migration `id`. A cutover gives way to them, so no pointer moves while its target does.
+/// Returns the concatenated gfids of the objects that this replica set is renaming or migrating to
+/// another set, except those of the migration `id`. A cutover yields to them, so that a directory
+/// entry and its object never move at the same time.
 fn list_busy(set: &Distributor, id: Gfid) -> Result<Bytes, SkipReason> {
     let mut busy = set.migrations.leaving(id);
     busy.extend(gfids_named_in(set, Gfid::FORWARDING)?);
@@ -124,8 +125,8 @@ fn list_busy(set: &Distributor, id: Gfid) -> Result<Bytes, SkipReason> {
     Ok(busy.iter().flat_map(|gfid| gfid.to_bytes()).collect())
 }
 
-/// Durably redirects those of the pointers that this set has. Also ends the migration `id` if this
-/// set is its target.
+/// Durably updates the local cross-set entries among `redirects` with the new locations of their
+/// migrated objects. Also ends the migration `id` if this replica set is its target.
 fn redirect(set: &Distributor, id: Gfid, redirects: &Redirects) -> Result<(), SkipReason> {
     let mut has_pointers = false;
     for repoint in &redirects.pointers {

@@ -23,7 +23,8 @@ const POINTER_PAGE_BYTES: u64 = 4 << 10;
 const SPARE_OBJECTS: u64 = 8;
 const SPARE_BYTES: u64 = 1 << 20;
 
-/// Returns whether `object` may migrate as an entry of its directory.
+/// Returns whether `object` may migrate together with its parent directory: it is small, has one
+/// link, and is not a directory.
 pub(super) fn can_accompany(object: &Object) -> bool {
     !object.is_dir() && object.nlink == 1 && object.size <= SMALL_FILE_BYTES
 }
@@ -112,7 +113,9 @@ impl Run<'_> {
         Ok(object)
     }
 
-    /// Returns the name under [`Gfid::REMOTE`] of the link of `object` that was `name` in `parent`.
+    /// Returns the internal name under [`Gfid::REMOTE`] that corresponds to the link `name` of
+    /// `object` in `parent`. An ordinary entry is first turned into a cross-set entry, which
+    /// creates that name.
     fn remote_link(&self, object: Gfid, parent: Gfid, name: &Bytes) -> Result<Bytes, SkipReason> {
         let (set, store) = (self.set, self.set.store());
         if parent.is_link_dir() {
@@ -131,7 +134,9 @@ impl Run<'_> {
         Ok(found.ok_or(FsError::Stale)?.remote_name.into())
     }
 
-    /// Turns the local entry `name` in `parent` into a pointer, which is expected in `entry_set`.
+    /// Turns the ordinary entry `name` in `parent` into a pointer (a symlink that locates the
+    /// object), so that entry and object can migrate separately. `entry_set` is the replica set
+    /// that is expected to hold the pointer afterwards.
     pub(super) fn detach(
         &self,
         parent: Gfid,
@@ -152,7 +157,9 @@ impl Run<'_> {
         self.order(keys, |it| it.detach((parent, name), nonce, entry_set))
     }
 
-    /// Chooses the files that the directory `root` takes along, and detaches its other entries.
+    /// Chooses the small files that migrate together with the directory `root`, and adds them to
+    /// its children. Turns the directory's other entries into cross-set entries, so that their
+    /// objects can stay here.
     fn choose_children(&mut self, root: &mut Root) -> Result<(), SkipReason> {
         let (mut bytes, mut saved) = (0, 0);
         for (name, object) in list_objects(self.set, root.gfid)? {

@@ -16,7 +16,7 @@ use super::super::{confirm, inspect, key_of, list_entries, list_objects, order_i
 use super::SkipReason;
 use crate::Distributor;
 
-/// Lists the records on the brick.
+/// Lists the records of unfinished migrations on the local brick.
 pub fn list_records(set: &Distributor) -> Result<Vec<Record>, BrickError> {
     let entries = list_entries(set, Gfid::MIGRATIONS, Gfid::MIGRATIONS)?;
     Ok(entries
@@ -53,7 +53,8 @@ pub fn load_table(set: &Distributor) -> Result<(), NotServed> {
     Ok(())
 }
 
-/// Returns the objects that `record` holds, and the files of its directories.
+/// Returns the objects of the migration `record`: those linked in its record directory, and the
+/// files in the directories among them.
 pub(super) fn members(set: &Distributor, record: Record) -> Result<Vec<Member>, BrickError> {
     let mut members = Vec::new();
     for (link, root) in list_objects(set, record.id)? {
@@ -161,7 +162,8 @@ pub(super) fn release_links(set: &Distributor, record: Record) -> Result<(), Ski
     Ok(())
 }
 
-/// Frees the objects of `record`, and removes it.
+/// Deletes the objects linked in the migration `record`, and then the record. They are the
+/// originals of a completed outgoing migration, or the copies of an aborted incoming one.
 pub(super) fn destroy(set: &Distributor, record: Record) -> Result<(), SkipReason> {
     // In any other phase, the record may hold the only copies.
     let (site, phase) = match record.phase.is_outgoing() {

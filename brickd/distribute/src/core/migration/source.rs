@@ -20,7 +20,8 @@ const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of pointers redirected by one message.
 const REDIRECTS_MAX: usize = 1024;
 
-/// Brings the outgoing migration `id` to its end, and removes its record.
+/// Completes the outgoing migration `id` if it is committed, or else aborts it, and removes its
+/// record.
 pub(super) fn settle(set: &Distributor, id: Gfid) -> Result<(), SkipReason> {
     let lock = set.lock_objects(key_of(id));
     let Some(record) = decide(set, id)? else {
@@ -69,7 +70,8 @@ pub(super) fn decide(set: &Distributor, id: Gfid) -> Result<Option<Record>, Skip
     Ok(Some(record))
 }
 
-/// Has the target serve the copies, and returns the source's next phase.
+/// Asks the target set of the migration `record` to start serving the copies. Returns the next
+/// phase of this set's record: `Sent`, or `Copying` if the target has lost the copies.
 fn activate(set: &Distributor, record: Record) -> Result<Phase, SkipReason> {
     let root_set = set.layout().map(|it| it.home_of(Gfid::ROOT));
     if record.moves_root && root_set != Some(set.index()) {

@@ -140,7 +140,8 @@ pub(super) fn stage(
     Ok(())
 }
 
-/// Returns `gfid` if it is a copy of the migration `id`.
+/// Returns `gfid` if it names a copy that belongs to the incoming migration `id`. Otherwise fails
+/// with EAGAIN.
 fn copy_of(set: &Distributor, id: Gfid, gfid: Option<Gfid>) -> Result<Gfid, FsError> {
     let is_copy = |gfid: &Gfid| {
         set.migrations
@@ -242,7 +243,8 @@ fn change_copy(
     }
 }
 
-/// Makes the copies durable. If a power loss undoes the new phase, they count as lost.
+/// Makes the copies of the incoming migration `id` durable, and advances its record to the phase
+/// `Sealed`. If a power loss undoes that phase change, the copies count as lost.
 pub(super) fn seal(set: &Distributor, (id, _lock): Locked<'_>) -> Result<(), SkipReason> {
     let record = staging(set, id)?;
     let members = record::members(set, record)?;
@@ -285,7 +287,9 @@ fn serve(set: &Distributor, mut record: Record) -> Result<Record, SkipReason> {
     Ok(record)
 }
 
-/// Ends a migration that its source has finished. The caller holds the lock.
+/// Ends the incoming migration `id`, which the source set has finished, and removes its record.
+/// Copies still in the phase `Staging` are deleted; others are served. The caller must hold the
+/// record's object lock.
 pub(super) fn finish(set: &Distributor, id: Gfid) -> Result<(), SkipReason> {
     match record::find(set, id)? {
         // The source has aborted, or this set was restored from a backup without the objects.
@@ -357,7 +361,8 @@ pub(super) fn settle(set: &Distributor, id: Gfid) -> Result<bool, SkipReason> {
     finish(set, id).map(|()| true)
 }
 
-/// Redirects the pointers to the objects of the migration `id`, which its source may have left undone.
+/// Updates the directory entries, in all replica sets, of the objects that the migration `id` has
+/// brought here, so that they point to this set. The source set may have left that undone.
 fn redirect_for_lost_source(set: &Distributor, id: Gfid) -> Result<(), SkipReason> {
     // Its copies may be superseded. The reconciliation redirects the pointers to the others.
     if generation::is_behind(set) {
@@ -376,7 +381,9 @@ fn redirect_for_lost_source(set: &Distributor, id: Gfid) -> Result<(), SkipReaso
     source::broadcast_redirects(set, Gfid::MIGRATIONS, &pointers, set.index())
 }
 
-/// Returns whether activating `record` would create duplicates that no reconciliation removes.
+/// Returns whether another up-to-date replica set owns an object of the incoming migration
+/// `record`, so that serving the copies would create lasting duplicates. Returns `false` if this
+/// set was restored from a backup, because its reconciliation removes duplicates.
 fn is_served_elsewhere(set: &Distributor, record: Record) -> Result<bool, SkipReason> {
     if generation::is_behind(set) {
         return Ok(false);

@@ -158,7 +158,8 @@ pub(super) fn has_root(set: &Distributor) -> bool {
         .is_none_or(|it| it.home_of(Gfid::ROOT) == set.index())
 }
 
-/// Returns the highest ancestor of `directory` that is reached without a pointer.
+/// Returns the highest ancestor of `directory` that is reached through ordinary local entries,
+/// without crossing to another replica set. That may be `directory` itself.
 pub(super) fn top_of(set: &Distributor, mut directory: Gfid) -> Result<Gfid, BrickError> {
     for _ in 0..DEPTH_MAX {
         let parent = set.store().parent_of_dir(directory)?;

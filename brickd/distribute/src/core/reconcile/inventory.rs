@@ -26,8 +26,9 @@ pub(super) struct ForeignLink {
 }
 
 impl ForeignLink {
-    /// Returns whether a restored set has lost the link's pointer. Two pointers must never share a link:
-    /// removing either would delete the object.
+    /// Returns whether the directory entry for this internal link was lost when a replica set was
+    /// restored from a backup. `authorities` are the up-to-date sets, which are searched for the
+    /// entry. Two entries must never share a link: removing either would delete the object.
     pub fn has_lost_pointer(
         &self,
         set: &Distributor,
@@ -187,7 +188,8 @@ impl Inventory {
         Ok(())
     }
 
-    /// Records the claim of a pointer in the set `other`, if the local brick has its object but not its link.
+    /// Records that `pointer`, the directory entry `pointer_id` in replica set `other`, needs an
+    /// internal link on this brick. Does nothing if the brick has that link or lacks the object.
     pub fn add_claim(
         &mut self,
         set: &Distributor,

@@ -215,7 +215,8 @@ impl Reconciler<'_> {
         })
     }
 
-    /// Redirects a pointer whose object had migrated to a set that has lost it.
+    /// Updates the directory entry in `claim` to point back to this replica set, if its object had
+    /// migrated to a set that has since lost the object.
     fn redirect(&self, claim: &Claim) -> Result<(), SkipReason> {
         let Some(to) = claim.to_redirect else {
             return Ok(());
@@ -230,7 +231,8 @@ impl Reconciler<'_> {
         migration::send(self.set, (to, Gfid::SUPERSEDED), message, REMOTE_TIMEOUT).map(drop)
     }
 
-    /// Returns a name under [`Gfid::REMOTE`] that no pointer leads to. The quarantine collects such links.
+    /// Returns an internal name under [`Gfid::REMOTE`] for the object of `entry`, to which no
+    /// directory entry points. The scan for lost objects later quarantines such links.
     fn unreferenced_name(&self, entry: &Entry) -> Bytes {
         let id = entry.gfid.pointer(name_hash(entry.parent, &entry.name));
         pointer::build_remote_name(&entry.name, id, self.set.index().0, LinkDir::Top).into()

@@ -20,7 +20,8 @@ use super::Reconciler;
 const PIECE_BYTES: u64 = 4 << 20;
 
 impl Reconciler<'_> {
-    /// Takes the superseded file `old` out of the namespace, and creates the file for its data.
+    /// Takes `old`, an outdated file version restored from a backup, away from its entry `name` in
+    /// `parent`. Its data is preserved in a new file with another gfid.
     pub(super) fn set_aside(
         &self,
         old: &Object,
@@ -65,7 +66,8 @@ impl Reconciler<'_> {
         self.keep_old_versions()
     }
 
-    /// Moves the data of the files that are set aside, and frees them.
+    /// Moves the data of each outdated file version in `Gfid::SUPERSEDED` into the new file that
+    /// was created to preserve it, and then deletes the outdated file.
     pub(super) fn keep_old_versions(&self) -> Result<(), SkipReason> {
         for new in gfids_named_in(self.set, Gfid::SUPERSEDED)? {
             let name = Bytes::from(new.to_string());

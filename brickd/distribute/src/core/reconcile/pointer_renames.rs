@@ -14,7 +14,8 @@ use mortar_sys::{Mutex, MutexGuard};
 pub struct PointerRenames(Mutex<BTreeMap<u32, u64>>);
 
 impl PointerRenames {
-    /// Counts a rename that involves the `remote` objects.
+    /// Counts one rename of a local directory entry for the replica set of each of the `remote`
+    /// objects. `layout` locates the objects that do not name their set.
     pub fn count(&self, layout: &Layout, remote: &[Object]) {
         for object in remote {
             let by_layout = || layout.home_of(object.gfid.unwrap_or_default());

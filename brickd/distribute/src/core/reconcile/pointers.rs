@@ -19,8 +19,8 @@ struct LocalPointer {
 }
 
 impl Reconciler<'_> {
-    /// Forgets the renames that were in progress at the backup. Repeating one could unlink a link that a
-    /// current name needs.
+    /// Deletes the records of the cross-set renames that were in progress when the restored backup
+    /// was taken. Repeating such a rename could remove a link that a current name needs.
     pub(super) fn forget_renames(&self) -> Result<(), SkipReason> {
         for directory in [Gfid::RENAME_INTENTS, Gfid::STAGED_POINTERS] {
             for entry in list_entries(self.set, directory, directory)? {
@@ -35,8 +35,9 @@ impl Reconciler<'_> {
         Ok(())
     }
 
-    /// Frees the pointers without a name, and leaves their targets to the quarantine. Such a pointer may
-    /// be a link intent, whose link was acknowledged after the backup.
+    /// Frees the nameless cross-set entries restored from a backup, without unlinking their remote
+    /// objects, which are left to the quarantine. Such an entry may record an unfinished link that
+    /// was acknowledged after the backup.
     pub(super) fn forget_deferred_unlinks(&self) -> Result<(), SkipReason> {
         for pointer_id in self.set.sessions(|it| it.deferred_unlinks()) {
             self.order(Step::Free(FreeStep {
@@ -114,8 +115,9 @@ impl Reconciler<'_> {
         Ok(true)
     }
 
-    /// Creates the pointer `name` for a link of `object` that has lost its pointer. Without such a link,
-    /// all current names of the object are in other sets.
+    /// Creates `name` in `directory` as a cross-set entry for `object`, reusing an internal link of
+    /// the object whose entry was lost in a restore. Creates nothing if there is no such link: all
+    /// current names of the object are then in other replica sets.
     pub(super) fn adopt_link(
         &self,
         directory: Gfid,

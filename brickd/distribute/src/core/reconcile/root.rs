@@ -43,7 +43,9 @@ pub(super) fn settle(set: &Distributor, layout: &Layout) -> Result<(), SkipReaso
     }
 }
 
-/// Assigns the root to the latest backup that has one. Returns whether there is such a backup.
+/// Reassigns the root directory to the other replica set that has root entries and the latest
+/// backup, unless that set has an unfinished migration. Returns whether any other set has root
+/// entries.
 fn hand_back(set: &Distributor, layout: &Layout) -> Result<bool, SkipReason> {
     let mut latest = None;
     for other in layout.sets().filter(|it| *it != set.index()) {

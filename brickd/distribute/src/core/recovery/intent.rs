@@ -140,7 +140,9 @@ impl Intent {
         listed.map_err(|failure| NotServed::not_ready(failure.to_string()))
     }
 
-    /// Does all that this set can do to settle the intent.
+    /// Does this replica set's part in finishing the interrupted operation that this intent
+    /// records. Returns whether the intent is settled, is postponed, or needs a notice to another
+    /// set.
     pub(super) fn advance(&self, set: &Distributor) -> Result<Progress, NotServed> {
         match self {
             Intent::Rename(object) => complete_rename(set, *object)?,
@@ -235,8 +237,9 @@ impl Notice {
         }
     }
 
-    /// Returns whether the notice, which had `result`, must be repeated in the request that syncs it.
-    /// A lost redirect makes a file unreachable, whereas a lost unlink only leaks space.
+    /// Returns whether this notice must be sent again in the request that syncs it, which is so for
+    /// a redirect whose `result` is a success. A lost redirect makes a file unreachable, whereas a
+    /// lost unlink only leaks space.
     pub(super) fn must_be_confirmed(&self, result: &data::Result) -> bool {
         match self.change {
             RemoteChange::Redirect(_) => result.errno == 0,

@@ -28,7 +28,8 @@ pub struct Candidates<'a> {
     pub stuck: &'a HashSet<Gfid>,
 }
 
-/// Walks the local set, and chooses the files for `relief`. Chooses none once `is_wanted` is false.
+/// Walks this nearly full replica set, and chooses files among `candidates` to migrate so that
+/// `relief.bytes` are freed. Chooses none once `is_wanted` is false.
 ///
 /// # Errors
 /// Any error from the brick.

@@ -162,7 +162,8 @@ impl Context<'_> {
         ])
     }
 
-    /// Returns the step that removes the pointer directory of `directory`, if that exists and is empty.
+    /// Returns the step that removes the hidden directory for the cross-set entries of `directory`,
+    /// or `None` if the hidden directory is missing or not empty.
     ///
     /// # Errors
     /// Any error from the brick.

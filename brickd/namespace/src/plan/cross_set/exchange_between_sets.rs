@@ -136,8 +136,9 @@ fn exchanged(mut planned: Box<Planned>, id: Gfid, pointer: &Pointer) -> Box<Plan
     planned.with_result(result::Ok::Bytes(pointer.to_text().into()))
 }
 
-/// Plans the source's last part: replaces its pointer `own`, the entry `name` in `parent`, with the
-/// one in the destination's `reply`.
+/// Plans the source set's last part of a `RENAME_EXCHANGE` between replica sets: replaces the
+/// cross-set entry `own`, which is `name` in `parent`, with the entry in the destination set's
+/// `reply`.
 pub(in crate::plan) fn install(
     (parent, name): (Gfid, &Bytes),
     own: &PointerEntry,
@@ -188,8 +189,9 @@ pub(in crate::plan) fn install(
     Ok(planned)
 }
 
-/// Returns the step that makes an installed pointer durable. It must precede the intent's removal,
-/// after which the destination forgets its decision.
+/// Returns the fsync step that makes the entry received in a cross-set exchange durable. It must
+/// precede the removal of the rename's intent record, after which the destination set forgets its
+/// decision.
 pub(in crate::plan) fn sync_step() -> Step {
     Step::Fsync(FsyncStep {
         gfid: Some(Gfid::STAGED_POINTERS),

@@ -17,8 +17,9 @@ use crate::plan::{Context, PlanError};
 const SMALL_DIRECTORY_BYTES: u64 = 4096;
 
 impl Context<'_> {
-    /// Returns whether a disk might refuse a new name in the internal `directory`, and all peers know the
-    /// precautions. Only the disk can tell: the limit depends on its type and on the hashes of the names.
+    /// Returns whether the internal `directory` is so large that a disk might refuse a new name in
+    /// it, and all peers support the precautions against that. The exact limit depends on the
+    /// disk's file system type and on the hashes of the names.
     pub(super) fn may_become_full(&self, directory: Gfid) -> bool {
         let is_large = |it: Object| it.size > SMALL_DIRECTORY_BYTES;
         self.others.is_some_and(|it| it.level >= LEVEL_MIGRATIONS)
@@ -68,10 +69,11 @@ impl Context<'_> {
         self.ensure_internal_dir(Gfid::ROOT, name, Gfid::POINTERS)
     }
 
-    /// Returns the gfid of the directory for the link that has the name `link`.
+    /// Returns the gfid of the hidden directory that must hold `link`: the internal name of a local
+    /// object whose directory entry is in another replica set.
     ///
     /// # Errors
-    /// A `Prerequisite` that creates the directory, or any error from the brick.
+    /// A `Prerequisite` that creates the directory if it is missing, or any error from the brick.
     pub fn ensure_link_dir(&self, link: &[u8]) -> Result<Gfid, PlanError> {
         let dir = LinkDir::of(link);
         if self.store.object(dir.gfid()).is_err() {
@@ -88,7 +90,8 @@ impl Context<'_> {
         Ok(dir.gfid())
     }
 
-    /// Returns the directory for a new link whose pointer is an entry of `parent`.
+    /// Returns the hidden directory in which to link an object whose new directory entry is in
+    /// `parent`, in another replica set than the object.
     pub(in crate::plan) fn link_dir_for(&self, parent: Gfid) -> LinkDir {
         match self.others.is_some_and(|it| it.level >= LEVEL_MIGRATIONS) {
             true => LinkDir::for_entry_of(parent),

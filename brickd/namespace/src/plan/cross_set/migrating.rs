@@ -161,7 +161,8 @@ impl Migrations {
         self.lock().intact.insert(id, 0);
     }
 
-    /// Records that the incoming migration `id` is losing its copies.
+    /// Records that the copies of the incoming migration `id` can no longer be trusted to be
+    /// complete.
     pub fn mark_damaged(&self, id: Gfid) {
         self.lock().intact.remove(&id);
     }
@@ -195,17 +196,20 @@ impl Migrations {
         self.is_draining.load(Ordering::SeqCst)
     }
 
-    /// Records that a local object has taken the name of its pointer, which is about to be unlinked.
+    /// Counts one collapse: a pointer (cross-set entry) to a local object has been replaced by an
+    /// ordinary entry, and is about to be unlinked.
     pub fn count_collapse(&self) {
         self.collapses.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Returns the number of collapsed pointers. A lookup may miss its name if this changes meanwhile.
+    /// Returns how many pointers (cross-set entries) have been replaced by ordinary entries. If the
+    /// number changes during a lookup, the lookup may have missed an existing name.
     pub fn collapses(&self) -> u64 {
         self.collapses.load(Ordering::SeqCst)
     }
 
-    /// Returns a migration that has a second copy of a directory's pointers in this set.
+    /// Returns the id of a migration because of which this replica set holds a duplicate of a
+    /// directory's cross-set entries, or `None` if there is no such migration.
     fn copying_pointers(&self) -> Option<Gfid> {
         let table = self.lock();
         let is_copy = |id| table.phase_of(id).is_some_and(|it| !is_frozen(it));
@@ -282,8 +286,8 @@ impl Context<'_> {
         })
     }
 
-    /// Fails with [`PlanError::Frozen`] while a pointer of this set may be a migration's copy, whose
-    /// existence says nothing about the pointer that clients see.
+    /// Fails with [`PlanError::Frozen`] while a migration keeps duplicates of cross-set entries in
+    /// this replica set. Finding such an entry here then does not prove that clients can see it.
     pub(in crate::plan) fn check_no_copied_pointers(&self) -> Result<(), PlanError> {
         match self.others.and_then(|it| it.migrations.copying_pointers()) {
             Some(migration) => Err(PlanError::Frozen(migration)),

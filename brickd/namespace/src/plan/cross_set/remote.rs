@@ -228,7 +228,8 @@ pub fn addresses_internal_object(op: &Op) -> bool {
 }
 
 impl Context<'_> {
-    /// Returns whether internal objects count as absent. Only another replica sees the brick as it is.
+    /// Returns whether Mortar's internal objects must be treated as absent for this request. Only
+    /// another replica is shown everything on the brick.
     pub(in crate::plan) fn hides_internal(&self) -> bool {
         self.others.is_some() || self.requester.is_some()
     }

@@ -29,8 +29,8 @@ pub(in crate::plan) enum Verdict {
     Refused(FsError),
 }
 
-/// Returns the errno with which a destination set refuses a rename after `error`. Passes on an error
-/// that is no refusal.
+/// Converts the planning `error` into the errno with which the destination set refuses a cross-set
+/// rename. Returns `error` itself as `Err` if it is not a refusal, such as a brick failure.
 pub(in crate::plan) fn refusal_for(error: PlanError) -> Result<FsError, PlanError> {
     match error {
         PlanError::Refused(error) => Ok(error),
@@ -65,7 +65,8 @@ impl Decision {
         format!("{}.{}", self.intent, self.source.0).into()
     }
 
-    /// Returns the step that removes this decision, if it exists. The intent must be gone.
+    /// Returns the step that removes this recorded decision on a cross-set rename, or `None` if it
+    /// is not on the brick. The source set must have removed the rename's intent record.
     ///
     /// # Errors
     /// Any error from the brick.
@@ -89,7 +90,8 @@ impl Decision {
         op.intent.map(|intent| Decision { intent, source })
     }
 
-    /// Returns the recorded verdict, if any.
+    /// Returns whether this replica set has accepted or refused the cross-set rename, as recorded
+    /// on the brick. Returns `None` if it has not decided yet.
     pub(in crate::plan) fn verdict(
         self,
         context: &Context<'_>,
@@ -105,7 +107,8 @@ impl Decision {
         }))
     }
 
-    /// Returns the `Prerequisite` that records `verdict` in place of any earlier entry.
+    /// Always returns a `Prerequisite` error, which makes the caller store `verdict` as the outcome
+    /// of this cross-set rename, in place of any earlier record, and plan again.
     pub(in crate::plan) fn record<T>(
         self,
         verdict: Verdict,

@@ -151,7 +151,8 @@ impl Arrival<'_> {
             && context.forwarding_record(object)?.is_none())
     }
 
-    /// Returns whether the source's pointer leads to a link in this set.
+    /// Returns whether the renamed object is stored in this replica set, and has the internal link
+    /// to which the rename's old directory entry points.
     fn has_remote_link(&self) -> Result<bool, PlanError> {
         if !self.is_local {
             return Ok(false);
@@ -348,7 +349,8 @@ impl Arrival<'_> {
     }
 }
 
-/// Returns whether this operation has asked another set to remove the link of the pointer `staged`.
+/// Returns whether this operation has already asked another replica set to remove the link that
+/// belongs to `staged`, the new directory entry prepared for a rename.
 fn has_unlinked(staged: &PointerEntry, context: &Context<'_>) -> bool {
     let unlink = RemoteRequest::Unlink(staged.pointer.clone());
     let mut replies = context.others.iter().flat_map(|others| others.replies);

@@ -167,8 +167,9 @@ fn rename(
     Planned::disk(Step::Rename(step), Vec::new())
 }
 
-/// Returns the step that takes the old name from the pointer `at`, once a rename has linked it under
-/// the new name, and any step that must follow. A `whiteout` hides the old link before it is removed.
+/// Returns the step that removes the old name of the cross-set entry `at`, once the rename `op` has
+/// linked it under the new name, and any step that must follow. With a `whiteout`, the first step
+/// creates the whiteout, which hides the old name, and the second unlinks that name.
 fn remove_old_name(
     op: &Rename,
     at: &PointerEntry,
@@ -250,8 +251,9 @@ fn replace_without_detaching(
 }
 
 impl Context<'_> {
-    /// Returns the step that links the pointer `at` behind the local object `name` in `parent`, or
-    /// `None` if that link exists. Another pointer in its place is a `Prerequisite` to remove.
+    /// Returns the step that links the cross-set entry `at` as `name` in `parent`, where a local
+    /// object of that name still hides it. Returns `None` if that link exists. If another cross-set
+    /// entry has the name, returns a `Prerequisite` error that removes it.
     pub(in crate::plan) fn missing_hidden_link(
         &self,
         at: &PointerEntry,

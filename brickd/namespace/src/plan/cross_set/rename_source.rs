@@ -216,7 +216,8 @@ fn record_failure_first(planned: &mut Planned, error: FsError) {
     planned.commit_step = 0;
 }
 
-/// Plans what remains of a rename whose object has lost its old name in `from_parent`.
+/// Plans the cleanup of a cross-set rename whose old name in `from_parent` is already gone. The
+/// last step removes the record of `intent`.
 fn conclude(
     intent: &RenameIntent,
     from_parent: Gfid,

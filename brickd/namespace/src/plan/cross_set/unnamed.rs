@@ -63,8 +63,9 @@ impl Context<'_> {
         Ok(planned)
     }
 
-    /// Plans the first link of the unnamed file `object`, which another replica set stores, into the local
-    /// directory `parent`. Fails with EAGAIN once `intent` is invalid.
+    /// Plans the first link of the unnamed (`O_TMPFILE`) file `object`, which another replica set
+    /// stores, into the local directory `parent`. `intent` supplies the new entry's gfid; once it
+    /// is invalid, the link fails with EAGAIN.
     pub(in crate::plan) fn link_unnamed_remote(
         &self,
         op: &Link,

@@ -43,7 +43,8 @@ pub fn advance(set: &Distributor, file: Gfid) -> Result<Progress, NotServed> {
     }
 }
 
-/// Removes the forwarding record if `errno`, the durable result of `redirect`, allows it.
+/// Removes the record of a file's migration if `errno`, the durable result of the entry update
+/// `redirect`, is 0 or ESTALE. Any other errno postpones the removal.
 pub fn conclude(set: &Distributor, redirect: &Redirect, errno: i32) -> Result<Progress, NotServed> {
     match errno {
         // A missing entry does not prove that the file was deleted, so its copy is kept.
@@ -69,9 +70,9 @@ fn remove_record(set: &Distributor, removal: Step) -> Result<(), NotServed> {
     order_if(set, removal, is_linked)
 }
 
-/// Returns whether `copy`, the target of a deleted pointer, may have changes that the local
-/// `original` lacks. Both exist if a migration was aborted, or if it succeeded and this set was
-/// then restored from a backup.
+/// Returns whether `copy`, a migrated copy of a file in another replica set, exists and may have
+/// changes that the local `original` lacks. Both exist if a migration was aborted, or if it
+/// succeeded and this set was then restored from a backup.
 pub fn must_keep_copy(
     set: &Distributor,
     copy: RemoteObject,

@@ -27,7 +27,8 @@ impl NodeId {
     /// The root directory of the mount.
     pub const ROOT: NodeId = NodeId(1);
 
-    /// Returns the ID with the hash `bits` of an inode in `.snaps`. No live object has its two low bits.
+    /// Builds the node ID of an inode in `.snaps` from the hash `bits`. The two low bits are set to
+    /// `01`, which no node ID outside `.snaps` has.
     pub fn in_snapshots(bits: u64) -> NodeId {
         NodeId(bits.max(4) & !3 | 1)
     }

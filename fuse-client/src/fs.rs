@@ -231,7 +231,9 @@ impl Fs {
         })
     }
 
-    /// Makes `fs` fence its programs when `session` loses locks or times out.
+    /// Registers the callbacks through which `fs` learns that `session` has lost locks or timed
+    /// out. They invalidate the affected caches, and fence applications that another host may have
+    /// replaced.
     fn watch_losses(fs: &std::sync::Weak<Self>, session: &Session) {
         let of_locks = fs.clone();
         session.set_lost_locks_callback(move |files| {
@@ -275,7 +277,8 @@ impl Fs {
         &self.invalidations
     }
 
-    /// Returns the queue of dentry invalidations, which needs another thread.
+    /// Returns the queue of dentry invalidations, which has its own thread, separate from that of
+    /// the other invalidations.
     pub fn dentry_invalidations(&self) -> &Arc<InvalidationQueue> {
         &self.dentry_invalidations
     }

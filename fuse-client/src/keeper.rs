@@ -47,7 +47,9 @@ pub(crate) struct Estate {
     program: File,
 }
 
-/// If a process of a mount has started this one, plays the role that it was given, and returns the exit status.
+/// Runs this process as a mount's worker (client), keeper (supervisor) or restart check, if another
+/// process of the mount has started it in such a role, and returns the exit status. Returns `None`
+/// if it was given no role.
 pub fn run_role() -> Option<ExitCode> {
     let text = std::env::var(ROLE_VARIABLE).ok()?;
     let outcome = Estate::receive(&text).and_then(|(role, estate)| {
@@ -124,7 +126,8 @@ impl Estate {
         ))
     }
 
-    /// Returns the command that runs `program` in `role`. It must not outlive its arguments.
+    /// Returns the command that runs the executable `program` in `role` for this mount. The command
+    /// holds raw descriptors of `self` and `program`, so it must not outlive them.
     fn command(&self, role: Role, program: &File) -> Command {
         command_for(
             role,

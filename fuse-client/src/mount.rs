@@ -114,7 +114,9 @@ pub fn main_from(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     }
 }
 
-/// Returns the command's outcome if the requested volume is mounted on the mount point already.
+/// Returns the outcome of the mount command if the requested volume is already mounted on the mount
+/// point, and otherwise `None`. The outcome is an error if the existing mount lacks a requested
+/// `ro`, `nosuid`, `nodev` or `noexec`.
 fn repeat_of_live_mount(options: &MountOptions) -> Option<Result<(), String>> {
     let found = Namespace::open(options.namespace.as_deref())
         .and_then(|it| it.within(|| mounts::at(&options.mount_point)));

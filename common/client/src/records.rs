@@ -147,14 +147,16 @@ impl Store {
         }
     }
 
-    /// Stores `value`.
+    /// Stores `value` in a new record, which outlives a crash of this process, and returns the
+    /// record.
     pub fn insert(self, value: &impl Stored) -> Record {
         let mut record = self.empty();
         record.set(value);
         record
     }
 
-    /// Stores `value` and its later changes.
+    /// Stores `value` in a new record, which outlives a crash of this process. Returns a wrapper
+    /// that also stores each later update of the value.
     pub fn keep<T: Stored>(self, value: T) -> Kept<T> {
         Kept {
             record: self.insert(&value),
@@ -196,8 +198,8 @@ impl Store {
         })
     }
 
-    /// Creates or updates a compact record. Its first word has 56 bits. An update is atomic only
-    /// for each word.
+    /// Stores `values` as a compact record in `slot`, and allocates the slot if it has none yet.
+    /// Only the low 56 bits of the first word are kept. An update is atomic only for each word.
     pub fn set_raw(self, slot: &mut Slot, mut values: [u64; UNIT_WORDS]) {
         let Some(arena) = self.0 else { return };
         let Some(at) = slot.existing().or_else(|| arena.allocate(UNIT_WORDS)) else {
@@ -285,7 +287,8 @@ impl Arena {
         Some(slot_at(chunk, class, used))
     }
 
-    /// Writes a message that supersedes the one in `old`.
+    /// Writes `value` to a new slot, marked as superseding the record in `old`. Returns the new
+    /// slot, or `None` if the shared memory is full.
     fn begin_update<T: Stored>(&self, old: Slot, value: &T) -> Option<Slot> {
         let len = value.encoded_len();
         let mut stack = [0; STACK_BYTES];
@@ -348,7 +351,8 @@ impl<T: Stored> Kept<T> {
         result
     }
 
-    /// Stops storing the value, and returns its record.
+    /// Detaches and returns the shared-memory record of this value. Later updates of the value are
+    /// not stored.
     pub fn take_record(&mut self) -> Record {
         std::mem::take(&mut self.record)
     }

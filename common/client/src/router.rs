@@ -154,7 +154,8 @@ impl Router {
             })
     }
 
-    /// Returns the snapshot that is the root, if the volume is a secondary of geo-replication.
+    /// Returns the snapshot that a geo-replication secondary shows as its root directory, or `None`
+    /// if the volume shows no such snapshot.
     pub fn shown_round(&self) -> Option<mortar_proto::registry::FolderId> {
         let volume = self.view.volume_using(Feature::Snapshots)?;
         let id = volume.shown_round?;
@@ -171,8 +172,9 @@ impl Router {
         volume.map_or(0, |it| it.current_era)
     }
 
-    /// Returns whether a restore or a demotion has invalidated an open of `file`, made in `era` and
-    /// in the quota `project`.
+    /// Returns whether an open of `file` has been invalidated by a snapshot restore or by the
+    /// volume's demotion to a secondary. `era` is the value of `open_era` at the time of the open,
+    /// and `project` the file's quota project at that time.
     pub fn has_open_ended(&self, file: Gfid, era: u32, project: mortar_common::ProjectId) -> bool {
         let Some(volume) = self.view.volume_using(Feature::OpenEras) else {
             return false;

@@ -326,16 +326,17 @@ impl Session {
             && self.liveness().is_overdue(mortar_sys::now_ms())
     }
 
-    /// Returns whether a renewal of the session is so late that its locks may soon be given away,
-    /// or have been. The mount would not learn of that until the replica set is reachable again.
+    /// Returns whether the session's renewal is so late that the primary may soon grant its locks
+    /// to other clients, or already has. The mount would not learn of that until the replica set is
+    /// reachable again.
     pub fn is_in_doubt(&self) -> bool {
         self.route.primary_and_silence().1 >= DOUBT_AFTER_MS
             && self.liveness().is_overdue(mortar_sys::now_ms())
     }
 
-    /// Keeps the changes whose callers have given up from taking effect later. Their connections
-    /// have been reset, but a primary may have read them before. If the replica set is down, waits
-    /// for their deadlines.
+    /// Cancels the modifying requests whose callers have stopped waiting, so that they cannot take
+    /// effect later. Their connections have been reset, but a primary may have read the requests
+    /// before. If the replica set is down, waits until their deadlines have passed.
     pub fn cancel_abandoned(&self) {
         let until_ms = self.abandoned_until_ms.load(Ordering::SeqCst);
         let left = Duration::from_millis(until_ms.saturating_sub(mortar_sys::now_ms()));
@@ -386,9 +387,9 @@ impl Session {
         let _ = self.on_timeout.set(OnTimeout(Box::new(callback)));
     }
 
-    /// Notes the `clock` of `brick`, and reports the present outage if a session can time out in
-    /// it. Returns whether it has. This must precede every change, and every confirmation of a
-    /// primary.
+    /// Records the `clock` of `brick`, and runs the timeout callback if the current outage is long
+    /// enough for a session to time out. Returns whether the callback ran. Call it before every
+    /// modifying request, and before a brick is confirmed as the primary.
     fn report_outage(&self, brick: BrickId, clock: BrickClock) -> bool {
         if self.on_timeout.get().is_none() || mortar_sys::is_planted("time-outages-at-the-primary")
         {
@@ -401,8 +402,9 @@ impl Session {
         outage >= OUTAGE_MIN
     }
 
-    /// If the replica set has been removed, reports once for how long it had not served this mount.
-    /// No brick will end that outage.
+    /// If the replica set has been removed, passes the length of its final outage to the timeout
+    /// callback, once. No brick will reply to end that outage. Does nothing if the outage is too
+    /// short for a session to time out.
     pub(crate) fn report_last_outage(&self) {
         if self.view.is_retired(self.set) && !mortar_sys::is_planted("forget-outage-of-removed-set")
         {
@@ -421,7 +423,8 @@ impl Session {
         }
     }
 
-    /// Returns whether the session has been resumed after a silence since the time `since_ms`.
+    /// Returns whether the session was resumed at or after `since_ms`, following a timeout at the
+    /// primary.
     pub fn has_resumed_since(&self, since_ms: u64) -> bool {
         self.resumed_ms.load(Ordering::Acquire) >= since_ms
     }

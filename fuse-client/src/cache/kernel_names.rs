@@ -87,7 +87,8 @@ impl KernelNames {
         }
     }
 
-    /// Restores a predecessor's records of the inodes that `gfid_of` knows.
+    /// Restores the records of the kernel's dentries that the previous client process has stored.
+    /// Skips the inodes for which `gfid_of` returns `None`.
     pub fn inherit(&mut self, gfid_of: impl Fn(NodeId) -> Option<Gfid>, now: Instant) {
         for dentry in self.store.inherit::<Dentry>() {
             let (node, at) = (NodeId(dentry.node), NodeId(dentry.parent));
@@ -209,8 +210,8 @@ impl KernelNames {
         self.displaced.remove(&directory).as_ref().map(location_of)
     }
 
-    /// Returns the names of `file` that the kernel may still use, but whose removal by another mount
-    /// the bricks no longer detect.
+    /// Returns the names of `file` that the kernel may still have cached, and that were verified so
+    /// long ago that the bricks would no longer detect their removal by another mount.
     pub fn unverified_names(&self, file: NodeId, now: Instant) -> impl Iterator<Item = &Name> {
         let names = self.names_of_files.get(&file).into_iter().flatten();
         names

@@ -89,8 +89,9 @@ pub(super) fn in_group(caller: &Caller, gid: u32) -> bool {
     groups.any(|it| it == gid || Some(it) == mapped)
 }
 
-/// Returns whether a list of xattrs may name `trusted.*`. overlayfs lists them for a copy-up with privileges
-/// that `/proc` does not show, during another system call of the caller.
+/// Returns whether a LISTXATTR reply to `caller` may include `trusted.*` names. True for root, and
+/// for a caller of unknown uid that is in a system call other than listxattr(2): overlayfs then
+/// lists xattrs for a copy-up, with privileges that `/proc` does not show.
 pub(super) fn may_list_trusted(caller: &Caller) -> bool {
     const SYS_LISTXATTRAT: libc::c_long = 465;
 
@@ -178,7 +179,8 @@ impl Ranges {
         })
     }
 
-    /// Returns `nobody` if the namespace has that id, and otherwise its first.
+    /// Returns the id to show for an owner that the user namespace does not map: `nobody` if the
+    /// namespace maps that id, and otherwise the namespace's first id.
     pub fn substitute(&self) -> u32 {
         self.0
             .first()

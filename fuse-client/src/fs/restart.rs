@@ -45,9 +45,9 @@ pub struct Succession {
 }
 
 impl Succession {
-    /// Waits until the lease of the predecessor, which was dead at `died_ms`, has ended. Then
-    /// continues its sessions, and returns the unanswered requests by id. The caller must serve
-    /// each again.
+    /// Continues the sessions of the previous client process, which was dead at `died_ms`, after
+    /// waiting for its lease to end. Returns the FUSE requests that it has left unanswered, by id.
+    /// The caller must serve each again.
     ///
     /// # Errors
     /// Fails if a thread cannot be spawned.
@@ -67,8 +67,9 @@ impl Succession {
 }
 
 impl Fs {
-    /// Loads the mount of the directory `root`. The kernel awaits replies to the requests
-    /// `unanswered`.
+    /// Restores the file system state that the previous client process has stored for the mount of
+    /// the directory `root`. `unanswered` has the ids of the FUSE requests whose replies the kernel
+    /// awaits.
     pub(crate) fn inherit(
         router: Arc<Router>,
         settings: Settings,
@@ -138,8 +139,8 @@ impl Fs {
             .for_each(|it| self.invalidate_after_lock_loss(&[it.gfid]));
     }
 
-    /// Fetches the attributes of `node` if only a predecessor has had them. A change of its data
-    /// relies on them.
+    /// Fetches the attributes of `node` if the inode was inherited from the previous client
+    /// process, and this process has not had them yet. A change of the file's data relies on them.
     pub fn load_inherited_attrs(&self, caller: Caller, node: NodeId) {
         if self.predecessor.exists()
             && let Some(gfid) = self.inodes.inherited_gfid(node)
@@ -149,7 +150,8 @@ impl Fs {
         }
     }
 
-    /// Returns the inode under a name that a predecessor may have looked up for the kernel.
+    /// Looks up `name` in `parent` after a restart of the client, and returns its gfid if the
+    /// kernel has that inode. Returns `None` otherwise, or if the client has not been restarted.
     pub(in crate::fs) fn find_inherited(
         &self,
         caller: Caller,

@@ -200,9 +200,9 @@ impl SnapshotReader<'_> {
         mounted.or_else(|| self.round_root()).unwrap_or(node)
     }
 
-    /// Returns the inode that the mount's root directory was when it was opened as `handle`. On a
-    /// secondary, a newer round may have become the root since. The handle of a directory in a
-    /// snapshot is its node ID.
+    /// Returns the inode that was the mount's root directory when that was opened as `handle`. On a
+    /// geo-replication secondary, a newer snapshot may have become the root since. The handle of a
+    /// directory in a snapshot is its node ID.
     pub(crate) fn opened_root(self, handle: u64) -> NodeId {
         let opened = Some(NodeId(handle))
             .filter(|it| it.is_in_snapshots() && self.fs.handles.dir(handle).is_err());
@@ -346,8 +346,8 @@ impl SnapshotReader<'_> {
         Ok(found)
     }
 
-    /// Returns whether `snapshot` may have the parent directory of `snaps`. A damaged snapshot may, so
-    /// that it is listed, and returns EIO.
+    /// Returns whether `snapshot` may contain the parent of the `.snaps` directory `snaps`. Returns
+    /// `true` for a damaged snapshot, so that it is listed and an access to it fails with EIO.
     fn may_have(
         self,
         caller: Caller,

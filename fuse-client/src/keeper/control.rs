@@ -46,7 +46,8 @@ pub struct Group {
     pub number: u8,
 }
 
-/// Returns the number of this process's group.
+/// Returns the number of this process's keeper group, from `MORTAR_KEEPER_GROUP`, or 0 if that is
+/// unset. The groups tell apart a mount's supervising processes (keepers) in different containers.
 pub(super) fn group() -> u8 {
     std::env::var(GROUP_VARIABLE)
         .ok()
@@ -146,20 +147,24 @@ pub fn restart(socket: &Path, program: &File) -> io::Result<()> {
     ask(socket, *b"R\0", &[program.as_fd()], RESTART_TIMEOUT).map(drop)
 }
 
-/// Returns whether the mount of `socket` has `write-behind=full`. A keeper that predates the option does not answer.
+/// Returns whether the mount with the control socket `socket` has `write-behind=full`. Returns
+/// `false` if its supervising process (keeper) does not answer, as one that predates the option.
 pub fn is_logging(socket: &Path) -> bool {
     ask(socket, *b"L\0", &[], ANSWER_TIMEOUT).is_ok()
 }
 
 impl Group {
-    /// Puts the mount or the keeper that `command` starts into this group.
+    /// Sets the environment of `command` so that the mount or the supervising process (keeper) that
+    /// it starts belongs to this keeper group. Returns `command`.
     pub fn admit<'a>(&self, command: &'a mut Command) -> &'a mut Command {
         command
             .env(DIRECTORY_VARIABLE, &self.directory)
             .env(GROUP_VARIABLE, self.number.to_string())
     }
 
-    /// Starts a keeper for the mount of `socket`, unless this group has one.
+    /// Starts a standby keeper (supervising process) for the mount with the control socket
+    /// `socket`, and returns that process. Returns `None` if this group already has a keeper for
+    /// the mount.
     ///
     /// # Errors
     /// Fails if no keeper answers there, or none can be started.
@@ -180,7 +185,8 @@ impl Group {
         .map(Some)
     }
 
-    /// Prepares the mount of `socket` for the death of all other groups.
+    /// Asks the mount with the control socket `socket` to hand over to this keeper group, so that
+    /// the mount survives the death of the processes in all other groups.
     ///
     /// # Errors
     /// Fails if that would still lose buffered writes, or the mount.
@@ -214,7 +220,8 @@ impl Listener {
             .map(|()| Listener { socket, path })
     }
 
-    /// Binds again if the socket has been removed, as by a logout.
+    /// Binds the control socket of the mount with the number `device` again if the socket file has
+    /// been removed, as by a logout.
     pub fn restore(&mut self, device: &str) {
         if !self.path.exists()
             && let Ok(new) = Listener::bind(device)
@@ -223,7 +230,8 @@ impl Listener {
         }
     }
 
-    /// Returns the next order, if one is waiting.
+    /// Accepts a connection on the control socket, and returns its command and the caller to reply
+    /// to. Returns `None` if none is waiting, the peer is another user, or the command is invalid.
     pub fn accept(&self) -> Option<(Order, Caller)> {
         let (stream, _) = self.socket.accept().ok()?;
         rustix::net::sockopt::socket_peercred(&stream)

@@ -168,7 +168,8 @@ impl Memory {
             .is_ok()
     }
 
-    /// Makes the mount end with its present worker.
+    /// Flags the mount as ending, so that its client process (worker) is not restarted when it
+    /// exits.
     pub fn end(&self) {
         self.header().is_ending.store(1, SeqCst);
     }
@@ -191,7 +192,7 @@ impl Memory {
         Ok(Launch::decode(&bytes[..])?)
     }
 
-    /// Checks that a successor would find all that it needs.
+    /// Checks that the shared memory has all the state that a restarted client process would need.
     pub fn check(&self) -> Result<(), Incomplete> {
         if self.header().private_cells.load(SeqCst) > 0 {
             return Err(Incomplete);

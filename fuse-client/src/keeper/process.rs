@@ -73,7 +73,7 @@ impl Process {
         (code != 0).then(|| ExitStatus::from_raw(code))
     }
 
-    /// Returns whether the worker can no longer read or answer a request.
+    /// Returns whether the mount's client process (worker) can no longer read or answer a request.
     ///
     /// That does not need its exit. A thread that invalidates a page cannot be killed while the page
     /// waits for a reply, which only a successor can give.

@@ -117,7 +117,8 @@ impl Handler {
         }
     }
 
-    /// Makes the handler translate the ids of a user namespace.
+    /// Makes the handler translate uids and gids with `ids`, the maps of a user namespace. `None`
+    /// leaves them unchanged.
     pub(super) fn translating(self, ids: Option<&'static IdMap>) -> Self {
         Handler { ids, ..self }
     }

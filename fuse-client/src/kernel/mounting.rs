@@ -189,7 +189,8 @@ pub fn is_unmounted(device: &OwnedFd) -> bool {
 }
 
 impl Unmounter {
-    /// Describes the mount of a predecessor, which has the device number `number`.
+    /// Creates the unmounter for an existing mount with the device number `number`, which a
+    /// previous client process has mounted with `options`.
     pub(crate) fn inherit(number: &str, options: &MountOptions) -> Self {
         // The process that has named the namespace may be gone.
         let namespace = Namespace::open(options.namespace.as_deref()).unwrap_or_default();

@@ -26,8 +26,9 @@ const READ: u32 = 4;
 const WRITE: u32 = 2;
 const SEARCH: u32 = 1;
 
-/// Removes root's privileges from `request`. Under root squashing, a caller with uid 0 becomes `nobody`.
-/// Otherwise the root of the user namespace `ids` keeps them over the inodes whose owners it maps.
+/// Checks the permissions for `request` without root's privileges. Under root squashing, a caller
+/// with uid 0 becomes `nobody`. Otherwise the root of the user namespace `ids` stays privileged
+/// over the inodes whose owners that namespace maps. Does nothing if neither applies.
 ///
 /// A non-root process can also be privileged, through capabilities. So every request is treated as
 /// unprivileged: it fails unless the caller's uid and groups permit it, and its writes clear the

@@ -82,7 +82,8 @@ pub trait Responder: Send + 'static {
         self.complete(std::mem::replace(reply, Reply::Done));
     }
 
-    /// Returns the request's state for a successor, if this loop can have one.
+    /// Returns the state from which a restarted client process can continue this request, or `None`
+    /// if this FUSE loop does not support restarts.
     fn in_flight(&self) -> Option<Arc<crate::fs::InFlight>> {
         None
     }

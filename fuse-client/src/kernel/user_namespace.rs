@@ -50,7 +50,8 @@ impl IdMap {
         })
     }
 
-    /// Returns whether the namespace's root has privileges over an inode.
+    /// Returns whether the user namespace maps both the owner and the group in `attrs`. Only then
+    /// is the namespace's root privileged over the inode.
     pub fn maps(&self, attrs: &Attrs) -> bool {
         self.users
             .inside(attrs.uid)
@@ -71,7 +72,8 @@ impl IdMap {
         .unwrap_or_default()
     }
 
-    /// Converts the ids in `request` to those outside. `buffer` takes a converted ACL.
+    /// Converts the uids and gids in `request` from the user namespace's ids to those outside it.
+    /// If the request sets an ACL, `buffer` holds the converted value.
     pub fn translate<'a>(
         &self,
         request: &mut Request<'a>,

@@ -98,8 +98,9 @@ fn connect_to_snapshot(
     Ok(fs)
 }
 
-/// Loads the file system that a dead process has left in `store`, without the pool's help.
-/// `restarts` has the counts to report. The kernel awaits replies to the requests `unanswered`.
+/// Restores the file system that a dead client process has left in `store`, without waiting for any
+/// server. `restarts` has the restart counts to report. `unanswered` has the ids of the FUSE
+/// requests whose replies the kernel awaits.
 pub fn inherit(
     options: &MountOptions,
     store: Store,

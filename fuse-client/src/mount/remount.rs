@@ -66,7 +66,8 @@ pub(super) fn remount(options: &MountOptions) -> Result<(), String> {
     }
 }
 
-/// Returns an option that the client implements, and in which `flags` differ from the mount's `present` options.
+/// Returns `sync` or `dirsync` if a remount with `flags` would change that option, compared with
+/// the mount's `present` options, and otherwise `None`. The client implements these two itself.
 fn changed_client_flag(present: &[String], flags: MountFlags) -> Option<&'static str> {
     let has = |flag| present.iter().any(|it| it == flag);
     if flags.contains(MountFlags::SYNCHRONOUS) != has("sync") {

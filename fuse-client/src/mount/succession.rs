@@ -17,7 +17,9 @@ use crate::keeper::{Estate, log_relay, path_of, worker};
 use crate::kernel::{Inbox, Loop, Mounted, Unmounter};
 use crate::options::{CommandLine, MountOptions};
 
-/// Creates the shared memory of a mount, before it hides anything. A successor could not read keys below the mount point.
+/// Creates the shared memory that lets a mount survive a restart of its client. Call it before
+/// mounting. Fails if the mount would hide the key directory, because a restarted client could not
+/// read the keys.
 pub fn prepare(options: &MountOptions) -> io::Result<&'static Memory> {
     let keys = std::path::absolute(&options.key_dir)?;
     let is_hidden = keys
@@ -32,7 +34,8 @@ pub fn prepare(options: &MountOptions) -> io::Result<&'static Memory> {
     }
 }
 
-/// Describes a new mount for the processes that follow.
+/// Returns the launch parameters of a new mount, such as its `arguments` and absolute paths, from
+/// which its supervising process and restarted clients start.
 pub fn describe(
     options: &MountOptions,
     arguments: &[OsString],

@@ -97,7 +97,8 @@ impl LeaseCache {
         !self.is_unsupported
     }
 
-    /// Prepares a request that acknowledges recalls, and asks for no renewal.
+    /// Prepares the lease part of a request, and returns it as a ticket with which to process the
+    /// reply. It acknowledges the recalls that this client has handled, and asks for no renewal.
     pub fn ticket(&self, now_ms: u64) -> Ticket {
         let before = |first: Option<u64>| first.map_or(u64::MAX, |it| it.saturating_sub(1));
         let flushed = before(self.dirty.values().flatten().min().copied()).min(self.seen);
@@ -315,7 +316,8 @@ impl LeaseCache {
         }
     }
 
-    /// Returns the cached entries of a directory that has `file`, beginning with those that follow it.
+    /// Returns the other cached entries of a directory that contains `file`, in listing order,
+    /// beginning with those that follow `file`.
     pub fn neighbours(&self, file: Gfid) -> impl Iterator<Item = Gfid> {
         let (scope, hash) = self
             .positions
@@ -330,7 +332,8 @@ impl LeaseCache {
             .filter(move |it| *it != file)
     }
 
-    /// Returns the attributes of `file` if its key is held, and this mount is not changing it.
+    /// Returns the attributes of `file` that are cached under a lease, and the tenure of their
+    /// lease key. Returns `None` if none are cached, or this mount is changing the file.
     pub fn unchanged(&self, file: Gfid, now_ms: u64) -> Option<(&Object, KeyTenure)> {
         let is_changing = self.overlay.objects.contains_key(&file)
             || self.is_dirty(file)
@@ -424,7 +427,9 @@ impl LeaseCache {
         Some(page)
     }
 
-    /// Counts a lookup miss in `parent`. Returns the position of a page that is now worth fetching.
+    /// Counts a lookup in the directory `parent` that the cache could not answer. Returns the
+    /// position (name hash and name) of the next page of its listing, or `None` if prefetching that
+    /// page is not worthwhile.
     pub fn count_miss(&mut self, parent: Gfid, now_ms: u64) -> Option<(u64, Bytes)> {
         let is_small = |it: &&Object| it.size <= PREFETCH_DIRECTORY_BYTES_MAX;
         self.attributes(parent, DirTimes::Exact, now_ms)
@@ -432,7 +437,10 @@ impl LeaseCache {
         self.directory_mut(parent).count_miss()
     }
 
-    /// Opens the regular file `gfid` for reading without a request, if that is possible.
+    /// Opens the regular file `gfid` for reading without a request to the primary, and returns the
+    /// id of the open and the file's attributes. Returns `None` unless the file is linked, its
+    /// attributes are cached under a lease, it has no logged changes, and local opens of it are
+    /// allowed.
     pub fn open(&mut self, gfid: Gfid, now_ms: u64) -> Option<(LocalOpenId, Object)> {
         let is_linked_file = |it: &&Object| {
             it.is_file() && it.nlink > 0 && !self.overlay.objects.contains_key(&gfid)
@@ -466,7 +474,8 @@ impl LeaseCache {
         self.undisturbed.get(&LeaseKey::object(file).scope).copied()
     }
 
-    /// Returns whether a change to `file` may be buffered. If so, no recall of its `Write` key is
+    /// Marks `file` as having buffered changes, and returns whether a change may be buffered. That
+    /// needs a valid write lease (`Write` key) on the file. If so, no recall of that key is
     /// acknowledged until [`LeaseCache::mark_clean`].
     pub fn mark_dirty(&mut self, file: Gfid, now_ms: u64) -> bool {
         let is_writable = now_ms < self.until_ms
@@ -480,12 +489,14 @@ impl LeaseCache {
         self.dirty.remove(&file);
     }
 
-    /// Returns whether the primary knows of every open, and has every write.
+    /// Returns whether this client has no buffered writes, no opens that the primary does not know,
+    /// and no directory delegations.
     pub fn is_settled(&self) -> bool {
         self.dirty.is_empty() && self.opens.is_empty() && self.overlay.delegated.is_empty()
     }
 
-    /// Returns the files whose buffered changes hold up the acknowledgement.
+    /// Returns the files whose buffered changes must be flushed before a lease recall can be
+    /// acknowledged.
     pub fn files_to_flush(&self) -> Vec<Gfid> {
         self.dirty
             .iter()
@@ -493,8 +504,9 @@ impl LeaseCache {
             .collect()
     }
 
-    /// Returns for how many milliseconds the kernel may cache attributes of `gfid`, and records that
-    /// it does. `is_reported` must confirm that the kernel is given the cached ones.
+    /// Returns for how many milliseconds the kernel may cache the attributes of `gfid`, and records
+    /// that the kernel caches them. Returns 0 unless they are cached under a lease and
+    /// `is_reported` confirms that the cached attributes are the ones sent to the kernel.
     pub fn lend_attributes(
         &mut self,
         gfid: Gfid,
@@ -532,8 +544,8 @@ impl LeaseCache {
         self.until_ms - now_ms
     }
 
-    /// Records a dentry that the kernel has renamed, with its timeout still running. Returns `false` if
-    /// no key covers it.
+    /// Records `dentry`, which the kernel has renamed and still caches. Returns `false`, and
+    /// records nothing, unless the lease covers its new name for the rest of its timeout.
     pub fn adopt_dentry(&mut self, dentry: &KernelDentry, now_ms: u64) -> bool {
         let target = self.lookup(dentry.parent, &dentry.name, now_ms).flatten();
         let is_covered = target.is_some_and(|it| it.gfid == dentry.target.gfid)

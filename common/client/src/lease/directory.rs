@@ -208,8 +208,9 @@ impl Directory {
         })
     }
 
-    /// Counts a lookup miss. Returns the position of the next page once the misses have cost as much
-    /// as fetching the cached names again would.
+    /// Counts a lookup that this directory's cache could not answer. Returns the position (name
+    /// hash and name) of the next page to prefetch, once the misses have cost as much as fetching
+    /// the cached names again would. Returns `None` until then, or if the whole listing is cached.
     pub fn count_miss(&mut self) -> Option<(u64, Bytes)> {
         let next = match &self.coverage {
             Coverage::Nothing => (0, Bytes::new()),

@@ -214,7 +214,8 @@ impl KernelView {
         self.tasks.extend(task.filter(|it| now_ms < it.expired_ms));
     }
 
-    /// Returns the task that holds up the acknowledgement.
+    /// Returns the unexpired kernel cache invalidation of the oldest lease recall, or `None` if
+    /// there is none. That task delays the acknowledgement of the recall.
     pub fn next_task(&self, now_ms: u64) -> Option<&KernelTask> {
         self.tasks
             .iter()

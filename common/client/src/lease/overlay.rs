@@ -65,7 +65,8 @@ impl Overlay {
         }
     }
 
-    /// Adopts the `time` in the reply to a request from `sent_ms`, unless another reply has overtaken it.
+    /// Updates the estimate of the primary's clock with `time`, from a reply that came at `arrived`
+    /// to a request sent at `sent_ms`. Ignores the reply if another one has overtaken it.
     pub(crate) fn set_clock(&mut self, time: Time, sent_ms: u64, arrived: Duration) {
         let time_ns = time.as_ns();
         if self

@@ -66,8 +66,8 @@ impl Session {
         }
     }
 
-    /// Sends a read-only call for a search. Returns `None` if the replica set is down and `if_down`
-    /// says not to wait for it.
+    /// Sends the read-only `call` and returns its reply. If the replica set is down, `if_down`
+    /// selects whether to wait for the set or to return `None`.
     ///
     /// # Errors
     /// Same as [`Session::call`].

@@ -80,8 +80,8 @@ impl Poller {
         now_ms() >= self.used_ms.load(Ordering::SeqCst) + IDLE_AFTER_MS
     }
 
-    /// Returns whether the polling thread must exit. A concurrent use either prevents that or
-    /// starts another thread.
+    /// Returns whether the thread that polls for callbacks must exit because the session is idle. A
+    /// concurrent use of the session either prevents the exit or starts another thread.
     fn stops(&self) -> bool {
         if !self.is_idle() {
             return false;

@@ -288,7 +288,9 @@ impl Session {
     }
 }
 
-/// Builds the request that resumes a session, whose client has `fenced` the holders of these locks.
+/// Builds the request that resumes the session `incarnation` after a timeout. `silences` is the
+/// primary's count of the session's timeouts. `fenced` lists the lost locks whose holders this
+/// client has fenced.
 fn resume_request(incarnation: &SessionIncarnation, silences: u64, fenced: &[HeldLock]) -> Request {
     let resume = op::Op::Keepalive(KeepAlive {
         resume: true,

@@ -74,7 +74,8 @@ impl Heartbeats {
         sessions.filter(|it| !it.is_closing()).collect()
     }
 
-    /// Returns the highest activity of any session. One that misses a renewal counts as busy.
+    /// Returns the highest activity level among the mount's sessions. A session whose renewal is
+    /// overdue counts as busy.
     fn activity(&self) -> Activity {
         let of_session = |it: &Arc<Session>| {
             let is_overdue = it.liveness().is_overdue(now_ms());

@@ -124,7 +124,8 @@ impl SessionIncarnation {
         kept.put_record(record);
     }
 
-    /// Continues the incarnation of a dead process. Its requests count as abandoned.
+    /// Restores a session incarnation from `kept`, the record of a dead client process. The
+    /// requests of that process count as abandoned, and are to be cancelled.
     pub fn inherit(kept: Kept<mount::Session>) -> Self {
         let (used, seq) = (0..kept.slots, kept.seq_limit);
         SessionIncarnation {
@@ -142,7 +143,9 @@ impl SessionIncarnation {
         }
     }
 
-    /// Exempts the dead process's `request` from the cancellation, and reserves its slot for a retransmission.
+    /// Reserves the slot of `request`, which a dead client process has sent, for a retransmission,
+    /// and exempts the request from cancellation. Returns `None` if the slot is not free or the
+    /// request belongs to another session.
     pub fn reserve(self: &Arc<Self>, request: &Request) -> Option<SlotGuard> {
         let (mut slots, slot) = (self.slots.lock(), request.slot);
         let at = slots
@@ -180,13 +183,15 @@ impl SessionIncarnation {
         slots.map_or_else(Vec::new, |slots| slots.to_cancel.clone())
     }
 
-    /// Locks the slots in order to record something that later requests report.
+    /// Locks the table of request slots, and flags it as having state that later requests must
+    /// report to the primary, such as abandoned requests.
     fn begin_report(&self) -> MutexGuard<'_, Slots> {
         self.has_to_report.store(true, Ordering::SeqCst);
         self.slots.lock()
     }
 
-    /// Locks the slots, unless they have nothing to report.
+    /// Locks the table of request slots, or returns `None` if it has nothing to report to the
+    /// primary.
     fn slots_to_report(&self) -> Option<MutexGuard<'_, Slots>> {
         self.has_to_report
             .load(Ordering::SeqCst)

@@ -56,14 +56,15 @@ impl Liveness {
         };
     }
 
-    /// Records that an idle session is used again. A renewal that is not overdue covers it until the
-    /// heartbeats have sped up.
+    /// Records that an idle session is in use again. Unless its renewal is overdue, the session
+    /// needs no keepalives of its own for a short time, until the heartbeats have sped up.
     pub fn wake(&mut self, now_ms: u64) {
         let until_ms = self.overdue_ms.min(now_ms + BUSY_COVER_MS);
         self.busy_until_ms = self.busy_until_ms.max(until_ms);
     }
 
-    /// Records a brick's reply to `beat`.
+    /// Records `standing`, the session's state as a brick has reported it in reply to the heartbeat
+    /// `beat`.
     pub fn record(&mut self, standing: Standing, beat: Beat, now_ms: u64) {
         match standing {
             Standing::Renewed => self.renew(beat.interval_ms, now_ms),

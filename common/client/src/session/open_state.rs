@@ -238,8 +238,9 @@ impl OpenState {
         }
     }
 
-    /// Forgets a new file whose create has not been sent, if the caller has its last handle and the
-    /// application has closed its own. Returns whether it has.
+    /// Removes the newly created file `gfid`, whose create has not been sent, from the table of
+    /// open files. Returns whether the file was removed. That requires that the caller has the last
+    /// handle, and that no further open is expected.
     pub fn forget_unsent(&self, gfid: Gfid) -> bool {
         let mut state = self.lock();
         let is_unused = |it: &OpenObject| {
@@ -469,9 +470,9 @@ impl OpenState {
         open.chunks(REOPEN_OPS_MAX).map(<[Op]>::to_vec).collect()
     }
 
-    /// Records that a new primary may lack this replica set's opens, and returns the files that
-    /// have handles. The caller must register those again. Each gets one more handle, which the
-    /// caller must close, so that no release overtakes the registration.
+    /// Marks this replica set's opens as unconfirmed, because a new primary may not know them.
+    /// Returns the files that have handles, which the caller must register again. Each file gets
+    /// one more handle, which the caller must close, so that no release overtakes the registration.
     pub fn doubt_registrations(&self) -> Vec<Gfid> {
         let mut open = Vec::new();
         let mut state = self.lock();
@@ -548,7 +549,8 @@ impl OpenTable {
         files.flat_map(|it| &it.locks).map(|it| it.holder).collect()
     }
 
-    /// Records the quota of `gfid`, whose open the primary has lost.
+    /// Records that the open file `gfid` was in the quota `project` when it was reopened, after the
+    /// primary had lost its open.
     pub fn record_reopen(&self, gfid: Gfid, project: ProjectId) {
         if let Some(held) = self.lock().held.get_mut(&gfid) {
             held.reopened_in = Some(project);

@@ -36,7 +36,7 @@ struct State {
 }
 
 impl PageCaches {
-    /// Continues with the state `kept`.
+    /// Creates the tracker of the bricks' page cache ids from `kept`, its stored state.
     pub fn new(kept: Kept<mount::PageCaches>) -> Self {
         PageCaches {
             has_losses: AtomicBool::new(kept.losses > 0),
@@ -87,8 +87,8 @@ impl PageCaches {
         state.kept.update(|it| it.seen.extend(others));
     }
 
-    /// Returns when a primary last renewed the session. It remembered the session, so all earlier
-    /// losses are counted.
+    /// Returns when a primary last renewed the session, or `None` if none has yet. That primary
+    /// still knew the session, so the loss count includes all losses before that time.
     pub fn last_renewal(&self) -> Option<Instant> {
         self.lock().last_renewal
     }

@@ -54,11 +54,13 @@ pub trait Precondition: fmt::Debug + Sync {
     /// Returns the service locks under which the call makes its change. The primary checks those.
     fn service_locks(&self) -> Vec<ServiceLockRef>;
 
-    /// Returns for how long after a check the change may still be ordered, if the condition can end without
-    /// the knowledge of the change's primary.
+    /// Returns for how long after a successful check the primary may still accept the change.
+    /// Returns `None` (no limit) unless the precondition can cease to hold without that primary's
+    /// knowledge.
     fn validity(&self) -> Option<Duration>;
 
-    /// Returns whether a lock limits the validity. An unlock must then outlast an abandoned change.
+    /// Returns whether the precondition is valid only for a limited time because it depends on a
+    /// lock. The unlock must then wait until an abandoned change can no longer take effect.
     fn depends_on_lock(&self) -> bool {
         self.validity().is_some()
     }
@@ -137,7 +139,8 @@ impl CallReply {
         }
     }
 
-    /// Returns whether the request has failed, and may be planned again. EIO leaves its outcome unknown.
+    /// Returns whether the request has definitely failed, so that the caller may build and send it
+    /// again. Returns `false` for EIO, which leaves the outcome unknown.
     pub fn is_refusal(&self) -> bool {
         self.results
             .last()

@@ -52,7 +52,8 @@ impl Lineage {
 }
 
 impl Session {
-    /// Returns the predecessor's sessions. They send no request until [`Session::take_over`].
+    /// Restores the sessions of the previous client process of this mount, by replica set. They
+    /// send no request until [`Session::take_over`].
     pub(crate) fn inherit(
         view: &Arc<ViewWatch>,
         mount: &MountInfo,
@@ -80,15 +81,17 @@ impl Session {
             .collect()
     }
 
-    /// Starts the heartbeats of the inherited `sessions`. Those acknowledge no recall, so they need not wait for
-    /// the predecessor's lease. Otherwise a series of short-lived processes would let the sessions time out.
+    /// Starts the heartbeats of `sessions`, which are inherited from the previous client process.
+    /// Heartbeats acknowledge no lease recall, so they need not wait for that process's lease to
+    /// end. Otherwise a series of short-lived processes would let the sessions time out.
     pub fn keep_alive(sessions: &[Arc<Session>]) {
         crate::connection::record_mount();
         super::Heartbeats::cover(sessions);
     }
 
-    /// Starts to use an inherited session. The predecessor's lease must have ended: the empty cache
-    /// acknowledges a recall at once, whatever the kernel has cached.
+    /// Allows requests on a session inherited from the previous client process. The lease of that
+    /// process must have ended, because the new, empty cache acknowledges a recall at once,
+    /// whatever the kernel has cached.
     pub fn take_over(self: &Arc<Self>) {
         self.allow_requests();
     }

@@ -148,7 +148,8 @@ impl Default for Route {
 }
 
 impl Route {
-    /// Keeps [`Route::served_epoch`] and the start of an outage in `served`.
+    /// Attaches `served`, the record that preserves the last served epoch and the start of an
+    /// outage across a client restart. Continues to time the outage that is stored there, if any.
     pub fn with_served_epoch(self, served: Kept<ServedEpoch>) -> Self {
         let mut state = self.lock();
         let inherited_ms = served

@@ -50,8 +50,8 @@ impl Channels {
         self.is_dormant.store(is_dormant, Ordering::Relaxed);
     }
 
-    /// Delays a dormant mount for a random time after it has lost a host. The other hosts are then
-    /// busy with the failover.
+    /// Sleeps for a random time if the mount is dormant (not in use, and without open files).
+    /// Called after the loss of a host, when the other hosts are busy with the failover.
     pub async fn stagger(&self) {
         if self.is_dormant.load(Ordering::Relaxed) {
             let delay_ms = mortar_sys::random_below(STAGGER_MAX_MS);
@@ -59,7 +59,8 @@ impl Channels {
         }
     }
 
-    /// Offers `channel` to the other users of `host`, unless they have one. Returns the one that they use.
+    /// Makes `channel` the shared connection to `host`, unless there already is one. Returns the
+    /// shared connection.
     pub(super) fn share(&self, host: Host, channel: &Arc<Channel>) -> Arc<Channel> {
         let mut channels = self.lock();
         channels.retain(|_, it| it.strong_count() > 0);

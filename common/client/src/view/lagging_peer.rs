@@ -47,8 +47,9 @@ impl ViewWatch {
     }
 }
 
-/// Returns when the followed peer has had time to catch up, and a request still waits for a layout.
-/// The caller drops this future for each view that the peer sends.
+/// Completes once the peer that streams the cluster configuration has had time to catch up, and a
+/// request still waits for a newer volume layout. The caller drops this future whenever the peer
+/// sends an update.
 pub(super) async fn detect(shared: &Shared) {
     tokio::time::sleep(CATCH_UP).await;
     shared.layout_overdue.notified().await;

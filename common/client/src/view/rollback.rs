@@ -14,8 +14,9 @@ use super::watch::RESPONSE_TIMEOUT;
 /// The time that a peer gets to catch up before each read barrier.
 const CATCH_UP: Duration = Duration::from_secs(2);
 
-/// Adopts `sent`, the peer's latest view, if it is older than the client's although a quorum confirms
-/// it. Runs until the caller drops it for the peer's next view.
+/// Follows a rollback of the cluster configuration: adopts `sent`, the peer's latest configuration,
+/// if it is older than the client's but a quorum confirms it as current. The caller drops this
+/// future when the peer sends the next configuration.
 pub(super) async fn follow(shared: &Shared, pool: &mut PoolClient<Channel>, sent: &View) {
     while shared
         .lock()

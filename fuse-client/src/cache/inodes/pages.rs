@@ -54,7 +54,8 @@ impl Inodes {
         self.has_other_pages(node, 0)
     }
 
-    /// Returns the size that the kernel certainly has.
+    /// Returns a lower bound on the size that the kernel has cached for the file `node`, or 0 if
+    /// none is known.
     pub fn settled_size(&self, node: NodeId) -> u64 {
         self.reported(node).map_or(0, |it| it.settled_size)
     }
@@ -63,8 +64,9 @@ impl Inodes {
         self.shard(node).get(&node)?.cached.as_ref()?.reported
     }
 
-    /// Returns whether the kernel cannot tell from the attributes last reported that its pages are outdated.
-    /// If so, the caller must drop the pages first, which makes the kernel discard the reply.
+    /// Returns whether the attributes last sent for `node` do not show the kernel that its cached
+    /// pages are outdated. If so, the caller must drop the pages before it replies, which makes the
+    /// kernel discard the reply.
     ///
     /// A permission check needs new permissions at once. For I/O, they go into the next reply instead.
     pub fn begin_unnoticed_refresh(&self, node: NodeId, purpose: AttrPurpose) -> bool {

@@ -95,8 +95,9 @@ fn target_bytes_max(terms: &DelegationTerms) -> u32 {
     }
 }
 
-/// Returns whether the planner is certain to accept another subdirectory. The link count of `parent` includes
-/// it, or is 1 if the volume does not count the subdirectories.
+/// Returns whether another subdirectory is certain to stay within the link limit in the
+/// delegation's `terms`. The link count of `parent` already includes the new subdirectory, or is 1
+/// if the volume does not count subdirectories.
 fn fits_subdirectory(terms: &DelegationTerms, parent: &Object) -> bool {
     match (terms.links_max, terms.links) {
         (0, _) => true,
@@ -106,7 +107,8 @@ fn fits_subdirectory(terms: &DelegationTerms, parent: &Object) -> bool {
 }
 
 impl Delegations {
-    /// Schedules the return of all delegations, including those of a predecessor of this process.
+    /// Schedules all directory delegations to be given back to the primary, including those that a
+    /// previous client process of this mount has held.
     pub fn surrender(&mut self, overlay: &mut Overlay) {
         self.answered.get_or_insert(overlay.total_recalls);
         overlay.total_recalls += 1;
@@ -299,7 +301,8 @@ impl Delegations {
         )
     }
 
-    /// Returns whether a delegation is on its way back.
+    /// Returns whether this mount holds a directory delegation that it no longer uses, and has yet
+    /// to give back to the primary.
     pub fn has_recalled(&self, overlay: &Overlay) -> bool {
         self.held.len() > overlay.delegated.len()
     }

@@ -76,7 +76,8 @@ pub struct Entries {
 }
 
 impl Entry {
-    /// Merges `change` into this entry if that is possible, and returns whether it has.
+    /// Tries to merge `change` into this log entry, such as a write that continues the entry's
+    /// write. Returns whether the change was merged.
     fn absorb(&mut self, change: &Prediction) -> bool {
         let (object, logged) = (&change.objects[0], &mut self.logged);
         if let (Op::Write(last), Op::Write(next)) = (&mut self.op, &change.op)
@@ -214,7 +215,8 @@ impl Entries {
         self.last()
     }
 
-    /// Returns the entry for which a caller must wait if the log is full.
+    /// Returns the number of the oldest log entry if the log is full, and otherwise `None`. The
+    /// caller must wait for that entry to complete.
     pub fn blocking_entry(&self) -> Option<u64> {
         (self.queue.len() > ENTRIES_MAX || self.bytes > BYTES_MAX).then_some(self.retired + 1)
     }

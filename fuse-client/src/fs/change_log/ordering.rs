@@ -57,7 +57,8 @@ fn gains_subdirectory(op: &Op) -> [Option<Gfid>; 2] {
     }
 }
 
-/// Returns the last entry that can affect `op`.
+/// Returns the number of the latest change log entry that can affect `op`, or `None` if no pending
+/// entry in `overlay` can.
 fn last_entry_for(op: &Op, overlay: &Overlay) -> Option<u64> {
     if let Op::Lookup(lookup) = op {
         let parent = overlay.objects.get(&lookup.parent?)?;
@@ -212,7 +213,8 @@ impl ChangeLogger<'_> {
         log.flush(caller, last.unwrap_or(0))
     }
 
-    /// Makes further changes of the new `file` synchronous.
+    /// Makes further changes of the newly created `file` synchronous, so that they bypass the
+    /// change log.
     pub(in crate::fs) fn stop_logging_to(self, file: Gfid) {
         if self.fs.settings.write_behind == WriteBehind::Full
             && let Ok(session) = self.fs.session_of(file)

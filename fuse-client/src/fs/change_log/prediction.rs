@@ -73,7 +73,8 @@ impl Predictor<'_> {
         }
     }
 
-    /// Returns the attributes of `gfid` with a new ctime.
+    /// Returns the cached attributes of `gfid` with the ctime of the predicted change. Returns
+    /// `None` if they are not cached, or the object is unlinked, busy or has buffered writes.
     fn changed(&self, gfid: Gfid) -> Option<Object> {
         let object = self.cache.attributes(gfid, DirTimes::Exact, self.now_ms)?;
         (object.nlink > 0 && !self.busy.contains(&gfid) && !self.cache.is_dirty(gfid)).then_some(
@@ -290,7 +291,9 @@ impl Predictor<'_> {
 }
 
 impl Prediction {
-    /// Adds the effects of the entry `number` to `overlay`, and returns what the primary would reply.
+    /// Adds this predicted change, the log entry `number`, to `overlay`, the cache of changes that
+    /// the primary has not yet acknowledged. Returns the predicted reply. `version` determines the
+    /// attribute version of the changed objects.
     pub fn publish(mut self, overlay: &mut Overlay, number: u64, version: u64) -> data::Result {
         let created = if let Op::Create(it) = &self.op {
             it.gfid

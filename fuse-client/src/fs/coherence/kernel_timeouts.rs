@@ -94,7 +94,8 @@ impl Fs {
         })
     }
 
-    /// Returns whether the kernel probably needs no lookup of `name` in the near future.
+    /// Returns whether the kernel probably has a dentry for `name` in `parent` that stays valid for
+    /// the near future, and also has the inode `gfid`.
     pub(in crate::fs) fn kernel_has_dentry(
         &self,
         (parent, name): (Gfid, &[u8]),
@@ -113,8 +114,8 @@ impl Fs {
         Ok(locked)
     }
 
-    /// Puts the dentry `old`, which the kernel is about to rename, under the key of its new name.
-    /// If that key is not granted, blocks until the dentry has expired.
+    /// Records that the kernel's dentry `old`, which is about to be renamed, becomes `name` in
+    /// `parent`. If no lease can be obtained on the new name, blocks until the dentry has expired.
     pub(in crate::fs) fn rename_leased_dentry(
         &self,
         caller: Caller,

@@ -101,7 +101,9 @@ impl Fs {
     }
 }
 
-/// Answers `ops`, which read the version and pages of a directory, if its listing is cached.
+/// Builds the reply to `ops`, the GETATTR and READDIR operations of a directory, from the lease
+/// cache. Returns `None` if the cache cannot answer all of them, or a request must be sent to renew
+/// the lease.
 pub(in crate::fs) fn leased_listing(session: &Session, ops: &[op::Op]) -> Option<CallReply> {
     let mut reply = CallReply::from_cache(Vec::new());
     let mut cache = session.leased()?;

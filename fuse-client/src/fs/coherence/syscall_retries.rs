@@ -138,7 +138,8 @@ impl SyscallRetries {
         }
     }
 
-    /// Returns whether the kernel may be retrying any system call. A successor would not recognize that.
+    /// Returns whether the kernel may be retrying any system call after ESTALE. A restarted client
+    /// process would not recognize such a retry.
     pub fn is_any_retrying(&self) -> bool {
         self.threads.lock().values().any(|syscall| {
             let now = syscall.served_since.unwrap_or_else(mortar_sys::now);
@@ -152,7 +153,9 @@ impl SyscallRetries {
         self.record(thread, |it, now| it.begin_retry(cause, now));
     }
 
-    /// Returns whether the request of `thread` may belong to a retry, at most once for each ESTALE.
+    /// Returns whether the current request of `thread` may belong to the kernel's retry after an
+    /// ESTALE with this `cause`. Consumes the record of that ESTALE, so each yields `true` at most
+    /// once.
     pub fn take_estale(&self, thread: u32, cause: Cause) -> bool {
         self.may_have_retry.load(Ordering::Relaxed)
             && self.with(thread, |it, now| it.take_retry(cause, now).is_some())
@@ -283,7 +286,10 @@ impl Syscall {
             .map(|it| it.0)
     }
 
-    /// Returns the error for a path operation whose `file` is gone: ESTALE, or EIO if a retry is unsafe.
+    /// Returns the error for a path operation on the deleted `file`: normally ESTALE, so that the
+    /// kernel retries. Returns EIO if a retry is unsafe, because this system call has created
+    /// `file`, or `session_losses`, the mount's count of lost sessions, has changed since the first
+    /// ESTALE.
     pub fn error_for_missing(&mut self, file: NodeId, session_losses: u64) -> FsError {
         match self.progress.take() {
             Some(Progress::Retrying(then)) if then != session_losses => FsError::Io,

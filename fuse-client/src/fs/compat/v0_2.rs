@@ -9,9 +9,10 @@ use mortar_proto::data::Object;
 /// The mode that a copy has until its migration completes.
 const UNFINISHED_COPY_MODE: u32 = libc::S_IFREG | libc::S_ISVTX;
 
-/// Returns whether `object`, which a replica set has reported as its own, is only the unfinished
-/// copy of a migrating file. `open` says whether this mount has it open there. No such brick is
-/// left once the volume migrates directories.
+/// Returns whether `object` is only the unfinished copy of a migrating file, which bricks of
+/// release 0.2.0 and older do not hide. `open` says whether this mount has the file open in the
+/// replica set that reported it. Always `false` once the volume migrates directories, because no
+/// such brick is left then.
 pub(in crate::fs) fn is_unfinished_copy(
     router: &Router,
     object: &Object,

@@ -9,9 +9,9 @@ pub(in crate::fs) fn cannot_sync_special_file(error: FsError) -> bool {
     error == FsError::Invalid
 }
 
-/// Returns whether the create of an unnamed file has failed with `error` because such a peer has
-/// joined since the directory's attributes were read. The caller must then create the file in the
-/// directory's replica set.
+/// Returns whether `error`, from the create of an unnamed file (O_TMPFILE), means that a peer of
+/// release 0.4.0 or older has joined since the directory's attributes were read. The caller must
+/// then create the file in the directory's replica set.
 pub(in crate::fs) fn cannot_place_unnamed_file(error: FsError) -> bool {
     error == FsError::NotSupported
 }

@@ -60,8 +60,9 @@ impl Homes<'_> {
         home.unwrap_or_else(|| self.fs.router.home_of(gfid))
     }
 
-    /// Follows an open file that a reply has reported in another replica set. The former set would
-    /// say so too, but it may be down.
+    /// Moves this mount's state of the open file `gfid` to the replica set in which a reply has
+    /// reported the file, if that set confirms it. The former set would report the migration too,
+    /// but may be down.
     pub(in crate::fs) fn follow_reported_home(self, caller: Caller, gfid: Gfid) -> FsResult<()> {
         if self.is_surely_in_first_set(gfid) {
             return Ok(());
@@ -104,7 +105,9 @@ impl Homes<'_> {
         })
     }
 
-    /// Interprets the reply to a [`probe`]. Fails if the set could not tell.
+    /// Returns whether a replica set stores an object, and whether this mount has the object open
+    /// there, according to the set's `reply` to a [`probe`]. Fails if the reply has an error other
+    /// than ESTALE or ENOENT.
     pub(super) fn presence_in(self, mut reply: CallReply) -> FsResult<Presence> {
         let first = reply.results.first().and_then(|it| it.objects.first());
         let object = first.copied().unwrap_or_default();

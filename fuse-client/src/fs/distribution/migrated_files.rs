@@ -146,8 +146,9 @@ impl Homes<'_> {
         Ok(has_moved || SetIndex::from_home(*home) != Some(expected))
     }
 
-    /// Updates the location of `gfid`, which may have left the set `expected`. `forwarding` is that
-    /// set's hint, if any.
+    /// Updates the cached location of `gfid`, which may have migrated from the replica set
+    /// `expected`. `forwarding` is that set's hint of the new location, if any. `search` says
+    /// whether to query the other sets if the location is still unknown.
     fn locate(
         self,
         caller: Caller,
@@ -198,9 +199,10 @@ impl Homes<'_> {
         Ok(Some(found.object))
     }
 
-    /// Looks for an object that the set `expected` has refused without naming a new home, and
-    /// records its location if another set has it. A bind mount or an open descriptor has no path
-    /// that the kernel could look up again.
+    /// Searches the replica sets for `gfid`, and records its location if it has migrated. Used when
+    /// the set `expected` has refused the object without naming its new set: a bind mount or an
+    /// open descriptor has no path that the kernel could look up again. `search` says whether to
+    /// wait for sets that are down.
     fn search_sets(
         self,
         caller: Caller,

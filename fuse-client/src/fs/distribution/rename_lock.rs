@@ -73,7 +73,8 @@ impl<'a> RenameLockGuard<'a> {
         }
     }
 
-    /// Records in `rename` which locks it relies on.
+    /// Fills in the fields of the request `rename` that tell the primary which rename locks are
+    /// held.
     pub fn protect(&self, rename: &mut Rename) {
         rename.lock_owner = self.owner;
         rename.skips_root_lock = self.locked.first().map(|it| it.0) != Some(LockTarget::WholeRoot);

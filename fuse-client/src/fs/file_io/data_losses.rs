@@ -162,7 +162,8 @@ impl UnsyncedChanges {
         }
     }
 
-    /// Returns whether the set of `session` is known to have lost changes since those of `gfid`.
+    /// Returns whether the replica set of `session` has had a possible loss of unsynced data since
+    /// it acknowledged the unsynced changes to `gfid`.
     fn is_hit(&self, gfid: Gfid, session: &Session) -> bool {
         let losses = session.loss_count();
         self.lock()
@@ -180,8 +181,8 @@ impl UnsyncedChanges {
         self.lock().get(gfid, set).is_some()
     }
 
-    /// Returns whether the set of `session` may have lost changes to `gfid`, and the mount would
-    /// not know yet.
+    /// Returns whether the replica set of `session` may have lost unsynced changes to `gfid` in an
+    /// event that this mount has not learned of yet.
     fn may_miss_loss(&self, gfid: Gfid, session: &Session) -> bool {
         let known_until = session.losses_known_until();
         let set = session.loss_count().set;
@@ -306,9 +307,9 @@ impl LossTracker<'_> {
         }
     }
 
-    /// Records that the entry of `object` has been removed from `directory`. Returns whether the
-    /// two are in different replica sets and the entry may not have been synced yet. If so, an
-    /// fsync of one no longer depends on the other.
+    /// Records that the entry of `object` has been removed from `directory`. Returns `true` if the
+    /// two are in different replica sets and the entry may not have been synced yet. In that case,
+    /// an fsync of either no longer checks for losses in the other's set on account of this entry.
     fn separate(self, directory: Gfid, object: Gfid) -> bool {
         let near = self.fs.homes().home_of(directory);
         let far = self.fs.homes().home_of(object);
@@ -326,8 +327,9 @@ impl LossTracker<'_> {
         is_new
     }
 
-    /// Fails with EIO if the handle with the record `tracker` has a loss to report. Call it after a
-    /// successful sync of its object `gfid`, which started at `began`.
+    /// Fails with EIO if unsynced data of `gfid` may have been lost, and the file handle whose
+    /// record is `tracker` has not reported that yet. Call it after a successful sync of `gfid`,
+    /// which started at `began`.
     pub(super) fn check_handle(
         self,
         caller: Caller,
@@ -342,8 +344,9 @@ impl LossTracker<'_> {
         tracker.check(home.loss_count())
     }
 
-    /// Forgets the unsynced changes of `gfid` from before `began`. If some may have been lost,
-    /// notifies its handles and calls `on_loss`.
+    /// Forgets the changes to `gfid` that were unsynced before `began`, the start of a successful
+    /// sync. If some may have been lost, makes the next fsync of each open handle of `gfid` fail,
+    /// and calls `on_loss`.
     pub(super) fn settle(
         self,
         caller: Caller,

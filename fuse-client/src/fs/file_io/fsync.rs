@@ -96,13 +96,14 @@ impl Fs {
         }
     }
 
-    /// Returns whether a predecessor of this process has sent the change of this thread's request.
+    /// Returns whether the previous client process has already sent the change for the FUSE request
+    /// that this thread is serving.
     pub fn is_change_replayed(&self) -> bool {
         InFlight::replayed_change().is_some()
     }
 
-    /// Makes the kernel look up `name` in `parent` again. It has changed, although its request
-    /// fails.
+    /// Queues the invalidation of the dentry `name` in `parent`, so that the kernel looks it up
+    /// again. Used when a request has changed the entry, but returns an error.
     pub fn distrust_dentry(&self, (parent, name): (NodeId, &[u8])) {
         self.queue_dentry_invalidation((parent, name));
     }

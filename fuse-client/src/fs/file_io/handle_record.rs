@@ -77,8 +77,9 @@ impl HandleRecord {
         Err(FsError::Io)
     }
 
-    /// Follows a migration from the replica set with the count `from` to that with `to`. An unreported loss
-    /// in the old set still fails the next fsync. Does nothing unless the old set is tracked.
+    /// Switches this handle's tracking of data losses to the replica set that its file has migrated
+    /// to. `from` and `to` are the loss counts of the old and the new set. An unreported loss in
+    /// the old set still fails the next fsync. Does nothing unless the handle tracks the old set.
     pub fn record_migration(&self, from: LossCount, to: LossCount) {
         let mut kept = self.kept.lock();
         if kept.loss_set == from.set.0 && from.set != to.set {
@@ -103,7 +104,8 @@ impl HandleRecord {
         }
     }
 
-    /// Makes a successor expect the truncation with which the kernel undoes a failed direct write.
+    /// Stores the time of a failed direct write, so that a restarted client process expects the
+    /// truncation with which the kernel undoes that write.
     pub fn record_failed_direct_write(&self) {
         self.kept
             .lock()

@@ -245,7 +245,8 @@ pub struct Readers {
 }
 
 impl Readers {
-    /// Returns whether such a handle is open.
+    /// Returns whether any handle that can read the file through the page cache was open when this
+    /// snapshot was taken.
     pub fn exist(self) -> bool {
         self.current > 0
     }
@@ -259,7 +260,8 @@ impl Readers {
 }
 
 impl Files {
-    /// Adds `shared`, which no other thread knows yet.
+    /// Adds the open file `shared` to the table under the number `handle`, and returns it. No other
+    /// thread may have a reference to it yet. `size` is the file's current size.
     fn add(&mut self, handle: u64, mut shared: Arc<File>, size: u64) -> Arc<File> {
         let file = Arc::get_mut(&mut shared).expect("the handle is new");
         let inode = self.by_object.entry(file.gfid).or_insert_with(|| {
@@ -337,7 +339,8 @@ impl Handles {
         }))
     }
 
-    /// Restores a predecessor's handle of `node`, and returns it if that is a file.
+    /// Restores the handle `kept` of the inode `node`, which the previous client process had open.
+    /// Returns the open file, or `None` if the handle is that of a directory.
     pub fn inherit(&self, kept: Kept<mount::Handle>, node: NodeId) -> Option<Arc<File>> {
         let (handle, record) = (mount::Handle::clone(&kept), HandleRecord::new(kept));
         if handle.flags.is_none() {

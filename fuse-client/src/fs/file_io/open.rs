@@ -433,8 +433,8 @@ impl Fs {
         outcome
     }
 
-    /// Completes the changes that the locks of `handle` protect, while the fence can still find the
-    /// handle.
+    /// Completes the changes that the locks of `handle` protect, before the handle is released. The
+    /// handle must still be in the table, so that the check for lost locks can find it.
     ///
     /// The release ends the locks in any case, and no application waits for it. So `io-timeout`
     /// does not apply.

@@ -121,8 +121,8 @@ impl Fs {
         Ok(ReadOutcome { bytes, refresh })
     }
 
-    /// Returns the data. Unless it was prefetched, also the file's attributes and when they were
-    /// requested.
+    /// Reads up to `len` bytes at `offset` from `file`. Returns the data and, unless it was
+    /// prefetched, the file's attributes with the time at which they were requested.
     fn read_from_handle(
         &self,
         caller: Caller,

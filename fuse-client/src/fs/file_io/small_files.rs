@@ -136,8 +136,8 @@ impl SmallFileReader<'_> {
         bytes
     }
 
-    /// Sends `read` together with reads of other small files. Returns `None` if there are none, or
-    /// `read` has failed.
+    /// Sends `read`, a read of `file`, in one request with reads that prefetch other small files.
+    /// Returns the reply, or `None` if there is nothing to prefetch or `read` itself has failed.
     pub(super) fn read_with_neighbours(
         self,
         caller: Caller,

@@ -372,7 +372,8 @@ impl BufferFlusher<'_> {
             .flush(None, |_| WaitPolicy::until(deadline))
     }
 
-    /// Flushes `file`. Returns whether `op` has succeeded in the same request.
+    /// Flushes the buffered changes of `file`, with the fsync `op` in the same request if possible.
+    /// Returns `true` if the fsync was sent that way and has succeeded.
     pub(super) fn flush_and_sync(self, caller: Caller, file: Gfid, op: Fsync) -> FsResult<bool> {
         self.fs
             .change_logger()

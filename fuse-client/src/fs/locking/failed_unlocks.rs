@@ -34,8 +34,8 @@ impl LockRequests {
 }
 
 impl FileLocker<'_> {
-    /// Returns a record that `unlock` must be sent for `file`. If this process dies, its successor
-    /// sends it.
+    /// Stores and returns a record that the operation `unlock` must still be sent for `file`. If
+    /// this client process dies, the restarted one sends the unlock.
     pub(in crate::fs) fn owed_unlock(self, file: Gfid, unlock: op::Op) -> Kept<Unlock> {
         self.fs.store().keep(Unlock {
             file: Some(file),

@@ -288,7 +288,8 @@ impl FileLocker<'_> {
         outcome.map(|_| LockOutcome::PagesValid)
     }
 
-    /// Completes or cancels the changes that must not follow an unlock in `session`.
+    /// Prepares an unlock in `session`: flushes the buffered changes and cancels the abandoned
+    /// requests, which must not take effect after the unlock.
     ///
     /// The lock must still be in the open table. If it is lost during this wait, only its record
     /// there makes the buffered writes fail.

@@ -67,7 +67,8 @@ impl<'a> NeededLocks<'a> {
     }
 }
 
-/// Selects the handles through which a mapping may have dirtied pages.
+/// Returns those of `files` that are open read-write, so that a shared mapping may have dirtied
+/// pages through them.
 fn mappable<'a>(files: &'a [&'a File]) -> impl Iterator<Item = &'a File> {
     let files = files.iter().copied();
     files.filter(|it| it.purpose == OpenPurpose::ReadWrite)
@@ -130,8 +131,8 @@ impl Precondition for LockFence<'_> {
 }
 
 impl LockChecker<'_> {
-    /// Fails with EIO if `file` has lost a lock, or a restore or demotion has included it since the
-    /// open.
+    /// Fails with EIO if a lock taken through `file` was lost, or if a snapshot restore or the
+    /// volume's demotion to a secondary has invalidated the handle since its open.
     pub(in crate::fs) fn check_handle(self, file: &File) -> FsResult<()> {
         (!self
             .fs

@@ -33,8 +33,8 @@ impl LockChecker<'_> {
             .map_or(Ok(()), |it| self.check_process_locks(caller, it))
     }
 
-    /// Discards the dirty pages of the holders of the lost locks of `handle`, which `caller` is
-    /// closing.
+    /// Discards the dirty mapped pages of the processes that have lost a lock taken through
+    /// `handle`, which `caller` is closing.
     pub(in crate::fs) fn discard_pages_of_holders(self, caller: Caller, handle: u64) {
         let mut suspects = self.fs.router.open_table().suspects().all();
         suspects.retain(|it| it.holder.handle == handle && !is_planted("keep-lost-mappings"));

@@ -124,8 +124,9 @@ impl Callers {
         !self.origin_of(caller).service_locks.is_empty()
     }
 
-    /// Returns whether all holders of a lock that `caller` takes through `file` run under a service
-    /// lock. A descriptor that was opened outside the service may be shared with other programs.
+    /// Returns whether `caller` runs under a service lock (that of `mortar lock`), and `file` was
+    /// opened under one too. Only then do all holders of a file lock taken through `file` run under
+    /// one: a descriptor that was opened outside the service may be shared with other programs.
     pub(super) fn is_lock_of_service(&self, caller: Caller, file: &File) -> bool {
         let is_opened_in_service = || match file.is_writable {
             true => !file.service_locks.is_empty(),
@@ -136,8 +137,9 @@ impl Callers {
         self.is_under_service_lock(caller) && is_opened_in_service()
     }
 
-    /// Returns whether a service that `caller` starts under a lock of `pool` would be fenced by
-    /// this mount, whose volume is in `own_pool`.
+    /// Returns whether this mount could fence a command that `caller` starts under a service lock
+    /// (that of `mortar lock`) in the pool `pool`. That requires that `pool` is `own_pool`, the
+    /// pool of the mount's volume, and that `/proc` shows the caller.
     pub(in crate::fs) fn fencing_of(
         &self,
         caller: Caller,

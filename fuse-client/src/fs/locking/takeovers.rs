@@ -38,7 +38,9 @@ pub(in crate::fs) struct Takeovers {
 }
 
 impl Takeovers {
-    /// Continues from the record of a predecessor, if `store` has one.
+    /// Creates the record of takeovers, the outages after which another host may have replaced this
+    /// mount's programs. Restores the time of the last one from `store`, if an earlier client
+    /// process has left it there.
     pub fn inherit(store: Store) -> Self {
         let mut last = store.inherit::<Takeover>().next();
         Takeovers {
@@ -53,8 +55,9 @@ impl Takeovers {
         self.count.load(Ordering::SeqCst)
     }
 
-    /// Records a takeover. Returns `false` if the last one was assumed less than `same_outage` ago,
-    /// and stays the last.
+    /// Stores in `record` that another host may have taken over this mount's workload now. Returns
+    /// `false`, and records nothing, if the previous takeover was recorded less than `same_outage`
+    /// ago.
     fn add(&self, record: &mut Record, same_outage: Duration) -> bool {
         let assumed_ms = mortar_sys::now_ms();
         let last_ms = self.last_ms.load(Ordering::SeqCst);
@@ -151,8 +154,8 @@ impl Fs {
 }
 
 impl TakeoverFence<'_> {
-    /// Fails with EIO if the process of `caller`, or its container, may have run before the last
-    /// takeover.
+    /// Fails with EIO if the process of `caller`, or its container, may have started before the
+    /// last takeover, an outage after which another host may have replaced this mount's programs.
     ///
     /// Its system call may have been blocked in a lookup, or in the kernel behind another call.
     /// FUSE does not show that. And a replaced program runs until its orchestrator stops it, which
@@ -171,8 +174,9 @@ impl TakeoverFence<'_> {
         is_new.then_some(()).ok_or(FsError::Io)
     }
 
-    /// Fences the new `handle` if its open was blocked during a takeover. Its mapping could
-    /// overwrite the successor's data.
+    /// Fences the newly opened, writable `handle` if another host may have taken over the work of
+    /// `caller`, as during an outage that blocked the open. A mapping of the handle could otherwise
+    /// overwrite that host's data.
     pub(in crate::fs) fn fence_late_open(self, caller: Caller, handle: u64) {
         if self.fs.settings.takeover_after.is_some()
             && let Ok(file) = self.fs.handles.file(handle)

@@ -14,7 +14,9 @@ use super::lookup::LOOKUP_ATTEMPTS_MAX;
 use crate::fs::distribution::root_fallback::RootFallback;
 use crate::fs::{FsResult, target_object};
 
-/// Returns the highest directory on the way to `subdir` that this client may read, and its depth.
+/// Returns the directory from which to resolve the path `subdir`, and its depth: the volume's root,
+/// or the quota directory to which this client is confined. Fails if `subdir` is outside that
+/// directory.
 fn starting_point(router: &Router, subdir: &[Vec<u8>]) -> Result<(Gfid, usize), String> {
     let Some(quota) = router.confinement() else {
         return Ok((Gfid::ROOT, 0));

@@ -17,7 +17,8 @@ impl DirectMapping {
         *oldest = Some(oldest.map_or(version, |it| it.min(version)));
     }
 
-    /// Returns whether a page may differ from `version`. If so, the caller must invalidate all pages.
+    /// Returns whether a page fault has read the file at a content version other than `version`,
+    /// and clears that record if so. The caller must then invalidate all pages of the file.
     pub fn take_if_outdated(&self, version: u64) -> bool {
         self.0.lock().take_if(|it| *it != version).is_some()
     }

@@ -64,7 +64,8 @@ impl State {
 }
 
 impl EofZeroRanges {
-    /// Passes the ranges of `file` on to a successor, which may get the writeback of these pages.
+    /// Keeps the zero-padded ranges of `file` in `store` from now on, because a restarted client
+    /// process may receive the writeback of these pages.
     pub fn keep_in(&self, store: Store, file: Gfid) {
         self.update(|it| {
             it.kept.get_or_insert_with(|| {
@@ -76,7 +77,8 @@ impl EofZeroRanges {
         });
     }
 
-    /// Continues with a predecessor's ranges.
+    /// Restores the zero-padded ranges of a file from `kept`, the record of the previous client
+    /// process.
     pub fn inherit(&self, kept: Kept<mount::Padding>) {
         let mut state = self.lock();
         kept.bounds
@@ -118,7 +120,8 @@ impl EofZeroRanges {
         state.save();
     }
 
-    /// Returns whether a mapping probably has the padded last page.
+    /// Returns whether the file's last page, which the kernel has padded with zeros after EOF, is
+    /// probably cached and memory-mapped.
     pub fn is_padded_page_mapped(&self) -> bool {
         let state = self.lock();
         state.is_mapped && state.has_padded_page

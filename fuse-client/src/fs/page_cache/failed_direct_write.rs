@@ -39,7 +39,8 @@ struct Failure {
 }
 
 impl FailedWrite {
-    /// Records a failed write that may be undone down to the size `end`.
+    /// Records a failed direct write. `end` is the smallest size to which the kernel may truncate
+    /// the file in order to undo that write.
     pub fn record_failure(&self, end: u64) {
         let at = mortar_sys::now();
         self.with(|slot| {
@@ -182,8 +183,9 @@ impl CachedPages<'_> {
     }
 }
 
-/// Returns whether a new client process may still get the truncation for a failure at `failed_ms`.
-/// A restart can take as long again as the timeout.
+/// Returns whether a restarted client process may still receive the truncation with which the
+/// kernel undoes a direct write that failed at `failed_ms`. Allows twice the usual timeout, to
+/// cover the restart.
 pub fn may_await_rollback(failed_ms: u64) -> bool {
     Duration::from_millis(mortar_sys::now_ms().saturating_sub(failed_ms)) < 2 * ROLLBACK_TIMEOUT
 }

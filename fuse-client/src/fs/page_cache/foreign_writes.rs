@@ -30,8 +30,9 @@ use crate::fs::file_io::handles::OpenPurpose;
 const DIRECT_READ_BYTES_MIN: u64 = 1 << 20;
 
 impl CachedPages<'_> {
-    /// Returns whether the kernel may lack another mount's change. Without leases, such changes are
-    /// unknown. They are assumed once this mount has appended to the file.
+    /// Returns whether the file `gfid` is open, and another mount may have changed it since the
+    /// kernel's cached pages and size were last found current. Without leases such changes cannot
+    /// be detected, so they are assumed once this mount has appended to the file.
     pub(super) fn is_open_and_disturbed(self, gfid: Gfid) -> bool {
         let is_disturbed = |session: Arc<Session>| {
             let undisturbed_size = session.leased().map(|it| it.undisturbed_size(gfid));
@@ -54,7 +55,8 @@ impl CachedPages<'_> {
             .any(|it| it.is_writable)
     }
 
-    /// Returns whether an open handle may read pages that another mount has outdated by `attrs`.
+    /// Returns whether the file `gfid` is open, and the kernel may have pages of it that another
+    /// mount has made stale. `attrs` give the file's current content version.
     pub(in crate::fs) fn are_stale(self, gfid: Gfid, attrs: &Attrs) -> bool {
         let is_unleased = || self.fs.handles.is_open(gfid) && !self.fs.uses_leases(gfid);
         (self.is_open_and_disturbed(gfid) || is_unleased())
@@ -64,8 +66,9 @@ impl CachedPages<'_> {
                 .has_other_pages(self.fs.inodes.node(gfid), attrs.data_counter)
     }
 
-    /// Returns whether `attrs` may raise the kernel's size above the padding of a cached page. A
-    /// listing cannot wait until that page is dropped, so it must leave them out.
+    /// Returns whether reporting `attrs` may raise the kernel's size of `gfid`, so that the zeros
+    /// after the old EOF in a cached page would be read as data. A READDIRPLUS reply cannot wait
+    /// until that page is dropped, so it must then omit the attributes.
     pub(in crate::fs) fn would_expose_padding(self, gfid: Gfid, attrs: &Attrs) -> bool {
         let may_be_mapped = || !self.fs.uses_leases(gfid) && self.can_be_dirtied(gfid);
         self.fs.inodes.settled_size(self.fs.inodes.node(gfid)) < attrs.size

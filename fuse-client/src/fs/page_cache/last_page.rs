@@ -61,7 +61,7 @@ impl Drop for ReadGate<'_> {
 }
 
 impl LastPage {
-    /// Records a change that can leave a padded page in the cache.
+    /// Records that the kernel may now cache the file's last page, padded with zeros after EOF.
     pub fn mark_cached(&self) {
         self.lock().may_be_cached = true;
     }
@@ -93,8 +93,9 @@ impl LastPage {
         state.is_gate_closed.then(|| ReadGate(self))
     }
 
-    /// Blocks while the gate is closed and the kernel has the old size. The notification that raises it
-    /// then waits for the page that a delayed READ has locked, which `is_raise_blocked` must detect.
+    /// Blocks while READs are held back for a raise of the file's size, and the kernel still has
+    /// the old size. Stops waiting if `is_raise_blocked` reports that the raise waits for a page,
+    /// which a delayed READ may have locked.
     pub fn pass_gate(&self, is_raise_blocked: impl Fn() -> bool) {
         drop(self.lock_after_gate(is_raise_blocked));
     }
@@ -157,7 +158,8 @@ impl LastPage {
         Some(size.max(state.raising_to.unwrap_or(0)))
     }
 
-    /// Runs `raise`, which reads the file's size and passes it to the kernel. It is at most `size`.
+    /// Runs `raise`, which reads the file's size and passes it to the kernel, and marks that raise
+    /// as in progress meanwhile. `size` is an upper bound on the size that is passed.
     pub fn while_raising_size(&self, size: u64, raise: impl FnOnce()) {
         self.lock().raising_to = Some(size);
         raise();
@@ -170,8 +172,9 @@ impl LastPage {
         self.lock().raising_to.is_some()
     }
 
-    /// Blocks until a size from before a truncation can no longer reach the kernel. The wait is bounded,
-    /// because that notification may need a page whose writeback the truncation holds up.
+    /// Blocks until no notification that raises the kernel's file size is in progress, so that none
+    /// can undo a truncation. The wait is bounded, because the notification may need a page whose
+    /// writeback the truncation holds up.
     pub fn wait_for_raised_size(&self) {
         let is_raising = |it: &mut State| it.raising_to.is_some();
         drop(
@@ -180,8 +183,9 @@ impl LastPage {
         );
     }
 
-    /// Returns whether the page may have been cached since the last call, or may still be held. If so, the
-    /// caller must invalidate it, and wait for its readers before the size grows.
+    /// Returns whether the file's zero-padded last page may have been cached since the previous
+    /// call, or may still be held by a reader. If so, the caller must invalidate the page, and wait
+    /// for its readers before the file size grows.
     pub fn take_cached(&self) -> bool {
         let mut state = self.lock();
         std::mem::take(&mut state.may_be_cached) || state.may_be_held

@@ -49,23 +49,25 @@ impl CachedPages<'_> {
         may_have_pages.then(|| file.eof_zeros.clone())
     }
 
-    /// Returns whether each read(2) of `gfid` must begin with a GETATTR, which identifies its
-    /// thread.
+    /// Returns whether each read(2) of `gfid` must begin with a GETATTR, which identifies the
+    /// reading thread. True if this mount has appended to the open file, and the kernel may have
+    /// pages of it.
     pub(in crate::fs) fn must_see_readers(self, gfid: Gfid) -> bool {
         self.zeros_of_cached_file(gfid)
             .is_some_and(|it| it.last_page.has_appends())
     }
 
-    /// Returns the size that the kernel certainly has, if appends are in flight and it may have
-    /// pages.
+    /// Returns a lower bound on the kernel's size of the file `gfid` while appends are in flight.
+    /// Returns `None` if none is in flight, or the kernel has no pages of the file.
     pub(in crate::fs) fn size_during_appends(self, gfid: Gfid) -> Option<u64> {
         let zeros = self.zeros_of_cached_file(gfid)?;
         let size = zeros.last_page.size_before_appends()?;
         Some(size.max(self.fs.inodes.settled_size(self.fs.inodes.node(gfid))))
     }
 
-    /// Removes the appends in flight from the size in `attrs`, which the kernel is about to get. If
-    /// another mount may have extended the file too, `PageRefresher::refresh` is needed instead.
+    /// Lowers the size in `attrs`, which the kernel is about to get for `node`, so that it excludes
+    /// this mount's appends in flight. Leaves the size unchanged if another mount may have extended
+    /// the file too; `PageRefresher::refresh` is needed then.
     pub(crate) fn hide_running_appends(self, node: NodeId, attrs: &mut Attrs) {
         let Ok(gfid) = self.fs.inodes.gfid(node) else {
             return;

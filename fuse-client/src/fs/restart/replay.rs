@@ -67,7 +67,7 @@ impl InFlight {
         })
     }
 
-    /// Runs the handler of `request`.
+    /// Runs `handler` with `request` set as the calling thread's current FUSE request.
     pub fn serve(request: Option<Arc<Self>>, handler: impl FnOnce()) {
         struct Leave;
         impl Drop for Leave {
@@ -84,7 +84,8 @@ impl InFlight {
         CURRENT.with_borrow(Clone::clone)
     }
 
-    /// Returns the change of this thread's request, if [`Fs::replayed_reply`] has its outcome.
+    /// Returns the modifying operation that the previous client process has sent for this thread's
+    /// FUSE request. Returns `None` unless [`Fs::replayed_reply`] has its outcome.
     pub(in crate::fs) fn replayed_change() -> Option<Box<Op>> {
         CURRENT.with_borrow(|request| {
             let replay = request.as_ref()?.replay.as_ref()?;
@@ -93,8 +94,9 @@ impl InFlight {
         })
     }
 
-    /// Retransmits a predecessor's change. The request is made through `handles`, and writes `data`
-    /// at its offset.
+    /// Resends the change that the previous client process has sent for this FUSE request, if any,
+    /// and returns how far the request has got. `handles` are the request's file handles, and
+    /// `data` is the offset and the payload of a write.
     ///
     /// # Errors
     /// The error with which the predecessor was about to reply.
@@ -302,8 +304,9 @@ impl Fs {
         requests
     }
 
-    /// Returns the outcome of the change that a predecessor has sent for this thread's request,
-    /// once.
+    /// Takes the outcome of the change that the previous client process has sent for this thread's
+    /// FUSE request. Returns `None` if there is no such change, or its outcome has already been
+    /// taken.
     pub(in crate::fs) fn replayed_reply(&self, caller: Caller) -> Option<FsResult<CallReply>> {
         let outcome = CURRENT.with_borrow(|it| {
             let replay = it.as_ref()?.replay.as_ref()?;

@@ -31,8 +31,9 @@ pub(super) fn is_root(inode: &SnapshotInode) -> bool {
     (inode.anchor, inode.parent) == (ANCHOR, NodeId::ROOT.0)
 }
 
-/// Returns how long the kernel may cache the attributes and entries of `directory`. That is zero
-/// for the root, or one path could lead to an older round than another.
+/// Returns how long the kernel may cache the attributes and entries of the snapshot `directory`.
+/// That is zero for the root of a geo-replication secondary; otherwise two paths could lead into
+/// the snapshots of different transfers.
 pub(super) fn timeout_in(directory: &SnapshotInode) -> Duration {
     if is_root(directory) {
         Duration::ZERO

@@ -42,8 +42,9 @@ impl Handler {
             .push(Invalidation::Range { node, range, then });
     }
 
-    /// Makes the kernel copy `range` of `node` itself. It does not revalidate its pages for that, so
-    /// outdated ones are dropped first.
+    /// Rejects a server-side copy, so that the kernel copies `range` of `node` with reads and
+    /// writes. The kernel does not revalidate its cached pages for that, so outdated ones are
+    /// dropped first.
     pub(super) fn refuse_copy(
         &self,
         caller: Caller,

@@ -21,7 +21,9 @@ impl Request<'_> {
 }
 
 impl Handler {
-    /// Returns the inode that `request` means. An open root stays what it was when it was opened.
+    /// Returns the inode to which `request` applies: its node ID, or a directory in a snapshot if
+    /// that is the mount's root. A handle of the root keeps the inode that was the root at its
+    /// open.
     pub(super) fn node_of(&self, request: &Request<'_>) -> NodeId {
         match request.op {
             Operation::ReadDir { handle, .. }

@@ -107,13 +107,13 @@ impl Cell {
         }
     }
 
-    /// Returns the message that a predecessor has read.
+    /// Returns the FUSE message that the previous client process has read into this buffer.
     pub fn message(&self) -> &[u8] {
         let len = decode::len_of(self.bytes()).unwrap_or(0);
         self.bytes().get(..len as usize).unwrap_or_default()
     }
 
-    /// Returns the id of that message, if it expects a reply.
+    /// Returns the request ID of the FUSE message in this buffer, or `None` if it expects no reply.
     pub fn unique(&self) -> Option<u64> {
         decode::awaited_unique(self.message())
     }

@@ -84,7 +84,8 @@ impl Channel {
         unsafe { libc::writev(self.device.as_raw_fd(), parts.as_ptr(), 2) };
     }
 
-    /// Returns whether the kernel awaits the reply to the request `unique`. If it has interrupted that request, it does so again.
+    /// Returns whether the kernel still awaits the reply to the request `unique`. As a side effect,
+    /// the kernel sends the request's INTERRUPT again, if it has interrupted the request.
     ///
     /// This answers the request's INTERRUPT, whose id has the lowest bit set, with EAGAIN.
     pub fn is_unanswered(&self, unique: u64) -> bool {

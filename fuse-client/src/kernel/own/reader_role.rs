@@ -83,7 +83,8 @@ impl ReaderRole {
         Ok(Reader(self))
     }
 
-    /// Lets the followers sleep, because the calling thread is about to call [`Self::acquire`].
+    /// Announces that the calling thread is about to call [`Self::acquire`], so that a new request
+    /// does not wake another thread to read /dev/fuse.
     pub fn announce_acquire(&self) {
         if !self.is_taken.load(SeqCst) {
             self.wake_follower_on(EventFlags::empty());
@@ -165,14 +166,16 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Records that later requests can see the one last received.
+    /// Records that the request last read from /dev/fuse has been registered, so that later
+    /// requests can wait for it.
     pub fn mark_registered(&self) {
         self.0
             .reads
             .store(self.0.reads.load(SeqCst).next_multiple_of(2), SeqCst);
     }
 
-    /// Gives up the role, to serve a request that may block.
+    /// Gives up the role of reading /dev/fuse, to serve a request that may block. The thread counts
+    /// as serving until the returned guard is dropped.
     pub fn resign(self) -> Serving<'a> {
         self.0.serving.fetch_add(1, SeqCst);
         Serving(self.0)

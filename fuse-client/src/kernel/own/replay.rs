@@ -39,7 +39,8 @@ pub struct Inbox {
 }
 
 impl Inbox {
-    /// Takes over the cells of `memory`, for the mount of `device`.
+    /// Takes over the receive buffers (cells) in the shared `memory`, and collects the requests in
+    /// them whose replies the kernel still awaits on `device`.
     pub(crate) fn open(memory: &'static Memory, device: &OwnedFd) -> io::Result<Inbox> {
         let (cells, unanswered) = Cells::open(memory, &Channel::new(device.try_clone()?));
         if memory
@@ -64,7 +65,8 @@ impl Inbox {
         self.unanswered.iter().filter_map(Cell::unique).collect()
     }
 
-    /// Calls [`Succession::take_over`], and prepares the replays.
+    /// Continues the sessions of the previous client process with [`Succession::take_over`], and
+    /// queues its unanswered requests to be served again. That process was dead at `died_ms`.
     pub(crate) fn take_over(&mut self, succession: Succession, died_ms: u64) -> Result<(), String> {
         let requests = succession.take_over(died_ms)?.into_values();
         self.tickets
@@ -117,7 +119,8 @@ impl Running<'_> {
 }
 
 impl<S: RequestHandler> Shared<S> {
-    /// Registers the requests of `tickets` in their order, and starts a thread for each.
+    /// Replays the requests in `tickets`, which the previous client process has left unanswered.
+    /// Registers them in their order, and starts a thread in `scope` for each.
     pub(super) fn replay<'scope>(
         &'scope self,
         scope: &'scope Scope<'scope, '_>,

@@ -17,8 +17,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 pub(in crate::session) struct HostsWithoutHeartbeats(Mutex<HashSet<Host>>);
 
 impl HostsWithoutHeartbeats {
-    /// Adds `host` if the status with which its stream has `ended` shows that it has no heartbeats.
-    /// Returns the delay before the next attempt in that case.
+    /// Records that `host` does not support heartbeats, if the status `ended` of its heartbeat
+    /// stream shows that. Returns the delay before the next attempt in that case, and otherwise
+    /// `None`.
     pub fn record_refusal(&self, host: &Host, ended: &Status) -> Option<Duration> {
         // Such a host denies unknown methods if it restricts administration.
         if !matches!(ended.code(), Code::Unimplemented | Code::PermissionDenied) {
@@ -33,7 +34,7 @@ impl HostsWithoutHeartbeats {
         self.0.lock().remove(host);
     }
 
-    /// Returns whether one of these hosts has a brick of `set`.
+    /// Returns whether a brick of `set` is on a host that has refused a heartbeat stream.
     pub fn has_brick_of(&self, set: &SetView) -> bool {
         let hosts = self.0.lock();
         !hosts.is_empty() && set.bricks.iter().any(|it| hosts.contains(&it.peer()))

@@ -3,7 +3,8 @@
 
 use mortar_proto::data::PageCache;
 
-/// Returns whether `report` lacks the mount of the brick's disk. It then matches any mount.
+/// Returns whether `report`, a brick's page cache id, does not say which mount of the brick's disk
+/// it belongs to, as in release 0.3.0 and older. Such a report matches any mount.
 pub(in crate::session) fn lacks_mount(report: &PageCache) -> bool {
     report.mount == 0
 }

@@ -29,8 +29,8 @@ impl OpenTable {
 }
 
 impl OpenObject {
-    /// Returns whether `lock` may have been broken before it was recorded. Its grant can come from the reply
-    /// cache, long after it was executed.
+    /// Returns whether the primary may have revoked `lock` before this client recorded the grant. A
+    /// grant can come from the reply cache, long after the request was executed.
     pub(super) fn was_broken(&self, lock: &HeldLock) -> bool {
         let broken_ms = self.broken_ms.get(&(lock.holder.owner, lock.kind));
         broken_ms.is_some_and(|it| *it >= lock.holder.requested_ms)

@@ -121,7 +121,8 @@ impl OpenTable {
 }
 
 impl Announcement {
-    /// Returns the target set, unless the notice is outdated because the file is in another `home`.
+    /// Returns the replica set to which the file is announced to migrate. Returns `None` if the
+    /// notice is outdated, because it came from a set other than `home`, the file's current set.
     pub(super) fn target_from(&self, home: SetIndex) -> Option<SetIndex> {
         (self.kept.from == home.0).then_some(SetIndex(self.kept.to))
     }

@@ -45,8 +45,8 @@ impl OpenTable {
         self.store
     }
 
-    /// Counts an inherited handle of `file`, which its session registers again. `set` is its
-    /// probable home.
+    /// Counts a handle of `file` that the previous client process had open. The session registers
+    /// the open again. `set` is the replica set that probably stores the file.
     pub fn inherit_handle(&self, file: Gfid, set: SetIndex) {
         self.record_use_of(set);
         let mut state = self.lock();
@@ -55,7 +55,9 @@ impl OpenTable {
         held.stage = Stage::Registered;
     }
 
-    /// Restores the locks of the handles for which `flag_of` returns a flag.
+    /// Restores the file locks that the previous client process has recorded. `flag_of` maps a
+    /// handle number to that handle's lost-locks flag; the locks of a handle for which it returns
+    /// `None` are dropped.
     pub fn inherit_locks(&self, flag_of: impl Fn(u64) -> Option<Arc<LostLocks>>) {
         for mut lost in self.store.inherit::<mount::LostLocks>() {
             flag_of(lost.handle).inspect(|it| drop(it.0.set(lost.take_record())));

@@ -73,7 +73,8 @@ impl Suspects {
         self.fence_handle(lock.holder.handle, &lock.lost);
     }
 
-    /// Sets the `flag` of `handle`, also for the successors of this process.
+    /// Sets `flag`, the lost-locks flag of the file handle `handle`, and stores it so that it
+    /// survives a restart of the client process.
     pub fn fence_handle(&self, handle: u64, flag: &LostLocks) {
         // The flag may be set already.
         let _ = flag.0.set(self.store.insert(&mount::LostLocks { handle }));
@@ -85,7 +86,8 @@ impl Suspects {
             .fetch_max(mortar_sys::now_ms(), Ordering::AcqRel);
     }
 
-    /// Returns whether a loss since the time `since_ms` concerns every process, or a holder that `matters`.
+    /// Returns whether a lock loss has been recorded since `since_ms` that affects either all
+    /// processes or a lock holder for which `matters` returns `true`.
     pub fn has_loss_since(&self, since_ms: u64, matters: impl Fn(&mount::Holder) -> bool) -> bool {
         let mut losses = self.state.lock().losses.clone();
         losses.retain(|it| it.1 >= since_ms);

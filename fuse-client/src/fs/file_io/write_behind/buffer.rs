@@ -137,7 +137,7 @@ impl FileBuffer {
         is_added
     }
 
-    /// Records that `process` has just added to the open batch.
+    /// Records that `process` has just added a change to the batch that is being filled.
     pub fn record_writer(&mut self, process: u32, now_ms: u64) {
         if let Some(batch) = &mut self.open {
             batch.writers.add(process, now_ms);
@@ -163,7 +163,7 @@ impl FileBuffer {
         )
     }
 
-    /// Makes the open batch due.
+    /// Marks the batch that is being filled to be sent without further delay.
     pub fn hurry(&mut self) {
         self.open.iter_mut().for_each(|it| it.due_ms = 0);
     }
@@ -185,7 +185,8 @@ impl FileBuffer {
             .then_some(open.due_ms)
     }
 
-    /// Returns the open batch if it is to be sent now. It is in flight until [`FileBuffer::finish`].
+    /// Takes the batch that is being filled, or returns `None` if no batch is to be sent at
+    /// `now_ms`. The batch counts as in flight until [`FileBuffer::finish`].
     pub fn take_due(&mut self, now_ms: u64) -> Option<Batch> {
         self.due_ms().filter(|it| *it <= now_ms)?;
         let batch = self.open.take()?;
@@ -205,7 +206,7 @@ impl FileBuffer {
         self.in_flight.remove(&number);
     }
 
-    /// Drops the open batch, because an earlier one has failed.
+    /// Discards the batch that is being filled, because an earlier batch has failed.
     pub fn discard_open(&mut self) {
         self.open = None;
     }

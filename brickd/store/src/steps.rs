@@ -159,7 +159,8 @@ pub fn has_effect<'a>(step: &'a Step, test: impl Fn(&Effect<'a>) -> bool) -> boo
     has_passed
 }
 
-/// Returns the effects of `step`. On the path of every request, use [`for_each_effect`].
+/// Returns the effects of `step`, such as the entries that it changes and the byte ranges that it
+/// writes. This allocates, so use [`for_each_effect`] on hot paths.
 pub fn effects_of(step: &Step) -> Vec<Effect<'_>> {
     let mut effects = Vec::new();
     for_each_effect(step, |effect| effects.push(effect.clone()));
@@ -608,7 +609,8 @@ pub fn is_heal(change: &Change) -> bool {
     }
 }
 
-/// Returns whether `change` is a write that completes no request, so that more usually follow at once.
+/// Returns whether `change` is a write that carries no client session, and so does not complete a
+/// client request. More writes usually follow such a write at once.
 pub fn is_batched(change: &Change) -> bool {
     change.session == 0 && matches!(change.step, Some(Step::Write(_)))
 }

@@ -15,8 +15,9 @@ pub fn acl_entries(name: &[u8], value_bytes: usize) -> usize {
     }
 }
 
-/// Returns the space for an object's xattrs on disks whose [`Limits`] have `xattr_bytes`. Except on
-/// XFS, that field is half of the block in which ext4 stores them.
+/// Returns how many bytes the client xattrs of one object may take in total. `xattr_bytes` is the
+/// field of that name in the file system's [`Limits`]. Except on XFS, the field is half of the
+/// block in which ext4 stores an object's xattrs.
 pub fn xattr_room(xattr_bytes: u32) -> u32 {
     /// The block's header, `trusted.mortar`, a security label and `trusted.mortar.lost`.
     const RESERVED_BYTES: u32 = 1024;
@@ -26,8 +27,9 @@ pub fn xattr_room(xattr_bytes: u32) -> u32 {
     }
 }
 
-/// Returns the part of [`xattr_room`] that one xattr takes. It is the size in ext4, which stores the
-/// namespace as a number and pads the rest.
+/// Returns how many bytes of an object's xattr space ([`xattr_room`]) the xattr `name` takes with a
+/// value of `value_bytes` bytes. Uses the ext4 layout, which stores the namespace as a number and
+/// pads the rest of the name and the value.
 pub fn xattr_bytes(name: &[u8], value_bytes: usize) -> usize {
     const ENTRY_BYTES: usize = 16;
     let suffix = name.splitn(2, |it| *it == b'.').last().unwrap_or(name);

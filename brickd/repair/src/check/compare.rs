@@ -197,8 +197,9 @@ fn differences(a: &CheckedObject, b: &CheckedObject) -> Vec<Difference> {
     found
 }
 
-/// Returns whether `checked` may be a root directory in which nothing was ever created. Its mtime is
-/// then the brick's creation time, which differs between replicas. A crash raises the counter even so.
+/// Returns whether `checked` is the root directory and may never have had an entry: it is empty, or
+/// its counter of data changes is 0. (A crash can raise that counter without any change.) The mtime
+/// of such a root is the brick's creation time, which differs between replicas.
 fn is_untouched_root(checked: &CheckedObject) -> bool {
     let is_empty = checked.content == 0;
     checked

@@ -123,7 +123,9 @@ fn disk_usage(brick: &Brick, mut from: u32) -> Result<CheckPage, BrickError> {
     Ok(page)
 }
 
-/// Returns in words which of `limits` the object of `step` exceeds, apart from the room for xattrs.
+/// Checks the object whose metadata is in `step` against the file system `limits`. Returns the
+/// first exceeded limit as text, such as "1024 bytes per symlink", or `None` if the object fits.
+/// Does not check the space for xattrs.
 fn exceeded_limit(step: &HealObjectStep, limits: Limits) -> Option<String> {
     let object = step.object.unwrap_or_default();
     let acls = step.xattrs.iter();

@@ -387,7 +387,8 @@ impl HealLog {
         self.lock().attempt
     }
 
-    /// Records the progress of `attempt` in memory, unless its target has been lost meanwhile. The next
+    /// Runs `change` on the in-memory dirty records, to record the progress of the heal `attempt`.
+    /// Does nothing if the heal target was lost since that attempt began. Otherwise the next
     /// attempt would drop a record that is marked as sent, although the target never applied it.
     pub(super) fn record_progress(
         &self,

@@ -340,7 +340,8 @@ impl<'a> Healer<'a> {
         self.create_on_target(gfids)
     }
 
-    /// Adds those of `gfids` that exist on the target to the cache.
+    /// Queries the heal target for those of `gfids` that are not yet in the cache of its objects,
+    /// and caches the ones that exist there.
     fn cache_target_objects(&mut self, gfids: &[Gfid]) -> Result<(), HealError> {
         let mut unknown = gfids.to_vec();
         unknown.retain(|gfid| !self.target_cache.contains_key(gfid));
@@ -579,9 +580,12 @@ fn with_keys<T>(
     result.unwrap_or(Err(HealError::TargetLost(TargetLost)))
 }
 
-/// Returns whether `gfid` may have been deleted and created again with another target, as happens to
-/// pointers, rename decisions and root aliases. The heal then replaces the symlink, which drops its
-/// entry. So the object must be sent before the entry.
+/// Returns whether `gfid` is an internal symlink that may have been deleted and created again with
+/// the same gfid but different content. An example is a pointer, the entry that stands for an
+/// object in another replica set; rename decisions and root aliases are others.
+///
+/// A heal replaces such a symlink, which drops its directory entry. So the heal must send the
+/// symlink before the entry.
 fn is_reusable(gfid: Gfid, file_type: u32) -> bool {
     gfid.is_pointer() && file_type == libc::S_IFLNK
 }

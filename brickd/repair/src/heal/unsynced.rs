@@ -176,7 +176,9 @@ impl UnsyncedChanges {
         dirty
     }
 
-    /// Returns whether `partner` may not have synced a change of `bytes` in the file `gfid`.
+    /// Returns whether the replica `partner` has not yet confirmed a sync of some change to the
+    /// range `bytes` of the file `gfid`. Also `true` if that replica's unsynced changes are not all
+    /// tracked.
     pub fn may_list(&self, partner: BrickId, gfid: Gfid, bytes: &std::ops::Range<u64>) -> bool {
         let confirmed = self.partners.get(&partner);
         let Some(confirmed) = confirmed.filter(|it| **it >= self.untracked_up_to) else {

@@ -23,7 +23,8 @@ pub(super) fn is_chosen(survivor: SurvivorOps<'_>, version: &Object) -> Result<b
     Ok(mark.is_some())
 }
 
-/// Durably gives `file` the content and the attributes of the saved `version`. Idempotent.
+/// Resolves a split-brain conflict in place: durably overwrites the content and attributes of
+/// `file` with those of `version`, a conflicting copy saved in `/.split-brain`. Idempotent.
 pub(super) fn overwrite(
     survivor: SurvivorOps<'_>,
     file: Gfid,
@@ -64,7 +65,8 @@ pub(super) fn overwrite(
     survivor.sync(file)
 }
 
-/// Returns the names of the xattrs of `gfid`, without those that mark a version.
+/// Returns the xattr names of `gfid` on the surviving replica. Omits the two that Mortar sets on a
+/// saved split-brain version: its original path and the marker of the administrator's choice.
 fn xattr_names(survivor: SurvivorOps<'_>, gfid: Gfid) -> Result<Vec<Bytes>, FsError> {
     let list = survivor.xattr_names(gfid)?;
     let names = list.split(|byte| *byte == 0);

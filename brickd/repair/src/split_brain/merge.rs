@@ -187,8 +187,9 @@ impl<'a> Merger<'a> {
         Ok(self.report)
     }
 
-    /// Returns the other directory that has received the entries of the fenced replica's `directory`.
-    /// There is one if the surviving replica has put another directory in its place.
+    /// Returns the directory on the surviving replica into which the split-brain merge has put the
+    /// entries of the fenced replica's `directory`. Returns `None` unless that is a different
+    /// directory, as when the surviving replica has replaced `directory`.
     pub fn successor_of(&self, directory: Gfid) -> Option<Gfid> {
         let counterpart = self.directories.get(&directory).copied();
         counterpart.filter(|it| *it != directory)
@@ -216,8 +217,9 @@ impl<'a> Merger<'a> {
         Ok(())
     }
 
-    /// Returns the entries that applications have changed on the fenced replica. The surviving replica saves
-    /// for its snapshots what the merge changes, so the fenced one's history is not needed.
+    /// Returns the directory entries that the fenced replica changed during the split-brain, as
+    /// (parent, name). Omits the directories of snapshot data: the surviving replica saves its own
+    /// snapshot data when the merge changes a file.
     fn changed_entries(&self) -> Vec<(Gfid, Bytes)> {
         self.standalone_changes
             .dirty_entries()

@@ -115,8 +115,10 @@ pub fn resolve_all(
     ))
 }
 
-/// Handles a choice of a brick outside `set`, the replica set of all conflicts. Such a brick has no
-/// version, and must not count as the side that keeps the file.
+/// Handles a request to resolve split-brain conflicts in favour of a brick outside `set`, the
+/// replica set that has all conflicts. Such a brick has no version of any file, so it must not win.
+/// Succeeds, without changing anything, only if there is no conflict and `file` is empty (all
+/// files).
 ///
 /// # Errors
 /// Fails if there is a conflict, or if the request names a `file`.
@@ -136,9 +138,10 @@ pub fn refuse_foreign_brick(
     }
 }
 
-/// Fails if a conflict of `file`, or any conflict if `file` is empty, has a version from a brick that is
-/// not among the volume's `bricks`. That brick's replacement has no version, so naming it would select
-/// the opposite side.
+/// Checks that the split-brain conflict of `file` (all conflicts if `file` is empty) can be
+/// resolved by naming a brick. Fails if a saved version comes from a brick that is no longer among
+/// the volume's `bricks`. That brick's replacement has no version, so naming the replacement would
+/// select the opposite side.
 ///
 /// # Errors
 /// Also as [`resolve`].

@@ -254,8 +254,9 @@ impl<'a> SurvivorOps<'a> {
         self.call(OpKind::Setxattr(set)).map(drop)
     }
 
-    /// Records the original path of the conflict version `gfid`, unless its own xattrs leave no
-    /// space. The version can be resolved without it.
+    /// Stores `path`, the file's original path, in an xattr of `gfid`, a saved version of a file in
+    /// split-brain conflict. ENOSPC is only logged, because the conflict can be resolved without
+    /// the path.
     pub fn record_path(&self, gfid: Gfid, path: String) -> OpResult {
         match self.set_xattr(gfid, PATH_XATTR, &Bytes::from(path.clone())) {
             Err(FsError::NoSpace) => {

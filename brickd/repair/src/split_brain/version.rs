@@ -36,8 +36,9 @@ impl Version {
         [&self.name()[..], SPLIT_BRAIN_TEMP_SUFFIX].concat()
     }
 
-    /// Returns whether this is a version of `file` itself, and a rename over it would leave the other
-    /// content under its further hard links.
+    /// Returns whether `file` is a regular file with several hard links and this conflict version
+    /// is the other replica's copy of the same gfid. Renaming the version over one of the links
+    /// would then leave the old content under the other links.
     pub fn would_split_links_of(&self, file: &Object) -> bool {
         file.is_file()
             && file.nlink > 1

@@ -54,14 +54,16 @@ impl Accounting {
         self.ledger.lock().totals.sum(projects)
     }
 
-    /// Records that the handle of `object` was removed.
+    /// Records for quota accounting that the change in flight has freed `object`. Does nothing if
+    /// the brick has no quota projects.
     pub fn record_freed(&self, object: Gfid) {
         if self.has_projects() {
             self.ledger.lock().record_freed(object);
         }
     }
 
-    /// Returns the charge of `object` after `step` has succeeded, if that needs no system call.
+    /// Predicts the quota project and usage of `object` after `step` has succeeded, from its state
+    /// `before`. Returns `None` if the object must be measured on disk instead.
     fn predict(&self, step: &Step, object: Gfid, before: Measured) -> Option<Charge> {
         match (step, before) {
             (Step::Create(create), Measured::Absent) => {
@@ -85,7 +87,8 @@ impl Accounting {
         self.has_projects.load(Ordering::Acquire)
     }
 
-    /// Waits until `objects` have no other change in flight, and returns their cached charges.
+    /// Reserves `objects` for a change, after waiting for any other change to them to end. Returns
+    /// the cached quota project and usage of each object.
     fn begin(&self, objects: &[Gfid]) -> PerObject<Charge> {
         let mut ledger = self.ledger.lock();
         while !ledger.try_begin(objects) {
@@ -127,7 +130,8 @@ impl Brick {
 }
 
 impl OpenBrick {
-    /// Runs `apply`, which applies `step`, and counts its effect.
+    /// Runs `apply`, which applies `step` to the disk, and updates the quota usage for the objects
+    /// that `step` affects. Accounting starts with the first step that assigns a quota project.
     pub fn account_step(
         &self,
         step: &Step,
@@ -145,7 +149,8 @@ impl OpenBrick {
         self.account_with(Some(step), &charged_objects(step), apply)
     }
 
-    /// Runs `change`, and counts its effect on `objects`, which are distinct.
+    /// Runs `change`, and updates the quota usage by how much `objects` have grown or shrunk.
+    /// `objects` must have no duplicates.
     pub fn account<T>(
         &self,
         objects: &[Gfid],
@@ -186,7 +191,8 @@ impl OpenBrick {
         outcome
     }
 
-    /// Orders a recount, after changes that were not counted.
+    /// Marks the quota usage as inexact and schedules a recount. Call this after changes that
+    /// bypassed quota accounting. Does nothing if the brick has no quota projects.
     pub fn invalidate_usage(&self) {
         if self.accounting.has_projects() {
             self.accounting.ledger.lock().invalidate();

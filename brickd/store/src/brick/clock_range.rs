@@ -33,7 +33,8 @@ impl ClockRange {
         }
     }
 
-    /// Returns the range widened for the changes from `now_ms` on.
+    /// Returns this time range extended to include `now_ms` and the following `RESERVED_MS`, so
+    /// that it also covers upcoming changes.
     pub fn reserving(self, now_ms: u64) -> Self {
         self.including(now_ms).including(now_ms + RESERVED_MS)
     }
@@ -50,13 +51,14 @@ pub(super) struct ChangeTimes {
 }
 
 impl ChangeTimes {
-    /// Notes a change at `now_ms`. Returns whether the range on disk contains that time.
+    /// Records that the brick is modified at `now_ms`. Returns whether the time range of unsynced
+    /// changes that is saved on disk for crash recovery already contains `now_ms`.
     pub fn note_change(&mut self, now_ms: u64) -> bool {
         self.during_sync = self.during_sync.map(|it| it.including(now_ms));
         self.recorded.is_some_and(|it| it.contains(now_ms))
     }
 
-    /// Notes that `range` is on disk.
+    /// Records that `range` has been saved on disk as the time range of unsynced changes.
     pub fn set_recorded(&mut self, range: ClockRange) {
         self.recorded = Some(range);
     }
@@ -68,8 +70,9 @@ impl ChangeTimes {
         self.running_syncs += 1;
     }
 
-    /// Notes the end of a sync. If it has succeeded, the returned part of `stored` covers all changes
-    /// that are not durable. Changes outside of it must widen the range again.
+    /// Records the end of a sync of the whole brick. `stored` is the saved time range of unsynced
+    /// changes. Returns a narrower range that, if the sync has succeeded, still covers all changes
+    /// that are not durable. A later change outside that range must widen it again.
     pub fn end_sync(&mut self, stored: ClockRange) -> ClockRange {
         let Some(unsynced) = self.during_sync else {
             return stored;

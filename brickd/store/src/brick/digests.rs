@@ -287,7 +287,9 @@ impl BrickDigests<'_> {
         self.0.inner.check_directory(gfid, Occasion::Decision)
     }
 
-    /// Fails if an object that was not found by its gfid may be missing because of damage.
+    /// Checks that "not found" can be trusted after a lookup by gfid. Fails if the object may
+    /// instead have been lost from a damaged hidden directory, one that holds objects whose
+    /// directory entries are in other replica sets.
     pub fn check_absence(self) -> Result<(), BrickError> {
         self.0.inner.check_link_directories()
     }
@@ -361,9 +363,10 @@ impl BrickDigests<'_> {
         self.0.inner.settle_doubt(may_continue)
     }
 
-    /// Trusts the checksums again without reading anything, if only the last unclean stop has put
-    /// them in doubt. Since that stop, the replica must only have been healed, until it was in
-    /// sync: that has rewritten or read every outdated checksum.
+    /// Marks the checksums as reliable again after a heal, without reading any data. That happens
+    /// only if the last unclean stop is the sole reason why they may be outdated. From that stop
+    /// until it was in sync, the replica must have received only heals, which have rewritten or
+    /// read every outdated checksum.
     pub fn end_doubt_after_heal(self) -> Result<(), BrickError> {
         self.0.inner.end_doubt_after_heal()
     }

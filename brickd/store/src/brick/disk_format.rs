@@ -112,7 +112,7 @@ impl EncodedXattr {
 }
 
 impl ObjectXattr {
-    /// Returns the value that has nothing but the `gfid`.
+    /// Returns a `trusted.mortar` xattr value that holds only `gfid`, with all other fields unset.
     pub fn bare(gfid: Gfid) -> Self {
         ObjectXattr {
             gfid,

@@ -170,8 +170,9 @@ impl OpenBrick {
         })
     }
 
-    /// Gives the directory `gfid` its gfid back if it has none, and returns whether it did. A heal would move
-    /// it to `.mortar/stray`, where its entries would still count as links.
+    /// Restores the gfid xattr of the directory `gfid` if the xattr is missing, and returns whether
+    /// it was restored. Without the xattr, a heal would move the directory to `.mortar/stray`,
+    /// where its entries would still count as hard links.
     fn restore_gfid(&self, gfid: Gfid) -> Result<bool, Errno> {
         let dir = match self.open_dir_unchecked(gfid) {
             Err(Errno::STALE | Errno::NOENT) => return Ok(false),
@@ -184,8 +185,9 @@ impl OpenBrick {
         xattr::set(XattrTarget::Fd(dir.as_fd()), XATTR, encoded.bytes()).map(|()| true)
     }
 
-    /// Returns whether more files lack a directory entry than the creates and unlinks that a crash
-    /// interrupted can explain.
+    /// Returns whether over three quarters of a sample of files, and at least
+    /// `NAMELESS_AFTER_CRASH_MIN`, have no directory entry. Creates and unlinks that a crash
+    /// interrupted cannot explain that many.
     pub(super) fn lacks_most_entries(&self) -> Result<bool, Errno> {
         let files = self.sample_linked_files()?;
         let nameless = self.files_without_entry(&files)?.len();

@@ -26,7 +26,8 @@ impl MayBeEmpty for State {
 }
 
 impl Growth {
-    /// Runs `write`, which extends the file from `old_size`.
+    /// Runs `write`, which extends the file beyond `old_size`. Until it returns, readers that use
+    /// `observe` see the file end at `old_size`.
     pub fn extend<T>(&self, old_size: u64, write: impl FnOnce() -> T) -> T {
         let mut state = self.lock();
         *state = State {
@@ -40,8 +41,10 @@ impl Growth {
         result
     }
 
-    /// Runs `read`, which returns a value and the end of the data that it saw. Returns the value, and
-    /// that end without any write in flight. Never waits for a write.
+    /// Runs `read`, a read or stat of the file, so that a half-done append stays hidden. `read`
+    /// returns a value and the offset at which the data that it saw ends. Returns both, with the
+    /// offset capped at the old file size if an append is in flight. May repeat `read`, but never
+    /// waits for a write.
     pub fn observe<T, E>(
         &self,
         mut read: impl FnMut() -> Result<(T, u64), E>,

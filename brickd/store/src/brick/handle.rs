@@ -441,7 +441,8 @@ impl OpenBrick {
         }
     }
 
-    /// Opens the directory to which the handle of `gfid` refers, whichever gfid that has.
+    /// Opens the directory that the gfid index `.mortar/handle` lists for `gfid`, without checking
+    /// that the directory's gfid xattr matches.
     pub fn open_dir_unchecked(&self, gfid: Gfid) -> Result<OwnedFd, Errno> {
         let name = HandleName::of(gfid);
         let mut buffer = [0; 2 * KERNEL_HANDLE_BYTES_MAX + 8];

@@ -149,8 +149,9 @@ impl InodeState {
         }
     }
 
-    /// Records a change that clients must not see in the timestamps. Write-back restores those on the
-    /// disk.
+    /// Advances the attribute version to the change `number`, but keeps the cached timestamps, for
+    /// a change that clients must not notice. Marks the inode dirty, so that write-back resets the
+    /// on-disk timestamps to the cached ones.
     pub fn touch_unseen(&mut self, number: u64) {
         self.attr_counter = self.attr_counter.max(number);
         self.unsynced = true;

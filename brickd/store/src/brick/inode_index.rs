@@ -87,7 +87,9 @@ impl OpenBrick {
         Ok(indexed())
     }
 
-    /// Indexes and returns the objects of `bucket`, or none if the index already has them.
+    /// Adds the objects in `bucket`, a subdirectory of `.mortar/handle`, to the index of inode
+    /// numbers, and returns their gfids. Returns an empty list if `bucket` has not changed since it
+    /// was last indexed.
     fn read_changed_bucket(&self, bucket: &CStr) -> Result<Vec<Gfid>, Errno> {
         let now_ms = disk_clock_ms();
         let stat = rustix::fs::statat(&self.handle, bucket, AtFlags::empty())?;

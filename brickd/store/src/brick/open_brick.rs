@@ -150,8 +150,8 @@ impl OpenBrick {
 
     /// Returns the minimum value for an object's version counters, which keeps them from going
     /// backwards if a crash lost their cached updates. Returns `None` if no crash can have affected
-    /// the object: its on-disk ctime, `disk_ms`, is in no crash window, or its stored
-    /// `attr_counter` dates from after the crash.
+    /// the object: its on-disk ctime, `disk_ms`, does not lie between a crash and the preceding
+    /// sync, or its stored `attr_counter` dates from after the crash.
     pub fn crash_counter_floor(&self, disk_ms: u64, attr_counter: u64) -> Option<u64> {
         let within = |crash: &&CrashWindow| {
             (crash.from_ms..=crash.to_ms).contains(&disk_ms) && attr_counter <= crash.number_floor
@@ -288,9 +288,10 @@ impl OpenBrick {
         }
     }
 
-    /// Prepares crash recovery for the change `number`: the number is never reused, and the current
-    /// time is in the crash window. Both are reserved ahead in `.mortar/volume`, so this seldom writes
-    /// to disk. Also raises the in-memory last applied number to `number`, even on failure.
+    /// Ensures that `.mortar/volume` covers the change `number` and the current time. After a
+    /// crash, the number is then not reused, and objects modified now count as possibly unsynced.
+    /// Numbers and times are reserved ahead, so this seldom writes to disk. Also raises the
+    /// in-memory last applied number to `number`, even on failure.
     pub fn reserve_change(&self, number: u64) -> Result<(), BrickError> {
         self.last_applied.fetch_max(number, Ordering::Relaxed);
         let now_ms = disk_clock_ms();

@@ -37,7 +37,9 @@ impl PageCacheId {
         })
     }
 
-    /// Returns whether the identity of `dir` changes only if its page cache is really lost.
+    /// Returns whether sysfs has a mount id for the file system of `dir`. That id changes only on a
+    /// real remount, which drops the page cache, whereas the fallback id also changes on a
+    /// container restart.
     pub(super) fn is_exact(dir: &Path) -> bool {
         matches!(sysfs_mount_id(dir), Ok(Some(_)))
     }

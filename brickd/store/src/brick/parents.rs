@@ -22,8 +22,9 @@ impl OpenBrick {
     }
 
     /// Returns the directory in which clients see `pointer`, an entry for an object in another
-    /// replica set. Directories whose new links go to `hint` are searched first. Fails with ENOENT
-    /// if the pointer is not here, or is renamed during the search.
+    /// replica set. `hint` only orders the search: directories that `LinkDir::for_entry_of` maps to
+    /// it come first. Fails with ENOENT if the pointer is not on this brick, or is renamed during
+    /// the search.
     pub fn directory_of_pointer(&self, pointer: Gfid, hint: LinkDir) -> Result<Gfid, Errno> {
         let ino = self.stat_handle(&HandleName::of(pointer))?.st_ino;
         let (_, pointers) = self.dir(Gfid::POINTERS)?;

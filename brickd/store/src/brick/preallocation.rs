@@ -94,7 +94,8 @@ pub(super) fn ranges(fd: &OwnedFd) -> Result<Vec<Extent>, Errno> {
     }
 }
 
-/// Returns whether an overwrite may need new blocks on the file system of `fd`. An unknown one may.
+/// Returns whether an overwrite may need new blocks on the file system of `fd`. True for every file
+/// system except ext4 and tmpfs, and if its type cannot be read.
 pub(super) fn copies_on_write(fd: &OwnedFd) -> bool {
     !rustix::fs::fstatfs(fd).is_ok_and(|it| matches!(it.f_type as u32, EXT4_MAGIC | TMPFS_MAGIC))
 }
@@ -132,11 +133,12 @@ pub(super) fn preallocate(fd: &OwnedFd, ranges: &[Extent]) -> Result<(), Errno> 
 }
 
 impl OpenBrick {
-    /// Preallocates `range` like [`preallocate`]. Fails with ENOSPC as soon as the rest of it exceeds
-    /// the free space of `class`; the part that is allocated by then stays.
+    /// Preallocates `range` in the file `fd` piece by piece, without changing the file's size.
+    /// Fails with ENOSPC as soon as the remainder exceeds the free space available to writers of
+    /// `class`; pieces that are already allocated stay.
     ///
-    /// Other bricks and programs may allocate on the same disk meanwhile. So the file system's own
-    /// count of free blocks, which they all share, is read again before each piece.
+    /// Other bricks and programs may allocate on the same disk meanwhile, so the file system's free
+    /// space is read again before each piece.
     pub(super) fn preallocate_within(
         &self,
         class: SpaceClass,

@@ -103,8 +103,9 @@ impl OpenBrick {
         }
     }
 
-    /// Passes on the `outcome` of a part of the recovery only if the disk has failed. Any other error
-    /// would recur at each start, and the brick can serve without that part.
+    /// Filters the `outcome` of one step of crash recovery: passes on a disk failure, but only logs
+    /// any other error, with `what` describing the step. Such an error would recur at each start,
+    /// and the brick can serve without that step.
     fn tolerate(
         &self,
         outcome: Result<(), Errno>,

@@ -16,7 +16,8 @@ impl Span {
     /// The span that covers all objects.
     pub const ALL: Span = Span(3 << HANDLE_BUCKET_BITS);
 
-    /// Returns the span of the width number `width` that contains `bucket`.
+    /// Returns the span (range of object creation times) that contains `bucket`, one 268-second
+    /// interval. `width` selects the span's length, as an index into `WIDTHS`.
     pub fn of(bucket: u32, width: usize) -> Self {
         Span((width as u32) << HANDLE_BUCKET_BITS | bucket >> WIDTHS[width])
     }

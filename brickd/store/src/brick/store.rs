@@ -219,7 +219,8 @@ pub struct StoredState {
 }
 
 impl StoredState {
-    /// Returns the last epoch in which this disk may have served.
+    /// Returns the newest epoch (version of the replica set's membership) that this brick has
+    /// stored while being an in-sync member. The brick has served in no later epoch.
     pub fn last_entered(&self) -> EpochRef {
         let stored = self.epoch.as_ref().map(|epoch| EpochRef {
             number: epoch.number,
@@ -228,7 +229,9 @@ impl StoredState {
         self.entered.or(stored).unwrap_or_default()
     }
 
-    /// Replaces the epoch on behalf of the running `incarnation` of `brick`.
+    /// Sets the stored epoch (version of the replica set's membership) to `epoch`. It also becomes
+    /// the result of `last_entered` if it lists `brick`, with its running process instance
+    /// `incarnation`, as in sync.
     pub fn set_epoch(&mut self, epoch: Epoch, brick: BrickId, incarnation: Incarnation) {
         let mut members = epoch.in_sync.iter();
         let is_member = members.any(|it| (it.brick, it.incarnation) == (brick.0, incarnation.0));
@@ -249,8 +252,9 @@ pub trait Store: Send + Sync {
     /// that affect only memory (sessions, opens, locks) are no-ops. Create, link, unlink, rmdir and
     /// rename are idempotent.
     fn apply(&self, change: &Change, payload: &[u8]) -> Result<(), BrickError>;
-    /// Removes what `change` had prepared, if its `failure` comes from a limit of a healthy file system
-    /// that is not full. Returns whether that is so, and the brick is as it was before the change.
+    /// Rolls back the failed `change` if `failure` comes from a limit of a healthy file system that
+    /// is not full, such as the maximum name length. Returns `true` only if that was the cause and
+    /// the brick is now as it was before the change. The default implementation returns `false`.
     fn take_back(&self, _change: &Change, _failure: &BrickError) -> bool {
         false
     }
@@ -293,8 +297,9 @@ pub trait Store: Send + Sync {
     fn name_of_dir(&self, gfid: Gfid) -> Result<Bytes, BrickError> {
         Err(BrickError::unsupported("looking up the name of", gfid))
     }
-    /// Returns the directory in which clients see `pointer`. Directories whose new links go to `hint`
-    /// are searched first.
+    /// Returns the directory in which clients see `pointer`, an entry for an object in another
+    /// replica set. `hint` only orders the search: directories that `LinkDir::for_entry_of` maps to
+    /// it come first. The default implementation fails.
     fn directory_of_pointer(&self, pointer: Gfid, _hint: LinkDir) -> Result<Gfid, BrickError> {
         Err(BrickError::unsupported(
             "searching the directory of",
@@ -343,12 +348,13 @@ pub trait Store: Send + Sync {
     fn free_space(&self, _purpose: SpaceClass) -> Result<DiskSpace, BrickError> {
         Ok(free_space_of(&self.stat_fs()?))
     }
-    /// Returns the usage of all quota projects, without waiting for the disk. None by default.
+    /// Returns the usage of all quota projects, without waiting for the disk. The default
+    /// implementation returns an empty table.
     fn usage(&self) -> UsageTable {
         UsageTable::default()
     }
 
-    /// Returns the sum of some entries of [`Store::usage`].
+    /// Returns the total usage of the quota `projects` on this brick.
     fn usage_of(&self, projects: &[ProjectId]) -> Usage {
         self.usage().sum(projects)
     }
@@ -371,7 +377,8 @@ pub trait Store: Send + Sync {
 
     /// Returns the replication state kept in `.mortar/volume`.
     fn stored_state(&self) -> StoredState;
-    /// Returns [`StoredState::applied`] without waiting for the disk.
+    /// Returns the highest change number applied to this brick, excluding heals
+    /// ([`StoredState::applied`]). Does not wait for the disk.
     fn applied(&self) -> u64 {
         self.stored_state().applied
     }

@@ -29,8 +29,10 @@ const FOREGROUND_HANDLES_MAX: usize = 2_000;
 const BACKGROUND_LEAKS_MAX: usize = 4_096;
 
 impl OpenBrick {
-    /// Removes obsolete orphan markers, and frees the files that have leaked since `synced_ms` or
-    /// leaves that to [`OpenBrick::finish_sweep`]. A `synced_ms` of 0 sweeps the whole brick at once.
+    /// Frees the files that a crash has leaked (left without a directory entry or orphan marker),
+    /// and removes obsolete orphan markers. Checks the files since `synced_ms`, the time of the
+    /// last sync; if there are many, defers that to [`OpenBrick::finish_sweep`]. A `synced_ms` of 0
+    /// checks the whole brick at once.
     pub(super) fn begin_sweep(&self, synced_ms: u64) -> Result<(), Errno> {
         let handles_max = match synced_ms {
             0 => usize::MAX,
@@ -44,7 +46,9 @@ impl OpenBrick {
         orphans.try_for_each(|gfid| self.sweep_marker(gfid))
     }
 
-    /// Completes a sweep that [`OpenBrick::begin_sweep`] has deferred.
+    /// Frees the files that a crash has left without a directory entry, if
+    /// [`OpenBrick::begin_sweep`] has deferred that. Keeps them if there are so many that they must
+    /// have been deleted directly from the brick. Errors are logged.
     pub(super) fn finish_sweep(&self) {
         let Some(synced_ms) = *self.pending_sweep.lock() else {
             return;
@@ -68,7 +72,9 @@ impl OpenBrick {
         self.pending_sweep.lock().is_some()
     }
 
-    /// Turns `gfid` into an orphan if the pending sweep would free it, so that a heal can reuse it.
+    /// Marks the file `gfid` as an orphan if a crash has left it without a directory entry and the
+    /// background cleanup of such files is still pending. The cleanup then spares the file, so that
+    /// a heal can reuse it.
     pub(super) fn keep_if_leaked(&self, gfid: Gfid) -> Result<(), Errno> {
         if !self.is_sweep_pending() {
             return Ok(());
@@ -80,8 +86,9 @@ impl OpenBrick {
         }
     }
 
-    /// Returns the leaked files in the buckets modified since shortly before `synced_ms`. Fails with
-    /// E2BIG after `handles_max` handles.
+    /// Returns the files that have neither a directory entry nor an orphan marker. Searches the
+    /// subdirectories of `.mortar/handle` that were modified since shortly before `synced_ms`, the
+    /// time of the last sync. Fails with E2BIG if they hold more than `handles_max` entries.
     fn find_leaks(&self, synced_ms: u64, mut handles_max: usize) -> Result<Vec<Gfid>, Errno> {
         let mut leaks = Vec::new();
         for bucket in names_in(&self.handle)? {

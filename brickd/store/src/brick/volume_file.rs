@@ -428,7 +428,8 @@ impl StateFile {
         self.file.clock_ceiling_ms = unsynced.to_ms;
     }
 
-    /// Raises the format version, so that older releases reject the brick.
+    /// Enables quota accounting in `.mortar/volume`. This raises the brick's format version, so
+    /// that older releases reject the brick. `private` is the `.mortar` directory.
     pub fn allow_projects(&mut self, private: BorrowedFd<'_>) -> Result<(), Errno> {
         let usage = Some(UsageTable {
             is_counting: true,
@@ -472,7 +473,9 @@ impl StateFile {
         }
     }
 
-    /// Raises the format version. Older releases would take a file with a digest for a foreign one.
+    /// Raises the brick's format version to allow checksums. Older releases, which would treat a
+    /// file with a checksum as not part of the volume, then reject the brick. `private` is the
+    /// `.mortar` directory.
     pub fn allow_digests(&mut self, private: BorrowedFd<'_>) -> Result<(), Errno> {
         let next = VolumeFile {
             has_digests: true,
@@ -493,12 +496,15 @@ impl StateFile {
         self.replace(private, next)
     }
 
-    /// Keeps for the next write of `.mortar/volume` whether every file has a digest.
+    /// Records whether every file on the brick has checksums. The flag is kept in memory until the
+    /// next write of `.mortar/volume`.
     pub fn record_coverage(&mut self, is_fully_covered: bool) {
         self.file.is_fully_covered = is_fully_covered && self.file.has_digests;
     }
 
-    /// Keeps `usage` for the next write of `.mortar/volume`.
+    /// Records the quota `usage` in memory, to be saved with the next write of `.mortar/volume`.
+    /// Does nothing if quota accounting is off or `usage` has more than `SAVED_PROJECTS_MAX`
+    /// projects.
     pub fn record_usage(&mut self, usage: UsageTable) {
         if self.file.usage.is_some() && usage.projects.len() <= SAVED_PROJECTS_MAX {
             self.file.usage = Some(usage);

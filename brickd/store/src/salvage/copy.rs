@@ -68,7 +68,8 @@ impl Metadata {
         })
     }
 
-    /// Sets everything that can be set, and returns the first error.
+    /// Sets this owner, xattrs, mode and timestamps on the copied file `to`. Continues after a
+    /// failure, and returns the first error.
     pub fn apply(&self, to: Target<'_>) -> io::Result<()> {
         let (object, nofollow) = (&self.object, AtFlags::SYMLINK_NOFOLLOW);
         // Chown clears setuid bits and capabilities, so it comes first.

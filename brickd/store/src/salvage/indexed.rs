@@ -30,7 +30,8 @@ pub struct IndexedBrick<'a> {
 }
 
 impl<'a> IndexedBrick<'a> {
-    /// Walks the whole brick. An unreadable directory is an error, because it may hold history.
+    /// Indexes the directories of the stopped `brick` by gfid, by walking its whole tree. Fails on
+    /// an unreadable directory, because it may hold snapshot data.
     pub fn new(brick: &'a OfflineBrick) -> io::Result<Self> {
         let mut this = IndexedBrick {
             brick,
@@ -72,7 +73,8 @@ impl<'a> IndexedBrick<'a> {
             })
     }
 
-    /// Calls `read` with a directory, and the name that `gfid` has in it.
+    /// Calls `read` with an open directory and a name in it that together locate the object `gfid`,
+    /// and returns the result.
     fn at<T>(
         &self,
         gfid: Gfid,

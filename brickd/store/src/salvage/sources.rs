@@ -90,7 +90,8 @@ impl Source {
         })
     }
 
-    /// Opens the directory with the pointers of `directory`, if it has any.
+    /// Opens the hidden directory that holds the pointers of `directory`: its entries for objects
+    /// in other replica sets. Returns `None` if the brick has no such hidden directory.
     pub fn pointers_of(&self, directory: Gfid) -> io::Result<Option<Dir>> {
         subdirectory(self.pointers.as_ref(), &directory.to_string())
     }
@@ -163,14 +164,16 @@ impl Sources {
             .collect()
     }
 
-    /// Returns the definition with the latest list of snapshots.
+    /// Returns, of the volume definitions stored on the bricks, the one with the newest snapshot
+    /// list, or `None` if no brick stores a definition.
     pub fn definition(&self) -> Option<&Volume> {
         self.definitions
             .iter()
             .max_by_key(|it| it.snapshots.as_ref().map(|it| it.version))
     }
 
-    /// Describes a job that was writing to the volume.
+    /// Returns a description of a job that was still writing to the volume according to the stored
+    /// definitions: a restore, or a copy from another volume. Returns `None` if there was none.
     pub fn unfinished_job(&self) -> Option<String> {
         self.definitions
             .iter()
@@ -191,12 +194,14 @@ impl Sources {
         SetIndex(newest.map_or(0, |it| it.root_set))
     }
 
-    /// Returns the directory that contains `link`.
+    /// Returns the hidden brick directory that contains `link`, the local name of an object whose
+    /// visible directory entry is in another replica set.
     pub fn dir_of(&self, link: &RemoteLink) -> &Dir {
         &self.by_set[&link.set].holders[link.holder].0
     }
 
-    /// Returns the phase of the migration whose record contains `link`, if any.
+    /// Returns how far the migration between replica sets of the object at `link` had got, or
+    /// `None` if `link` is not part of a migration.
     pub fn phase_of(&self, link: &RemoteLink) -> Option<Phase> {
         self.by_set[&link.set].holders[link.holder].1
     }
@@ -205,16 +210,18 @@ impl Sources {
         self.remote_links.get(&object).into_iter().flatten()
     }
 
-    /// Finds the object to which the cross-set entry `pointer` leads, and returns its link on one
-    /// of the bricks, or `None` if there is none. Accepts a link of another name than the recorded
-    /// one, as an interrupted migration leaves.
+    /// Locates the object of `pointer`, a directory entry for an object in another replica set.
+    /// Returns the object's link in a hidden directory of one of the bricks, or `None` if there is
+    /// none. Prefers the link name recorded in `pointer`, but accepts another, because an
+    /// interrupted migration can leave one.
     pub fn resolve(&self, pointer: &Pointer) -> Option<&RemoteLink> {
         let links = self.links_of(pointer.object);
         let current = links.filter(|link| !self.is_superseded(pointer.object, link));
         current.min_by_key(|link| link.name.as_bytes() != pointer.remote_name)
     }
 
-    /// Returns whether `link` belongs to a migration of `object`, and another set has a better version.
+    /// Returns whether the copy of `object` at `link` is obsolete: the object was migrating between
+    /// replica sets, and the migration phases show that another set has a more current copy.
     pub fn is_superseded(&self, object: Gfid, link: &RemoteLink) -> bool {
         let mut others = self.by_set.iter().filter(|(set, _)| **set != link.set);
         others.any(|(set, other)| {
@@ -230,7 +237,8 @@ impl Sources {
         self.by_set.values().any(|it| it.brick.has_handle(object))
     }
 
-    /// Returns the objects to which the readable pointers of all directories lead.
+    /// Returns the gfids of all objects that a directory entry in another replica set points to.
+    /// Skips entries that cannot be read.
     pub fn pointer_targets(&self) -> HashSet<Gfid> {
         let mut targets = HashSet::new();
         for pointers in self.by_set.values().filter_map(|it| it.pointers.as_ref()) {
@@ -247,7 +255,8 @@ impl Sources {
     }
 }
 
-/// Orders the versions of a migrating object by the phase of their record. The lowest is the newest.
+/// Ranks one copy of an object that was migrating between replica sets, by the migration `phase`
+/// recorded with the copy (`None`: no record). The copy with the lowest rank is the most current.
 fn rank(phase: Option<Phase>) -> u8 {
     match phase {
         None | Some(Phase::Active) => 0,

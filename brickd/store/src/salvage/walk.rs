@@ -83,7 +83,8 @@ impl<'a> Walk<'a> {
         (self.report)(message);
     }
 
-    /// Copies the tree below the root, then everything that it does not reach.
+    /// Copies the volume's directory tree to the destination, and then the objects that are
+    /// unreachable from the root to `lost+found`. Returns a summary of the copy.
     pub fn run(mut self) -> io::Result<Summary> {
         let root_set = self.sources.root_set();
         let root = self.sources.by_set.get(&root_set);
@@ -157,8 +158,9 @@ impl<'a> Walk<'a> {
         Ok(())
     }
 
-    /// Copies the files of `set` that have only their handle left, as in an incomplete copy of a
-    /// brick.
+    /// Copies to `lost+found` the non-empty files of replica set `set` whose only link is in the
+    /// gfid index `.mortar/handle`, as in an incomplete copy of a brick. Skips files that were
+    /// deleted while open or that another set also stores.
     fn copy_bare_handles(
         &mut self,
         set: SetIndex,
@@ -217,7 +219,8 @@ impl<'a> Walk<'a> {
         Ok(())
     }
 
-    /// Copies everything below the directory `top`, and returns the metadata that it still lacks.
+    /// Recursively copies the contents of the directory `top`. Returns the metadata of `top`
+    /// itself, which the caller must still apply to the copy.
     fn copy_tree(&mut self, top: Level) -> io::Result<Metadata> {
         let (mut level, mut ancestors) = (top, Vec::new());
         loop {
@@ -239,7 +242,9 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// Copies one entry. Returns the directory to descend into, if it is one.
+    /// Copies the entry `name` of the directory `level`. `stored` says whether the entry's object
+    /// is local or in another replica set. For a subdirectory, returns it for the caller to descend
+    /// into; otherwise returns `None`.
     fn copy_entry(
         &mut self,
         level: &Level,
@@ -281,7 +286,9 @@ impl<'a> Walk<'a> {
         self.copy_object(origin.unwrap_or(Origin { set, dir, name }), to)
     }
 
-    /// Copies the target of a `pointer` that has no link, as after the restore of one set.
+    /// Copies to `to` the object of `pointer`, a directory entry for an object in another replica
+    /// set, when that set stores the object but not under the expected name. That can happen after
+    /// one set was restored. Reports the problem, and copies only a regular file.
     fn copy_without_link(
         &mut self,
         pointer: &Pointer,

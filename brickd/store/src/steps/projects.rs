@@ -10,7 +10,8 @@ use super::{Effect, for_each_effect};
 /// One value for each object whose charge a step may change. Only a rename has two.
 pub type PerObject<T> = SmallVec<[T; 2]>;
 
-/// Returns the project with which `step` tags an object.
+/// Returns the quota project that `step` assigns to an object, or `ProjectId::NONE` if it assigns
+/// none.
 pub fn assigned_project(step: &Step) -> ProjectId {
     let of_healed = |step: &HealObjectStep| step.object.map_or(0, |it| it.project);
     ProjectId(match step {
@@ -44,7 +45,8 @@ pub fn assigned_project(step: &Step) -> ProjectId {
     })
 }
 
-/// Returns the objects that `step` may create, resize, tag or free, each once.
+/// Returns the objects whose quota usage `step` may change, without duplicates: those that it may
+/// create, resize, assign to a quota project or free.
 pub fn charged_objects(step: &Step) -> PerObject<Gfid> {
     let mut objects = PerObject::new();
     for_each_effect(step, |effect| match *effect {

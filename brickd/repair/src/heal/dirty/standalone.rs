@@ -76,7 +76,9 @@ impl DirtyRecords {
                 .is_some_and(|object| object.listing.is_some() || object.names.contains_key(name))
     }
 
-    /// Returns the dirty objects if only their timestamps are dirty, as after they were freed.
+    /// Returns the gfids of all objects in this heal log, provided that it records only changed
+    /// timestamps, as it does for freed objects. Returns `None` if it records any other change or
+    /// is incomplete.
     pub fn objects_if_unmodified(&self) -> Option<Vec<Gfid>> {
         let is_unmodified = |(gfid, it): (&Gfid, &super::ObjectRecords)| {
             it.listing.is_none() && it.names.is_empty() && !self.has_changed(*gfid)

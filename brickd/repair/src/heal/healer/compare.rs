@@ -213,7 +213,9 @@ impl Healer<'_> {
         }))
     }
 
-    /// Compares `gfids`. Both replicas read them at the same time, and small files share their requests.
+    /// Compares the objects `gfids` between heal source and target, and marks the differences
+    /// dirty. Both replicas read concurrently, and the checksum queries for small files are
+    /// batched.
     fn compare_all(&mut self, gfids: &[Gfid]) -> Result<(), HealError> {
         let (source, mut steps) = (self.port.source(), Ok(Vec::new()));
         let stats = self.stat_on_target_during(gfids, &mut || {
@@ -251,8 +253,8 @@ impl Healer<'_> {
         Ok(())
     }
 
-    /// Returns for each file range whether its checksums agree. A range that the source cannot read,
-    /// or that only one side has, counts as different.
+    /// Returns, for each of the file `ranges`, whether its checksum is the same on heal source and
+    /// target. A range that the source cannot read, or that only one side has, counts as different.
     fn are_equal(&self, ranges: &[(Gfid, Range<u64>)]) -> Result<Vec<bool>, HealError> {
         if ranges.is_empty() {
             return Ok(Vec::new());
@@ -433,7 +435,9 @@ impl Healer<'_> {
         }
     }
 
-    /// Marks the entries whose symlink the heal may have to replace, although its gfid is the same.
+    /// Finds, among the `entries` of directory `parent`, the internal symlinks that may have been
+    /// recreated under the same gfid. Marks such a symlink and its entry dirty if the heal target's
+    /// copy differs from the source's or is unlinked.
     fn mark_reused_symlinks(
         &self,
         parent: Gfid,

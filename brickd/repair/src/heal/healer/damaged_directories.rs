@@ -57,8 +57,9 @@ impl Healer<'_> {
         }
     }
 
-    /// Returns whether the target has exactly the names that the damaged directory `gfid` should have. Those
-    /// that the source lacks then need no heal.
+    /// Handles the directory `gfid`, which fails its checksum on the heal source. Returns whether
+    /// the entry names on the heal target match that checksum. If so, the entries that the source
+    /// has lost are kept on the target and marked as healed.
     pub(super) fn keep_names_if_intact(&mut self, gfid: Gfid) -> Result<bool, HealError> {
         let (source, log) = (self.port.source(), self.heal_log());
         let expected =

@@ -25,8 +25,9 @@ fn is_small_and_dense(object: &Object) -> bool {
 }
 
 impl Healer<'_> {
-    /// Heals those of `entries` that refer to new small files, and returns the others. The cache must
-    /// list all their objects that the target has.
+    /// Heals each of the directory `entries` that refers to a small file which the heal target
+    /// lacks, and returns the remaining entries. The caller must first have cached which of the
+    /// entries' files exist on the target.
     pub(super) fn send_small_files(
         &mut self,
         entries: Vec<PendingEntry>,
@@ -84,8 +85,10 @@ impl Healer<'_> {
         Ok(true)
     }
 
-    /// Sends the file `gfid` unless it or its `entry` has changed, and returns the change's number and
-    /// the file's attributes. The caller holds the conflict keys of both.
+    /// Sends the small file `gfid` and its directory `entry` to the heal target in one change.
+    /// Returns the change's number and the file's attributes, or `None` if the entry has changed or
+    /// the file is gone, unreadable, or no longer small and dense. The caller must have locked out
+    /// client changes to the file and the entry.
     fn send_file(
         &self,
         entry: &PendingEntry,

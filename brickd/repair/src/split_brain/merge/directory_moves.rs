@@ -213,8 +213,10 @@ impl Merger<'_> {
         Ok(())
     }
 
-    /// Returns whether the merge has left files below the surviving replica's `directory` that the
-    /// fenced replica had elsewhere: in another directory of that name, or renamed away.
+    /// Returns whether, after a split-brain merge, the surviving replica's `directory` may contain
+    /// files that the fenced replica had elsewhere. That is so if another directory of the same
+    /// name was merged into `directory`, or if the merge skipped a rename of `directory`, an
+    /// ancestor or a descendant.
     ///
     /// # Errors
     /// Fails if a request to the surviving replica fails.

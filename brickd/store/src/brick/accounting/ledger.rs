@@ -82,8 +82,10 @@ impl Ledger {
         self.freed.contains(&object)
     }
 
-    /// Releases `object`, and replaces its charge `before` with `after` in the quota usage and in
-    /// any running recount. A recount that has only measured the object passes equal charges.
+    /// Ends the reservation of `object` that `try_begin` made. `before` and `after` are the
+    /// object's quota project and usage before and after the change; the totals and any running
+    /// recount are adjusted by the difference. A recount that has only measured the object passes
+    /// equal values.
     pub fn end(&mut self, object: Gfid, before: Charge, after: Charge) {
         self.in_flight.retain(|it| *it != object);
         self.freed.retain(|it| *it != object);
@@ -108,12 +110,14 @@ impl Ledger {
         }
     }
 
-    /// Records a change with an unknown effect, which also voids a recount.
+    /// Marks the quota usage as inexact, after a change with an unknown effect. Cancels any running
+    /// recount.
     pub fn invalidate(&mut self) {
         (self.totals.is_counting, self.recount) = (true, None);
     }
 
-    /// Begins a recount. The buckets must be listed afterwards.
+    /// Begins a recount of the quota usage. The caller must list the subdirectories of the gfid
+    /// index `.mortar/handle` only after this call.
     pub fn begin_recount(&mut self) {
         self.cached.clear();
         self.recount = Some(Recount::default());

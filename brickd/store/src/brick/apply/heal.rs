@@ -263,7 +263,8 @@ impl OpenBrick {
         Ok(self.insert_new(inode))
     }
 
-    /// Returns `false` for a symlink whose target is not `text`.
+    /// Returns whether the symlink `inode` has the target `text`. Always `true` for other file
+    /// types.
     fn has_target(&self, inode: &CachedInode, text: &[u8]) -> Result<bool, Errno> {
         Ok(inode.file_type != libc::S_IFLNK || self.read_link(inode.gfid)? == text)
     }

@@ -50,9 +50,9 @@ impl OpenBrick {
         is_btrfs(&self.root) == Ok(false)
     }
 
-    /// Removes what the failed `step` had prepared, if its `failure` comes from a limit of a
-    /// healthy file system that is not full. Returns whether that is so and the brick is as it was
-    /// before.
+    /// Rolls back the failed `step` if `failure` comes from a limit of a healthy file system that
+    /// is not full, such as the maximum name length. Returns `true` only if that was the cause and
+    /// the brick is now as it was before the step.
     pub(in crate::brick) fn take_back(&self, step: &Step, failure: &BrickError) -> bool {
         let BrickError::Refused { error, .. } = failure else {
             return false;
@@ -75,7 +75,8 @@ impl OpenBrick {
             && self.account(&charged_objects(step), || self.roll_back(step, *error)) == Ok(true)
     }
 
-    /// Removes what `step` had prepared when it failed with `error`. Returns whether nothing of it is left.
+    /// Tries to undo the partial effects of `step`, which has failed with `error`. Returns `true`
+    /// if no effect of the step remains on the brick.
     fn roll_back(&self, step: &Step, error: FsError) -> Result<bool, Errno> {
         // The kernel checks the range of a data change first, but shortens one that begins within the limit.
         // After EDQUOT, the brick has restored the file's size.
@@ -143,7 +144,8 @@ impl OpenBrick {
         }
     }
 
-    /// Returns whether every directory entry that `step` changes is as the primary has found it.
+    /// Returns whether every directory entry that `step` would modify is still in its state from
+    /// before the step, as recorded in `step`.
     fn are_entries_unchanged(&self, step: &Step) -> Result<bool, Errno> {
         for effect in &effects_of(step) {
             if let Effect::Name {
@@ -175,7 +177,8 @@ impl OpenBrick {
         }
     }
 
-    /// Removes the orphan marker of a file that has kept its name after all.
+    /// Removes the orphan marker of `file`, if given, after a failed unlink or rename has left its
+    /// directory entry in place. Always returns `true` on success.
     fn keep_named(&self, file: Option<Gfid>) -> Result<bool, Errno> {
         file.map_or(Ok(()), |it| self.unmark_orphan(&HandleName::of(it)))
             .map(|()| true)
@@ -217,8 +220,10 @@ impl OpenBrick {
         }
     }
 
-    /// Turns the file `staged` in `txn/`, which was to be kept for a snapshot as `kept`, back into the
-    /// orphan `owner`. Snapshots read an orphan too. After a crash in between, recovery starts over.
+    /// Rolls back the move of a deleted file into a snapshot. The file, named `staged` in
+    /// `.mortar/txn`, was to get the gfid `kept`. It gets its original gfid `owner` back and
+    /// becomes an orphan (a file without a directory entry), which snapshots can also read. If a
+    /// crash interrupts this, recovery starts over.
     pub(in crate::brick) fn unstage_kept(
         &self,
         staged: &CStr,
@@ -256,7 +261,8 @@ impl OpenBrick {
     }
 }
 
-/// Returns the new and the former gfid of the file that a keep step has staged as `name`.
+/// Parses `name`, the temporary name in `.mortar/txn` of a deleted file that is being moved into a
+/// snapshot. Returns (new gfid, original gfid), or `None` for any other name.
 pub(in crate::brick) fn parse_staged_keep(name: &CStr) -> Option<(Gfid, Gfid)> {
     let mut words = name.to_str().ok()?.strip_prefix("keep ")?.splitn(3, ' ');
     let (kept, entry) = (words.next()?.parse().ok()?, words.nth(1)?);

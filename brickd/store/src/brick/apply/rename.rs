@@ -221,8 +221,9 @@ impl OpenBrick {
     /// created in `.mortar/handle` and linked into place after the rename. The change is logged in
     /// `.mortar/txn` until both steps are done, for crash recovery.
     ///
-    /// The whiteout of a pointer does not take the place that the rename frees, so its directory may
-    /// refuse it. It is therefore linked first.
+    /// If `moved` is a pointer (an entry for an object in another replica set), the whiteout goes
+    /// into another directory than the one that the rename frees an entry in. That link may fail,
+    /// so it is created first.
     fn rename_whiteout(
         &self,
         stamp: ChangeStamp,
@@ -304,7 +305,8 @@ impl OpenBrick {
         self.rename(stamp, step)
     }
 
-    /// Frees `whiteout` if it has the name `at`. The timestamps of the directory stay.
+    /// Unlinks and frees the overlayfs whiteout `whiteout` if the directory entry `at` refers to
+    /// it. Keeps the parent directory's timestamps.
     fn remove_whiteout(
         &self,
         stamp: ChangeStamp,

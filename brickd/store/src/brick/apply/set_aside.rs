@@ -26,9 +26,10 @@ enum Tree {
 }
 
 impl OpenBrick {
-    /// Moves the stray `name` in `dir` to `.mortar/stray` during a heal. Its files lose their
-    /// handles, or their links there would count as names. The heal copies those
-    /// that the volume still has.
+    /// Moves `name` in `dir`, an entry that is not part of the volume, to `.mortar/stray` during a
+    /// heal. `parent` is the gfid of `dir`. First removes the moved files from the gfid index, or
+    /// their links in `.mortar/stray` would count as directory entries. The heal copies again those
+    /// files that the volume still has.
     pub(super) fn move_stray_for_heal(
         &self,
         parent: Gfid,
@@ -44,8 +45,8 @@ impl OpenBrick {
         self.move_stray(parent, dir, name)
     }
 
-    /// Moves each orphan that has content to `.mortar/stray`, and returns their number. It can
-    /// be repeated after a crash.
+    /// Moves each orphan (an object kept without a directory entry) that has content to
+    /// `.mortar/stray`, and returns how many were moved. Safe to repeat after a crash.
     pub(in crate::brick) fn set_aside_orphans(&self) -> Result<usize, Errno> {
         let mut moved = 0;
         for gfid in self.orphans()? {
@@ -74,9 +75,9 @@ impl OpenBrick {
         Ok(moved)
     }
 
-    /// Removes the handle of the file `name` in `dir`, if it has lost its gfid but still has one. That
-    /// takes a scan of all handles. It is rare: the heal of a file that the volume still has replaces
-    /// its handle first.
+    /// Removes the file `name` in `dir` from the gfid index `.mortar/handle`, if the file has lost
+    /// its gfid xattr but is still linked there. This scans the whole index, but is rare: if the
+    /// volume still has the file, a heal replaces its index entry first.
     fn detach_file(&self, dir: BorrowedFd<'_>, name: &EntryName) -> Result<(), Errno> {
         let stat = rustix::fs::statat(dir, name.c_str(), AtFlags::SYMLINK_NOFOLLOW)?;
         if stat.st_nlink == 1 || self.gfid_at(dir, name.c_str())?.is_some() {
@@ -121,8 +122,10 @@ impl OpenBrick {
         renameat(dir, name, &self.stray, &*place)
     }
 
-    /// Removes the handles of everything below the orphan directory `top`. A file that has another
-    /// name stays in the volume, and loses its entry here instead.
+    /// Removes the objects below the directory `top` from the gfid index `.mortar/handle`. A file
+    /// that has another hard link stays in the volume, and is unlinked from this tree instead.
+    /// `tree` says whether `top` is an unlinked directory or one that is foreign to the volume; in
+    /// the latter case, subdirectories stay in the index.
     fn detach_tree(&self, top: OwnedFd, tree: Tree) -> Result<(), Errno> {
         let mut pending = vec![(Rc::new(top), EntryName::unchecked(b"."))];
         while let Some((parent, name)) = pending.pop() {

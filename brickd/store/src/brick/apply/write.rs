@@ -136,9 +136,9 @@ impl OpenBrick {
         Ok(())
     }
 
-    /// Returns `error`, with which a change of file data has failed. On a full disk the change may be
-    /// partial, and the primary may discard it. So first restores the file's `old_size`, and advances
-    /// its version.
+    /// Cleans up after a change of file data has failed with `error`, and returns that error. On a
+    /// full disk the change may be partly applied, and the primary may discard it. In that case,
+    /// advances the file's version counters and restores `old_size`, if given.
     fn fail_partial(
         &self,
         error: Errno,

@@ -177,8 +177,8 @@ impl Arrays {
         }
     }
 
-    /// Makes the checksum file of `from`, if any, that of `to`. If `to` already has one, that
-    /// stays, and the one of `from` is removed.
+    /// Moves the checksum file of the gfid `from`, if any, to the gfid `to`. If `to` already has a
+    /// checksum file, keeps that file and removes the file of `from`.
     pub fn rename(&self, private: BorrowedFd<'_>, from: Gfid, to: Gfid) -> Result<(), Errno> {
         if from == to || self.open(private, from)?.is_none() {
             return Ok(());

@@ -52,8 +52,8 @@ impl OpenBrick {
         *self.digests.census.lock() = Census::Incomplete;
     }
 
-    /// Records that a file changes its gfid. It may thus evade a running scrub, which then no
-    /// longer proves that all files have checksums.
+    /// Records that a file is getting a new gfid. A running scrub may miss that file, so its
+    /// completion no longer proves that all files have checksums.
     pub(super) fn note_renamed(&self) {
         let mut census = self.digests.census.lock();
         if *census == Census::Running {
@@ -120,8 +120,9 @@ impl OpenBrick {
         Ok(())
     }
 
-    /// Extends the checksums of `file`, which end at the offset `covered`, over the range of
-    /// `step`. Does nothing if the file differs from what the scrub has compared.
+    /// Computes and stores the checksums of `file` for the byte range in `step`, a scrub request.
+    /// `covered` is the offset up to which the file already has checksums. Does nothing if the
+    /// file's size or data differ from what the scrub compared between the replicas.
     fn cover_range(&self, file: File<'_>, covered: u64, step: &Cover) -> Result<(), Errno> {
         let end = step.offset.saturating_add(step.len);
         let is_valid = step.len <= STEP_BYTES_MAX

@@ -101,7 +101,8 @@ pub(in crate::brick) struct Schedule {
 
 impl Schedule {
     /// Records that the directory has an entry without a gfid, which may be an object that has lost
-    /// it. The first one makes a verification due.
+    /// its gfid xattr. The first call makes the directory due for verification against its
+    /// checksum.
     pub fn note_stray(&self) {
         if !self.has_stray.swap(true, Ordering::Relaxed) {
             self.reset();
@@ -238,8 +239,9 @@ impl OpenBrick {
         Ok(())
     }
 
-    /// Returns the directory checksum `total` if this brick maintains checksums, and otherwise
-    /// `None`. With `None`, it records that the brick has an object without a checksum.
+    /// Returns the checksum to store for a directory: `total`, or `None` if checksums are off on
+    /// this brick. Whenever the result is `None`, records that the brick has an object without a
+    /// checksum.
     pub(in crate::brick) fn total_to_keep(&self, total: Option<u64>) -> Option<u64> {
         let kept = total.filter(|_| self.digests.are_kept());
         if kept.is_none() {
@@ -266,7 +268,8 @@ impl OpenBrick {
         self.check_with(gfid, || self.verify_directory(gfid, occasion))
     }
 
-    /// Implements [`OpenBrick::check_directory`] after a failed lookup in a directory that is open.
+    /// Fails if the directory `inode`, open as `fd`, does not match its checksum. Called after a
+    /// lookup in the directory has failed. Uses the last result, unless a new verification is due.
     pub(in crate::brick) fn check_searched_directory(
         &self,
         (inode, fd): (&CachedInode, &OwnedFd),
@@ -307,8 +310,9 @@ impl OpenBrick {
         directories.has_stray_handle.store(true, Ordering::Relaxed);
     }
 
-    /// Fails if an object that was not found by its gfid may have been lost from a [`LinkDir`]. Its
-    /// directory entry is then in another replica set, so no lookup of its name reaches this brick.
+    /// Checks that "not found" can be trusted after a lookup by gfid. Fails if the object may have
+    /// been lost from a damaged [`LinkDir`], a hidden directory for objects whose entries are in
+    /// other replica sets. No lookup by name reaches this brick for such an object.
     pub(in crate::brick) fn check_link_directories(&self) -> Result<(), BrickError> {
         let directories = &self.digests.directories;
         if !directories.are_verified.load(Ordering::Relaxed) || is_planted("trust-missing-objects")

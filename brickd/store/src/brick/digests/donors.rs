@@ -45,16 +45,17 @@ impl Donation {
 
 /// Fetches blocks from the other replicas of the set.
 pub trait Donors: Send + Sync {
-    /// Returns the copies of the range `bytes` in the file `gfid` from all reachable replicas that
-    /// are at least as up to date as `least`. It is called with conflict keys held, and while
-    /// changes are applied, so it must wait for neither.
+    /// Fetches the range `bytes` of the file `gfid` from each reachable replica that is at least as
+    /// up to date as `least`. The caller may be applying a change or holding the locks that order
+    /// conflicting changes, so an implementation must not wait for changes or for those locks.
     fn fetch(&self, gfid: Gfid, bytes: Range<u64>, least: Standing) -> Vec<Donation>;
 }
 
 impl OpenBrick {
-    /// Fetches the range `bytes` of `file` from the other replicas. The caller holds the file's
-    /// `changing` lock. If `is_in_doubt`, an unclean stop may have left checksums that are as old
-    /// as the bytes of a stale replica, so only in-sync replicas are asked.
+    /// Fetches the range `bytes` of `file` from the other replicas, for a repair. The caller holds
+    /// the file's `changing` lock. `is_in_doubt` means that an unclean stop may have outdated the
+    /// local checksums. Only in-sync replicas are then queried, because a stale replica's data
+    /// could match such a checksum.
     pub(super) fn fetch(
         &self,
         file: File<'_>,

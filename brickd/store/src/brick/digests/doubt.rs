@@ -71,9 +71,11 @@ pub(in crate::brick) struct DoubtState {
     pub(super) restoring_tail: Mutex<()>,
 }
 
-/// Records in `file` which checksums the brick's last stop may have outdated, and returns that
-/// state. It must precede crash recovery. `spans` are the codes of the dirty time spans, or `None`
-/// if they are unknown, as on a copied brick.
+/// Determines which checksums may be outdated because the brick at `path` stopped uncleanly or is a
+/// copy (`is_copied`). Records that in `file` and returns it. Must be called before crash recovery.
+///
+/// `spans` encodes the groups of recently modified objects from the write-intent log. If it is
+/// `None` or the brick is a copy, all objects count as affected.
 pub(in crate::brick) fn raise_doubt(
     file: &mut VolumeFile,
     path: &Path,
@@ -170,8 +172,9 @@ impl OpenBrick {
         self.digests.doubt.contains(handle_bucket(gfid))
     }
 
-    /// Returns whether the checksum of the directory `gfid` may be outdated although it is not
-    /// marked as changing.
+    /// Returns whether the checksum of the directory `gfid` may be outdated even without the
+    /// on-disk flag that marks a change in progress. That can happen on a copied brick, or after
+    /// lost writes on a file system without an ordered journal.
     pub(super) fn may_lack_mark(&self, gfid: Gfid) -> bool {
         let doubt = self.digests.doubt.doubt.read();
         let doubt = doubt.as_ref().filter(|it| it.contains(handle_bucket(gfid)));
@@ -188,9 +191,9 @@ impl OpenBrick {
             .is_some_and(|it| it.may_have_lost_growth(stored))
     }
 
-    /// Returns the checksum state of a regular file that is being loaded into the cache. The flag
-    /// is true if `size_on_disk` has replaced the size in `stored`, which an unclean stop may have
-    /// outdated.
+    /// Builds the checksum state of a regular file that is being loaded into the cache, from its
+    /// xattr `stored`. Also returns `true` if the state uses `size_on_disk` instead of the size in
+    /// `stored`, because an unclean stop may have outdated the stored size.
     pub(in crate::brick) fn sums_from_disk(
         &self,
         stored: &ObjectXattr,
@@ -223,9 +226,9 @@ impl OpenBrick {
         (BlockSums::of_digest(digest, doubt.is_some()), is_adopted)
     }
 
-    /// Queues for write-back the file size that [`OpenBrick::sums_from_disk`] has taken from the
-    /// disk. That size is not durable before the next sync, so the data counter is raised to show
-    /// this after another power loss.
+    /// Queues `inode` for write-back after [`OpenBrick::sums_from_disk`] has replaced its recorded
+    /// size with the size on disk. That size is not durable before the next sync. So this also
+    /// raises the inode's data version, which marks it as unsynced in case of another power loss.
     pub(in crate::brick) fn keep_adopted_size(&self, inode: &CachedInode) {
         let doubt = self.digests.doubt.doubt.read().as_ref().map(|it| it.synced);
         self.update(inode, |state| {
@@ -269,9 +272,10 @@ impl OpenBrick {
         }
     }
 
-    /// Verifies those blocks of `file` whose checksums a change of its `size` alone may have
-    /// outdated, if it is in doubt. A heal would miss them, because it rewrites only the bytes that
-    /// have changed.
+    /// Verifies and repairs the blocks of `file` whose checksums depend on its `size`: the first
+    /// `SMALL_BYTES_MAX` bytes and the last block. Does nothing unless an unclean stop may have
+    /// outdated the file's checksums. A heal would miss these blocks, because it rewrites only the
+    /// bytes that have changed.
     pub(in crate::brick) fn settle_after_resize(
         &self,
         file: File<'_>,

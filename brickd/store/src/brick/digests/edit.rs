@@ -322,9 +322,10 @@ impl OpenBrick {
         Ok(old_sum ^ sum_of(&block))
     }
 
-    /// Reads the old content of a `block` that a write covers in part, and repairs it if needed. If
-    /// that fails, the block stays lost, and its checksum is cleared: an offline replica would
-    /// match that with bytes from before the write.
+    /// Appends to `into` the old content of `block`, a block of `file` that a write covers only in
+    /// part. Repairs the block first if needed. If the repair fails, the block stays recorded as
+    /// lost and its checksum is cleared, so that an offline replica's data from before the write
+    /// cannot match that checksum later.
     fn read_kept_bytes(
         &self,
         file: File<'_>,
@@ -371,9 +372,9 @@ impl OpenBrick {
         file.losses().record(range)
     }
 
-    /// Stores the new size with the file's checksums, if `patch` is for a truncation that is about
-    /// to happen. So a file that is shorter than its stored size is damaged, unless a power loss
-    /// has undone its growth.
+    /// Stores the new size with the checksums of `file` before a truncation. Does nothing unless
+    /// `patch`, the planned checksum update, shrinks the file. This order ensures that a file
+    /// shorter than its stored size is damaged, unless a power loss has undone its growth.
     fn announce_shrinking(&self, file: File<'_>, patch: &Patch) -> Result<(), Errno> {
         let len = file.inode.sums.lock().covered().map_or(0, |it| it.0);
         let Some(size) = patch.size.filter(|it| *it < len) else {

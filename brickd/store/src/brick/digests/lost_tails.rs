@@ -23,9 +23,10 @@ use crate::steps::BLOCK_BYTES;
 const TAIL_BYTES_MAX: u64 = 256 << 20;
 
 impl OpenBrick {
-    /// Extends the file `on_disk` with the data of a current replica, if a power loss may have
-    /// shortened it, and then reads `on_disk` again. The caller must hold the returned guard until
-    /// it has cached the inode. Otherwise a second attempt could overwrite a client's data.
+    /// Restores the end of the file `on_disk` from an up-to-date replica if a power loss may have
+    /// cut it off, and reloads `on_disk`. Returns `None` if there is nothing to restore. Otherwise
+    /// the caller must hold the returned guard until the inode is cached, or a second attempt could
+    /// overwrite a client's data.
     pub(in crate::brick) fn restore_lost_tail(
         &self,
         on_disk: &mut DiskInode,
@@ -48,7 +49,9 @@ impl OpenBrick {
         Ok(Some(restoring))
     }
 
-    /// Returns the bytes that the file lacks, if a power loss may be the cause.
+    /// Returns the byte range between the file's size on disk and its recorded size, if a power
+    /// loss may have cut that range off. Returns `None` otherwise, and also if the range exceeds
+    /// `TAIL_BYTES_MAX` or the file has capabilities, which a write would remove.
     fn lost_tail(&self, on_disk: &DiskInode) -> Option<Range<u64>> {
         let (Digest::Small { size, .. } | Digest::Large { size }) = on_disk.stored.digest? else {
             return None;
@@ -63,7 +66,9 @@ impl OpenBrick {
         may_be_copied.then_some(tail)
     }
 
-    /// Appends as much of `tail` as a current replica verifies. Keeps the file's mtime.
+    /// Copies `tail`, the byte range missing at the end of the file `on_disk`, from an up-to-date
+    /// replica. Stops at the first piece that no such replica has with valid checksums. Keeps the
+    /// file's mtime.
     fn copy_tail(&self, on_disk: &DiskInode, tail: Range<u64>) -> Result<(), Errno> {
         let gfid = on_disk.stored.gfid;
         let handle = HandleName::of(gfid);
@@ -96,8 +101,9 @@ impl OpenBrick {
         Ok(())
     }
 
-    /// Returns the blocks with `bytes` from a current replica that verifies them all, and whose
-    /// copy of the file has `size` bytes.
+    /// Fetches the blocks in the range `bytes` of the file `gfid` from an up-to-date replica.
+    /// Returns `None` unless such a replica has the file with exactly `size` bytes, and all those
+    /// blocks match their checksums there.
     fn fetch_verified(&self, gfid: Gfid, bytes: &Range<u64>, size: u64) -> Option<Vec<RawBlock>> {
         let donors = self.digests.donors.lock().clone()?;
         let donations = donors.fetch(gfid, bytes.clone(), Standing::Current);

@@ -70,8 +70,10 @@ impl Suspect {
         (self.bytes.end - self.bytes.start) as usize
     }
 
-    /// Returns another replica's bytes for this block, which has the index `at` in `donation`.
-    /// Returns `None` if `evidence` does not show that they are right.
+    /// Returns the data with which to repair this block: the block at index `at` in `donation`,
+    /// another replica's reply. Returns `None` unless that replica is up to date and has verified
+    /// the data, or `evidence` accepts a match with the local checksum as proof. `is_in_doubt`
+    /// means that an unclean stop may have outdated the checksums, which makes the test stricter.
     fn take_from(
         &self,
         (donation, at): (&Donation, usize),
@@ -143,7 +145,8 @@ impl OpenBrick {
         }
     }
 
-    /// Makes one more attempt at each queued repair.
+    /// Tries once more to repair the lost blocks of each queued file from the other replicas. Stops
+    /// when `may_continue` returns `false`.
     pub(super) fn retry_repairs(&self, may_continue: &dyn Fn() -> bool) {
         let files = Vec::from_iter(self.digests.repairs.lock().keys().copied());
         for gfid in files.into_iter().take_while(|_| may_continue()) {
@@ -322,8 +325,8 @@ impl OpenBrick {
         Ok(())
     }
 
-    /// Runs `change` on the data of `file`, and restores the mtime and the capabilities that it
-    /// clears.
+    /// Runs `change`, a write to the data of `file`, and then restores the file's mtime and
+    /// capabilities, so that clients do not notice the write.
     fn unseen(
         &self,
         file: File<'_>,

@@ -91,8 +91,9 @@ pub(in crate::brick) enum Digest {
 }
 
 impl Digest {
-    /// Returns a digest that records only a file's `size`, because its checksums are unknown. It is
-    /// valid only where an unclean stop would make the brick recompute them.
+    /// Returns a placeholder checksum record for a file of `size` bytes whose checksums are
+    /// unknown. Use it only for a file whose checksums the brick would recompute after an unclean
+    /// stop.
     pub fn of_size(size: u64) -> Self {
         match size {
             ..=SMALL_BYTES_MAX => Digest::Small {

@@ -263,8 +263,9 @@ impl BlockSums {
         }
     }
 
-    /// Makes the checksums cover a whole file of `size` bytes. New blocks are holes. If a large
-    /// file becomes small, `kept` must have the checksums of its remaining blocks.
+    /// Resizes the block checksums to cover a whole file of `size` bytes; added blocks count as
+    /// holes. If the file shrinks to `SMALL_BYTES_MAX` or less, so that its checksums are no longer
+    /// stored in a separate file, `kept` must hold the checksums of its remaining blocks.
     pub(super) fn resize(&mut self, size: u64, kept: Vec<Sum>) {
         let blocks = size.div_ceil(BLOCK_BYTES);
         let inline = |mut sums: Vec<Sum>| {
@@ -325,8 +326,9 @@ pub(super) enum Wanted {
 }
 
 impl OpenBrick {
-    /// Returns the checksums of those `blocks` of a file that have any. A checksum file that the
-    /// disk cannot read counts as zeros.
+    /// Returns the expected checksums for the block indexes `blocks` of the file `inode`, clipped
+    /// to the part of the file that has checksums. Checksums that the disk cannot read are returned
+    /// as 0.
     pub(super) fn look_up(&self, inode: &CachedInode, blocks: Range<u64>) -> Result<Lookup, Errno> {
         let sums = inode.sums.lock();
         let count = sums.len.div_ceil(BLOCK_BYTES);
@@ -379,8 +381,9 @@ impl OpenBrick {
         found(wanted, extent)
     }
 
-    /// Returns the first of `blocks` whose checksum is zero or nonzero, as `wanted`, or `None` if
-    /// there is none. A small file that does not match its checksum counts as data throughout.
+    /// Returns the first block index in `blocks` whose checksum is zero (a hole) or nonzero (data),
+    /// as selected by `wanted`, or `None` if there is none. All blocks of a small file that does
+    /// not match its checksum count as data.
     pub(super) fn find_sum(
         &self,
         inode: &CachedInode,

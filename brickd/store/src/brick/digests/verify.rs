@@ -190,8 +190,8 @@ impl OpenBrick {
         Ok(first.map(|it| (it * BLOCK_BYTES).max(hole.start)))
     }
 
-    /// Returns the first offset in `file` from `offset` on at which its checksums indicate no data:
-    /// a block of zeros, or their end.
+    /// Returns where the data of `file` at `offset` ends according to its checksums: at the next
+    /// all-zero block, or at the end of the checksummed part. The result is at least `offset`.
     pub(in crate::brick) fn end_of_summed_data(
         &self,
         file: File<'_>,

@@ -105,7 +105,8 @@ fn largest(
     Ok(low)
 }
 
-/// Returns whether a system call has succeeded. Fails if its error is not that of a limit.
+/// Interprets the `outcome` of a system call that probes a file system limit. Returns `true` if the
+/// call succeeded and `false` if it exceeded a limit. Passes on any other error.
 fn accepted(outcome: Result<(), Errno>) -> Result<bool, Errno> {
     match outcome {
         Ok(()) => Ok(true),
@@ -140,7 +141,8 @@ fn acl_of(entries: u32) -> Vec<u8> {
     value
 }
 
-/// Returns the latest time that `file` keeps. The kernel silently clamps a later one.
+/// Returns the latest timestamp, in seconds since the Unix epoch, that the file system can store.
+/// Measures it by setting the times of the test `file`, which the kernel silently clamps.
 fn latest_time(file: &OwnedFd) -> Result<u64, Errno> {
     let latest = Timespec {
         tv_sec: Limits::TIME_SECS_MAX.cast_signed(),

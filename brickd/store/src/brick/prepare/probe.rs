@@ -23,8 +23,9 @@ pub(super) fn check_disk(path: &Path, parent: &OwnedFd) -> Result<(), SetupError
     in_scratch_dir(path, parent, probe)
 }
 
-/// Runs `test` in a temporary directory under `parent`, in which it may create the [`NAMES`]. Its
-/// error says what has failed.
+/// Runs `test` in a temporary directory under `parent`, and then removes the directory. `test` may
+/// create only the files in [`NAMES`], and on failure returns a description and an errno. `path` is
+/// used in error messages.
 pub(super) fn in_scratch_dir<T>(
     path: &Path,
     parent: &OwnedFd,

@@ -167,8 +167,9 @@ impl Log {
         Ok(())
     }
 
-    /// Returns the logged checksums that are due to be written to the checksum file: those on the
-    /// pages that `written` touches, where enough of them wait.
+    /// Returns the logged block checksums that should now be merged into the checksum file.
+    /// Considers only the pages of that file which hold one of the new checksums `written`, and
+    /// selects a page if at least `MERGED_SUMS_MIN` of its checksums are waiting in the log.
     pub fn due_with(&self, written: &Sums) -> Sums {
         let waiting = self.waiting.lock();
         let pages = pages_of(written).into_iter().map(|it| waiting.range(it));
@@ -176,7 +177,8 @@ impl Log {
         due.flatten().map(|it| (*it.0, *it.1)).collect()
     }
 
-    /// Returns the first `count` of the logged checksums that the checksum file may lack.
+    /// Returns up to `count` block checksums that are in this log but not yet merged into the
+    /// checksum file, lowest block index first.
     pub fn first(&self, count: usize) -> Sums {
         let waiting = self.waiting.lock();
         waiting
@@ -198,8 +200,9 @@ impl Log {
         *self.records.lock() > 2 * live + SLACK_RECORDS
     }
 
-    /// Durably rewrites the log with only the checksums that still wait. The checksum file must
-    /// have the others, durably.
+    /// Compacts the checksum log of `gfid` in `directory`: durably rewrites it with only the
+    /// checksums that are not yet merged into the checksum file. The merged ones must already be
+    /// durable.
     pub fn rewrite(&self, (directory, gfid): (&OwnedFd, Gfid)) -> Result<(), Errno> {
         let bytes = encode_all(
             self.waiting

@@ -141,8 +141,9 @@ impl Logs {
 }
 
 impl Arrays {
-    /// Applies `update` to the checksum file `array`. It goes through a log if the file has one, or
-    /// if the checksums are scattered. While a replica is out of sync, `array` gets them at once.
+    /// Applies `update` to `array`, the checksum file of `gfid`. If that file has a log or the
+    /// updated blocks are scattered, the checksums are appended to the log and merged into `array`
+    /// later. While a replica is out of sync, they are written to `array` at once.
     pub(super) fn store(
         &self,
         (private, gfid): (BorrowedFd<'_>, Gfid),

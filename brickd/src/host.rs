@@ -270,7 +270,8 @@ impl BrickHost {
         self.control.block_on(work)
     }
 
-    /// Begins shutdown: stops the background threads, and waits for the buffers and logs of the clients.
+    /// Begins shutdown: stops the background threads, and waits for clients with write leases to
+    /// flush their buffered writes and change logs.
     pub fn drain(&self) {
         self.stop.stop();
         self.wake.notify_one();

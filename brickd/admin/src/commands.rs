@@ -161,7 +161,8 @@ pub trait Registry: Send + Sync + 'static {
     /// Returns the host name and the error of each peer whose Raft node has stopped after a fatal
     /// error.
     fn failed_peers(&self) -> BoxFuture<'_, Vec<(String, String)>>;
-    /// Returns the faults of the peers' keys in a secured pool.
+    /// Returns a finding for each running peer of a secured pool that lacks its own key or the
+    /// CA's.
     fn key_faults(&self) -> BoxFuture<'_, Vec<Finding>>;
     /// Adds the brickd at `host` (HOST or HOST:PORT) to the pool.
     fn invite(

@@ -55,7 +55,8 @@ impl SecurityService {
         done.map_err(Refusal::new)?.map_err(Refusal::new)
     }
 
-    /// Returns the committed settings.
+    /// Returns the pool's committed security settings. Fails without a quorum, or if the pool is
+    /// not secured.
     async fn settings(&self) -> Result<Security, Refusal> {
         let view = self.registry.barrier().await.map_err(Refusal::new)?;
         view.security
@@ -89,8 +90,9 @@ impl SecurityService {
         Ok(())
     }
 
-    /// Commits a change of a secured pool, and waits for the peers to enforce it. Returns a note if
-    /// some do not.
+    /// Commits the change `what` to a secured pool's security settings, and waits for the peers to
+    /// enforce it. Returns a note if some peers do not yet, or if hosts without a key still have
+    /// full access, and otherwise "".
     async fn change(&self, what: What) -> Result<String, Refusal> {
         self.settings().await?;
         self.commit(what).await?;
@@ -338,7 +340,8 @@ impl Service for SecurityService {
     }
 }
 
-/// Describes a change for the status page, given the settings `after` it. An enrollment may have admitted nobody.
+/// Returns the status page's text for the security change `what`. `after` holds the settings after
+/// the change. Returns `None` for an enrollment that added no client.
 fn describe(what: &What, after: Option<&Security>) -> Option<String> {
     Some(match what {
         What::Begin(_) => "pool secure: TLS is optional".to_owned(),

@@ -276,7 +276,8 @@ async fn security(session: &Session<'_>) -> Option<Security> {
     session.view().await.ok()?.security
 }
 
-/// Names the mounts of `volume`, or of all volumes. If the query fails, the only entry says so.
+/// Returns a description of each mount of `volume`, or of all volumes if it is `None`. If the
+/// status query fails, returns a single entry that says that the mounts are unknown.
 async fn mounts(volume: Option<&str>, session: &Session<'_>) -> Vec<String> {
     if let Ok((statuses, _)) = query_status(volume, session).await {
         return statuses.iter().flat_map(mounts_in).collect();

@@ -22,7 +22,8 @@ pub enum Dialect {
 }
 
 impl Dialect {
-    /// Returns the dialect of this process.
+    /// Returns the output format to use: GlusterFS's if this program was invoked as `gluster`, and
+    /// otherwise Mortar's.
     pub fn current() -> Self {
         match is_called("gluster") {
             true => Dialect::Gluster,
@@ -30,7 +31,8 @@ impl Dialect {
         }
     }
 
-    /// Appends the line `note` to the report `text`, or prints it to standard error.
+    /// Appends the line `note` to the report `text` in Mortar's output format. In GlusterFS's
+    /// format, prints `note` to standard error instead.
     pub fn add_note(self, text: &mut String, note: &str) {
         match self {
             Dialect::Mortar => text.extend([note, "\n"]),

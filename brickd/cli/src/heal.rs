@@ -202,7 +202,8 @@ fn entry_suffix(entry: &HealEntry) -> String {
     }
 }
 
-/// Formats the brick's reason for listing an entry, if it gave one and the dialect has it.
+/// Returns "- REASON" with the brick's reason for listing the heal `entry`. Returns "" if there is
+/// no reason, or if the output imitates GlusterFS.
 fn reason_suffix(entry: &HealEntry) -> String {
     match (entry.why.as_str(), Dialect::current()) {
         ("", _) | (_, Dialect::Gluster) => String::new(),

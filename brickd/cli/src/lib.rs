@@ -155,7 +155,8 @@ impl Report {
         }
     }
 
-    /// Makes `--xml` print `xml` beside the text of a change.
+    /// Makes `--xml` print the report's text in an `output` element, followed by `xml` if given.
+    /// Used for commands that change something.
     fn and_xml(mut self, xml: Option<Element>) -> Self {
         self.xml
             .push(Element::with_text("output", self.text.trim_end()));
@@ -242,8 +243,9 @@ pub fn execute<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Result<Strin
     }
 }
 
-/// Removes the carriage return that a script with Windows line endings leaves on its last argument.
-/// An absolute path keeps it, and so do the arguments of another program.
+/// Removes the carriage return that a script with Windows line endings leaves on the last of
+/// `arguments`. Changes nothing if that argument is an absolute path, or follows `--` and so
+/// belongs to another program.
 fn without_trailing_cr(mut arguments: Vec<OsString>) -> Vec<OsString> {
     let is_own = !arguments.iter().any(|it| it == "--");
     let last = arguments

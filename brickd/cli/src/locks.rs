@@ -91,7 +91,9 @@ pub async fn list(
     Ok(Report::new(text, json!({ "notes": notes, "locks": json })))
 }
 
-/// Returns the sessions that the primaries have of the one mount that `wanted` names.
+/// Returns the sessions of one mount of `volume` on all primary bricks. `wanted` names the mount as
+/// `HOST:PID`, `HOST:MOUNTPOINT` or session ids. Fails unless exactly one mount matches and every
+/// replica set has a primary.
 pub async fn find_mount(
     volume: &str,
     wanted: &str,
@@ -118,8 +120,10 @@ pub async fn find_mount(
     .map_err(failed)
 }
 
-/// Selects all sessions of one mount from those of each primary. A session that is left out could still
-/// change files after the mount has lost its locks in another set.
+/// Returns all sessions of the mount that `wanted` names, from `primaries`, the session list of
+/// each primary brick. Fails if `wanted` matches no mount, several mounts, or only some of a
+/// mount's sessions. An omitted session could still change files after the mount has lost its locks
+/// in another replica set.
 fn select_sessions(
     volume: &str,
     wanted: &str,

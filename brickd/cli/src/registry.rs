@@ -141,7 +141,8 @@ fn temp_path(file: &Path) -> PathBuf {
     name.into()
 }
 
-/// Reads a backup. The error is the reason why `file` is none.
+/// Reads the registry backup in `file`, and returns its registry state and secrets. The error says
+/// why `file` is unreadable or not a valid backup.
 pub(super) fn read_backup(file: &Path) -> Result<(View, Secrets), String> {
     let invalid = |why: &str| {
         format!("not a valid backup: {why}; use a file that 'mortar registry backup' has written")

@@ -54,7 +54,8 @@ fn parse_rights(words: &[String]) -> Result<HashMap<String, i32>, Failure> {
     Ok(rights)
 }
 
-/// Returns the rights of `client` by volume or directory, and as they are typed.
+/// Returns the access rights of `client` in two forms: a map from volume or directory to right, and
+/// the `SCOPE=RIGHT` words of the command line.
 pub fn describe_rights(client: &Client, view: &View) -> (BTreeMap<String, &'static str>, String) {
     let rights = client.rights_by_scope(view);
     let words = Vec::from_iter(

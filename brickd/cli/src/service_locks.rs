@@ -162,8 +162,9 @@ enum Takeover {
     Failed(String),
 }
 
-/// Waits until no change of a former holder of `lock` can arrive. This process has taken the lock with
-/// the service lock `id`, which `renewer` renews.
+/// Fences the former holders of `lock`, and waits until none of their file system changes can still
+/// be applied. Returns `Failed` if `--wait` expires or the lease cannot be renewed. `id` is the
+/// lease with which this process holds the lock, and `renewer` renews that lease.
 async fn take_over(pool: &PoolClient, lock: &Lock, id: u64, renewer: &LockRenewer) -> Takeover {
     let deadline = lock.wait.map(|wait| Instant::now() + wait);
     let warn = |hosts: &str| {

@@ -80,8 +80,8 @@ impl<'a> Session<'a> {
         Prompter::new(self.global.mode)
     }
 
-    /// With `--xml`, fetches the registry's state for the ids of the peers, and returns what `build`
-    /// makes of it.
+    /// Returns the XML element that `build` creates from the registry state, which is fetched for
+    /// the ids of the peers. Returns `None` unless `--xml` was given.
     pub async fn xml(
         &self,
         build: impl FnOnce(&View) -> Element,

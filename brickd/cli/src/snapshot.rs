@@ -126,7 +126,8 @@ pub(crate) async fn run(
     outcome.map_err(|it| Failure(format!("{prefix}{}", it.0.trim_start_matches(&prefix))))
 }
 
-/// Sends a command, and returns its note and its measurements.
+/// Sends the snapshot command `what` for `volume` to brickd. Returns the note for the user, and
+/// each replica set's space measurements if the command takes any.
 pub async fn send(
     session: &Session<'_>,
     volume: &str,

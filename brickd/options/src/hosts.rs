@@ -135,7 +135,9 @@ impl FromStr for HostList {
     }
 }
 
-/// Returns the hosts of GlusterFS's `/(HOST|HOST)`, or `text` if it has another form.
+/// Returns the host list inside GlusterFS's syntax `/(HOST|HOST)`, or `text` itself if it is a
+/// plain list. Fails if `text` names a subdirectory instead of `/`, or has a `|` outside that
+/// syntax.
 fn hosts_of_root(text: &str) -> Result<&str, InvalidOption> {
     match text
         .trim()

@@ -334,12 +334,14 @@ pub fn squashes_root(volume: &Volume) -> bool {
     value(volume, &ROOT_SQUASH) == 1
 }
 
-/// Returns whether `cluster.spill-files` is on.
+/// Returns whether `cluster.spill-files` is on, which lets a nearly full replica set migrate files
+/// to other sets.
 pub fn spills_files(volume: &Volume) -> bool {
     value(volume, &SPILL_FILES) == 1
 }
 
-/// Returns the options that a new volume begins with. The defaults keep an older volume as it was.
+/// Returns the options that are set explicitly on a newly created volume. They differ from the
+/// defaults, which preserve the behavior of volumes that an older release created.
 pub fn of_new_volume() -> HashMap<String, String> {
     HashMap::from([(SPILL_FILES.key.to_owned(), "on".to_owned())])
 }

@@ -81,7 +81,8 @@ impl Authenticator {
         self.lock().policy.clone()
     }
 
-    /// Returns the `Security.version` that would be enforced after a restart.
+    /// Returns the version of the security settings that are stored on disk, and so would be
+    /// enforced after a restart. Returns 0 if none are stored.
     pub fn stored_version(&self) -> u64 {
         security_of(&self.lock().stored).map_or(0, |it| it.version)
     }
@@ -107,7 +108,8 @@ impl Authenticator {
             .filter(|it| it.fingerprint().to_string() == current.key)
     }
 
-    /// Returns who the holder of `key` is.
+    /// Returns the identity, such as peer or client, that `key` has under the current security
+    /// policy. `key` is `None` for a caller that presented no key.
     pub fn principal(&self, key: Option<Fingerprint>) -> Principal {
         self.lock().principal(key)
     }
@@ -117,7 +119,8 @@ impl Authenticator {
         self.lock().introducer = Some(key);
     }
 
-    /// Enforces the settings in the registry view that `current` returns, unless they are older.
+    /// Starts to enforce the security settings in the registry state that `current` returns, unless
+    /// they are older than the settings that this host already enforces.
     pub fn observe(&self, current: impl Fn() -> Arc<View>) -> Result<(), KeyError> {
         if current().security.is_none() {
             return Ok(());
@@ -165,7 +168,8 @@ impl Authenticator {
         secured
     }
 
-    /// Brings the key directory up to date. A host that has left its pool deletes the CA keys.
+    /// Writes the current security policy and CA certificate to the key directory. If this host has
+    /// left its pool, deletes them and the CA keys instead.
     pub fn store(&self) -> Result<(), KeyError> {
         let _storing = self.storing.lock();
         self.load_signer();

@@ -32,10 +32,12 @@ impl From<VoteRequest<Types>> for VoteMessage {
 }
 
 impl VoteMessage {
-    /// Returns the request for a voter that has the vote `own`.
+    /// Converts this message to openraft's vote request. `own` is the receiving voter's current
+    /// vote.
     ///
-    /// A transfer that names no leader counts as one from the voter's. If it is from an earlier
-    /// leader, it costs an election. No read of the registry relies on the leader's lease.
+    /// A leadership transfer that names no leader is assumed to come from the leader in `own`. If
+    /// it came from an earlier leader, the cost is one election: no read of the registry relies on
+    /// the leader's lease.
     pub fn into_request(self, own: Vote) -> VoteRequest<Types> {
         let assumed = self.leadership_transfer.then_some(own);
         VoteRequest {
@@ -68,7 +70,8 @@ impl From<AppendResult<Types>> for AppendReply {
 }
 
 impl AppendReply {
-    /// Returns the outcome of `request`, or `None` if no follower can give it this reply.
+    /// Converts this reply to openraft's result for the append `request`. Returns `None` for an
+    /// impossible reply: a conflict although `request` names no previous log entry.
     pub fn into_result(self, request: &AppendEntriesRequest<Types>) -> Option<AppendResult<Types>> {
         Some(match self {
             AppendReply::Success => Ok(request.last_log_id()),

@@ -28,7 +28,8 @@ impl Registry {
         !self.inner.missed_revocations(policy).1.is_empty()
     }
 
-    /// Commits the revocations in `policy`, which is from `source`. Blocks.
+    /// Commits to the registry the revocations of keys and rights that the security `policy` has
+    /// and the registry lacks. `source` names the origin of `policy` in messages. Blocks.
     ///
     /// # Errors
     /// As [`Registry::propose`], unless there is nothing to revoke.
@@ -69,7 +70,9 @@ impl LocalPeer {
         (policy, missed)
     }
 
-    /// Commits the revocations in `policy`, and returns a notice if there were any.
+    /// Commits the revocations of keys and rights that the security `policy` has and the registry
+    /// lacks. Returns a notice that lists them and names their `source`, or `None` if there were
+    /// none.
     pub(super) async fn adopt_revocations(
         self: &Arc<Self>,
         policy: &Policy,

@@ -37,8 +37,9 @@ struct ViewStream {
     known: Option<u64>,
 }
 
-/// Returns the current view, unless `request` says that the client has it, and then the later ones.
-/// Ends when the registry shuts down.
+/// Returns a stream of registry states from `views`: the current state, unless `request` says that
+/// the client already has that version, and then later states. The stream ends when the registry
+/// shuts down.
 pub(super) fn stream(
     views: Receiver<Arc<View>>,
     request: WatchViewRequest,

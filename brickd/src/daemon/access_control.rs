@@ -94,7 +94,8 @@ async fn authorize(
     Ok(Request::from_parts(head, body))
 }
 
-/// Decodes the message in a gRPC body that the handler will get.
+/// Decodes the volume name from the first message of the gRPC request `body`. Returns `None` if
+/// that message is compressed, truncated or malformed.
 fn first_message(body: &[u8]) -> Option<VolumeName> {
     let ([0, length @ ..], rest) = body.split_first_chunk::<5>()? else {
         return None;

@@ -44,9 +44,9 @@ impl ConnectionLimits {
         }
     }
 
-    /// Admits a data connection of the mount that sent `hello`, which is `None` for a host of the pool. Those
-    /// hosts, and mounts that are connected already, may use the headroom that new mounts leave. The
-    /// error is the reason for the client's user.
+    /// Reserves a slot for a data connection. `hello` is the mount's handshake, or `None` for a
+    /// host of the pool. New mounts are refused once half of the slots are in use; pool hosts and
+    /// existing mounts may use the rest. The error is a message for the client's user.
     pub fn try_acquire_client(&self, hello: Option<&Hello>) -> Result<ClientPermit, String> {
         let max = CLIENT_CONNECTIONS_MAX.min(descriptor_limit() / 2);
         let out_of_connections = || match max < CLIENT_CONNECTIONS_MAX {
@@ -66,8 +66,9 @@ impl ConnectionLimits {
         })
     }
 
-    /// Counts the sender of `hello` against `--max-clients`, which refuses only new mounts: after a
-    /// restart they must not displace the others. The error is the reason for the client's user.
+    /// Counts the mount that sent `hello` against `--max-clients`. That limit refuses only new
+    /// mounts, so that they cannot displace existing mounts that reconnect after a restart. The
+    /// error is a message for the client's user.
     pub fn try_acquire_mount(&self, hello: &Hello) -> Result<MountPermit, String> {
         let client = ClientKey::of(hello);
         let mut clients = self.clients.lock();

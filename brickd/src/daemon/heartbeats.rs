@@ -132,7 +132,8 @@ impl Client {
         Ok(Some(self.reply(&heartbeat)))
     }
 
-    /// Applies `auth.allow` and `--max-clients`.
+    /// Checks the client of this heartbeat stream against `auth.allow` and `--max-clients`, and
+    /// fails if either refuses it.
     async fn admit(&mut self) -> Result<(), Status> {
         let restriction = self.host.mount_restriction(&self.hello.volume);
         if restriction.is_some() && restriction != self.admitted_under {

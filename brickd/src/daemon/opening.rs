@@ -59,7 +59,8 @@ pub(super) fn receive_hello(
     }
 }
 
-/// Returns the protocol of `connection` once its opening can be read without blocking.
+/// Waits until the first message of `connection` has fully arrived, without consuming it, and
+/// returns the connection's protocol. Fails after `HELLO_TIMEOUT`.
 pub(super) fn wait(connection: &TcpStream) -> Result<Opening, FrameError> {
     let deadline = mortar_sys::now() + HELLO_TIMEOUT;
     // Only the first peek can block.

@@ -212,8 +212,9 @@ impl BrickHost {
                 .is_link_source(address, &self.registry.view())
     }
 
-    /// Returns `None` if every host may mount `volume`, and otherwise a number that changes whenever
-    /// its access lists may have.
+    /// Returns `None` if every host may mount the volume with the id `volume`, or it does not
+    /// exist. Otherwise returns the registry version, so that callers can notice when the volume's
+    /// access lists may have changed.
     pub fn mount_restriction(&self, volume: &[u8]) -> Option<u64> {
         let view = self.registry.view();
         let volume = view.volumes.values().find(|it| it.id == volume)?;

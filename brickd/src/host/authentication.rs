@@ -36,8 +36,9 @@ impl BrickHost {
             .ok_or_else(|| io::Error::other("this host has no TLS key"))
     }
 
-    /// Identifies the caller of a gRPC method. A peer that was offline does not know a leader that joined
-    /// in the meantime, so it looks for an unknown key in the views of the peers that it knows.
+    /// Returns the identity of the caller of a gRPC method. A key that this host does not know is
+    /// also looked up in a newer registry copy from other peers: after being offline, this host may
+    /// not know a Raft leader that joined in the meantime.
     pub fn identify(&self, caller: &Registration) -> Principal {
         let is_new_peer = || {
             self.registry.newer_view().is_some_and(|it| {
@@ -80,7 +81,8 @@ impl BrickHost {
         })
     }
 
-    /// After each change of the policy, ends the sessions of the keys that have lost their volume.
+    /// After each change of the security policy, ends the client sessions whose key no longer has
+    /// any right on the session's volume.
     pub(super) async fn end_revoked_sessions(self: Arc<Self>) {
         let mut changes = self.authenticator().subscribe();
         while changes.changed().await.is_ok() {

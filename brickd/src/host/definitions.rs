@@ -207,7 +207,9 @@ impl BrickHost {
         revisions::continues(stored, volume) && self.registry.min_peer_level() >= LEVEL_REVISIONS
     }
 
-    /// Offers the registry a later revision of `volume`. Returns whether a newer view will follow.
+    /// Proposes to update the registry's `volume` from `stored`, a later definition found in a
+    /// brick. Returns `true` if that was committed or the registry no longer needs it, so that a
+    /// newer local view will follow. Returns `false` without a quorum, or if all attempts fail.
     fn roll_forward(&self, stored: &View, volume: &str) -> bool {
         for _ in 0..ROLL_FORWARD_ATTEMPTS_MAX {
             let Ok(current) = self.control.block_on(self.registry.barrier()) else {

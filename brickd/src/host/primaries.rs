@@ -26,7 +26,8 @@ type ViewId = Option<(u64, u64, u64, VotingMode)>;
 pub(super) struct PreferredPrimaries(Mutex<(ViewId, HashSet<u64>)>);
 
 impl PreferredPrimaries {
-    /// Returns the preferred primary of `set`, a replica set of `view`.
+    /// Returns the id of the brick that should be the primary of `set`, given the registry state
+    /// `view` and the pool's quorum rules `votes`. The choice is cached until either changes.
     pub fn of(&self, view: &View, votes: VotingMode, set: &ReplicaSet) -> Option<u64> {
         let id = Some((view.pool, view.generation, view.index, votes));
         let mut cached = self.0.lock();
@@ -37,7 +38,9 @@ impl PreferredPrimaries {
     }
 }
 
-/// Picks for each set the brick whose host has the fewest primaries of its volume, and then of the pool.
+/// Returns the ids of the preferred primary bricks, one for each replica set in `view`. If a volume
+/// spreads its primaries, picks the brick whose host has the fewest primaries of that volume, with
+/// ties broken by the fewest in the pool. Otherwise picks the set's first brick.
 fn choose(view: &View, votes: VotingMode) -> HashSet<u64> {
     let mut volumes: Vec<&Volume> = view.volumes.values().collect();
     volumes.sort_by_key(|it| (it.created_secs, &it.name));
@@ -70,7 +73,8 @@ fn choose(view: &View, votes: VotingMode) -> HashSet<u64> {
     chosen
 }
 
-/// Returns the brick of `set` on the host of the lead set's primary.
+/// Returns the brick of `set` that is on the same host as the primary of the volume's lead set, the
+/// first replica set that spans two hosts. Returns `None` if there is no such brick.
 fn brick_beside_lead_primary(volume: &Volume, set: &ReplicaSet) -> Option<u64> {
     let peer_of = |id: u64| {
         volume
@@ -87,8 +91,9 @@ fn brick_beside_lead_primary(volume: &Volume, set: &ReplicaSet) -> Option<u64> {
 }
 
 impl BrickHost {
-    /// Makes the local brick of `distributor` hand over to the preferred primary, if that is due. A
-    /// handover would interrupt migrations, so it waits for them.
+    /// Makes the local brick of `distributor` hand the primary role to its set's preferred primary,
+    /// subject to `cluster.failback-delay`. Does nothing while files or bricks are being migrated,
+    /// because a handover would interrupt that.
     pub(super) fn fail_back(&self, view: &View, volume: &Volume, distributor: &Distributor) {
         let replica = distributor.replica();
         let Some(set) = volume.set(replica.setting().set) else {

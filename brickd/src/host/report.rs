@@ -185,8 +185,8 @@ fn describe_replica(state: &mut BrickState, distributor: &Distributor) {
     state.operations = replica.operation_times();
 }
 
-/// Returns the `volume status` note for a primary: a message if changes are blocked because its
-/// disk is full, or a heal by its damage. Otherwise it is empty.
+/// Returns the `volume status` note for the primary `replica`: a message if its full disk blocks
+/// writes, or if a damaged directory on it may block a heal. Otherwise returns "".
 fn primary_status_note(replica: &Replica) -> String {
     if replica.damaged_files().may_block_heal() && replica.space().blocked_change_error().is_none()
     {
@@ -328,8 +328,8 @@ pub(super) fn heal(host: &BrickHost, request: &VolumeHealRequest) -> VolumeHealR
     }
 }
 
-/// Accepts the damaged object that `heal info` lists under the path or gfid `name`. The message is empty if no
-/// primary on this host lists it.
+/// Accepts as it is the damaged object that `heal info` lists under the path or gfid `name`. The
+/// reply's message is empty if no primary on this host lists that object.
 fn accept(host: &BrickHost, volume: &Volume, name: &str) -> VolumeHealReply {
     let mut paths = VolumePaths::new(host, volume, PATHS_TIMEOUT);
     let name = name.strip_prefix("gfid:").unwrap_or(name);
@@ -361,8 +361,9 @@ fn accept(host: &BrickHost, volume: &Volume, name: &str) -> VolumeHealReply {
     }
 }
 
-/// Gives the conflicts and damaged files in `report` their paths in a mount, where the administrator
-/// repairs them. An entry keeps its brick path if the other is not found.
+/// Rewrites the paths of the split-brain and damaged files in `report`, a heal report of replica
+/// set `set`, from brick paths to the paths in a mount, where the administrator repairs them. An
+/// entry keeps its brick path if its path in the mount is not found.
 fn use_volume_paths(paths: &mut VolumePaths<'_>, set: SetIndex, report: &mut BrickHeal) {
     for entry in report.entries.iter_mut().filter(|it| {
         it.why.is_empty() && it.path.split('/').nth(1) == Some(mortar_common::name::POINTERS_DIR)

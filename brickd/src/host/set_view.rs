@@ -123,8 +123,8 @@ fn ancestry_for(set: &ReplicaSet, brick: u64) -> Vec<EpochRef> {
         .collect()
 }
 
-/// Returns whether epoch `next` has no in-sync replica in common with the earlier epoch `last`, and
-/// so may lack the changes made in `last`.
+/// Returns whether epoch `next` has no in-sync replica in common with the earlier epoch `last`. The
+/// replicas of `next` may then lack writes that were made during `last`.
 fn is_abandoned_by(last: &Epoch, next: &Epoch) -> bool {
     !last.in_sync.iter().any(|member| next.lists(member.brick))
 }

@@ -22,7 +22,8 @@ pub(super) fn layout_of(volume: &Volume) -> Option<Layout> {
         .ok()
 }
 
-/// Returns the limits that primaries enforce in a pool whose peers have at least `level`.
+/// Returns the file system limits, such as the xattr size, that the primaries of `volume` enforce.
+/// `level` is the feature level (op-version) that all peers support.
 pub(super) fn limits_of(volume: &Volume, level: u32) -> Limits {
     let mut limits = volume.limits.unwrap_or_default().completed();
     if level >= LEVEL_OPTIONS {
@@ -43,7 +44,8 @@ pub(super) fn rebalance_of(volume: &Volume, set: u32) -> Option<Rebalance> {
     Some(migration_settings(volume, purpose, run_id))
 }
 
-/// Returns the settings with which replica set `set` migrates files when it is nearly full, if it does.
+/// Returns the settings with which replica set `set` migrates files to other sets when it is nearly
+/// full. Returns `None` if `cluster.spill-files` is off, or the set is unknown or being drained.
 pub(super) fn spill_of(volume: &Volume, set: u32) -> Option<Rebalance> {
     (brickd_options::spills_files(volume) && volume.set(set)?.drain == 0)
         .then(|| migration_settings(volume, Purpose::Spill, 0))

@@ -361,8 +361,9 @@ impl BrickHost {
 }
 
 /// Returns whether `replica` has changed nothing worth merging while it served without quorum: its
-/// heal `log` lists at most unlinked files that it has freed. Those are the other side's open
-/// files, which are freed when that side's sessions expire. The heal restores them.
+/// heal `log` lists only unlinked files that `replica` has freed, or nothing. Those are files that
+/// were open on the other side of the split-brain, and were freed when that side's sessions
+/// expired. The heal restores them.
 fn has_nothing_to_keep(replica: &Replica, log: &HealLog) -> bool {
     let is_freed = |gfid| matches!(if_exists(replica.store().object(gfid)), Ok(None));
     let objects = log.objects_if_unmodified();

@@ -210,8 +210,9 @@ impl AdminService {
         })
     }
 
-    /// Sums the bytes and inodes that the volume's files use on the brick `replica`, until the count is
-    /// complete or has taken too long. A partial sum that exceeds `available` is not kept.
+    /// Sums the bytes and inodes that the volume's files use on the brick `replica`, until the
+    /// count is complete or `COUNT_TIMEOUT` has passed. A partial sum is saved for the next call to
+    /// continue, unless it already exceeds the space `available`.
     async fn measure_brick_usage(
         &self,
         volume: &Volume,

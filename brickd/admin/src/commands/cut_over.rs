@@ -78,7 +78,7 @@ impl AdminService {
         })
     }
 
-    /// Returns whether a peer that replies supports only a lower pool level than `level`.
+    /// Returns whether any other reachable peer reports a feature level (op-version) below `level`.
     pub(super) async fn has_peer_below(&self, level: u32) -> bool {
         let view = self.registry.view();
         let others = view.peers.values().filter(|peer| !self.is_local(peer));
@@ -108,7 +108,8 @@ impl AdminService {
     /// introduced the block, and each brick waits for that version before it replies. Out-of-sync
     /// bricks need no query, because they learn of the block before they can become primary.
     ///
-    /// The primary of each set must be among them, because it collects the creates in change logs.
+    /// In a started volume, each replica set's primary must be among the bricks that reply, because
+    /// only the primary collects the creates that are still in change logs.
     async fn newest_gfids_us(&self, volume: &Volume, version: u64) -> Result<Vec<u64>, Refusal> {
         let mut attempts = 1..PRIMARY_QUERIES_MAX;
         loop {

@@ -17,7 +17,8 @@ use super::replace::OutgoingBrick;
 use super::{AdminService, Refusal};
 
 impl AdminService {
-    /// Returns whether directories of `volume` may migrate: all peers and mounts can follow them.
+    /// Returns whether directories of `volume` may migrate between replica sets. True if that is
+    /// already enabled, or if no reachable peer and no mounted client is too old for it.
     pub(super) async fn can_move_directories(&self, volume: &Volume) -> bool {
         if volume.moves_directories {
             return true;
@@ -136,7 +137,8 @@ fn command(volume: &Volume, set: &ReplicaSet, drain: u64) -> DrainSet {
     }
 }
 
-/// Returns the free space of the sets that would receive the files of `drained`. Fails if one is down.
+/// Returns the free bytes and inodes of the replica sets that would receive the files of the set
+/// `drained`. Fails if one of the receiving sets has no online brick.
 fn room_in_other_sets(
     volume: &Volume,
     drained: &ReplicaSet,

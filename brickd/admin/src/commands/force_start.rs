@@ -279,9 +279,11 @@ impl AdminService {
         Ok(())
     }
 
-    /// Returns the mark that protects newer originals from the forced epoch `next`, if its primary is a
-    /// restored backup. There is none if an original that was in sync last is running: the administrator has
-    /// chosen against its changes, and no other disk has more.
+    /// Returns a marker for the epoch history if the primary of the forced epoch `next` is a brick
+    /// restored from a backup. The marker protects the newer data on the set's original bricks.
+    ///
+    /// Returns `None` for any other primary, or if an original brick that was last in sync is
+    /// running: the administrator has then chosen against its changes, and no other disk has more.
     async fn restore_mark(&self, name: &str, set: &ReplicaSet, next: &Epoch) -> Option<Epoch> {
         let states = self.brick_states(&self.registry.view(), name).await;
         let first_missing = states.get(&next.primary)?.first_change_missing_in_copy;

@@ -271,8 +271,8 @@ fn summarize_launch(replies: &PeerHealReplies<'_>) -> Result<String, Refusal> {
     }
 }
 
-/// Returns, from the peers' `replies` to a request to accept the damaged file `path`, that of the
-/// peer whose primary had listed the file as damaged. Fails if there is no such peer.
+/// Picks, from the peers' `replies` to a request to accept the damaged file `path` as it is, the
+/// reply of the peer whose primary listed that file as damaged. Fails if there is no such peer.
 fn summarize_accept(
     volume: &str,
     path: &str,
@@ -354,7 +354,9 @@ fn add_out_of_sync_entries(reports: &mut [BrickHeal]) {
     }
 }
 
-/// Returns a warning if the choice of `peer`'s side of a split-brain does not reach all replica sets.
+/// Returns a warning for a split-brain that is resolved in favor of `peer`, if some replica sets of
+/// `volume` have no brick on `peer` and so keep the other host's changes. Returns `None` if every
+/// set has a brick there.
 fn mixed_sides_warning(volume: &Volume, peer: &Peer) -> Option<String> {
     let on_peer = Vec::from_iter(volume.bricks.iter().filter(|it| it.peer == peer.id));
     let others = volume.sets.iter();

@@ -80,8 +80,8 @@ pub fn sets_without_primary(status: &VolumeStatusReply) -> Vec<String> {
         .collect()
 }
 
-/// Returns a (problem, suggested fix) pair for each replica set that awaits its reconciliation, or has
-/// quarantined objects.
+/// Returns a (problem, suggested fix) pair for each replica set that has quarantined objects, or
+/// that was started from a backup or a stale replica and is not yet reconciled with the other sets.
 pub fn restore_problems(status: &VolumeStatusReply) -> Vec<(String, String)> {
     let behind = status
         .bricks
@@ -242,7 +242,8 @@ pub fn volume_problems(status: &VolumeStatusReply, heals: &[BrickHeal]) -> Vec<S
     found.map(|problem| format!("{name}: {problem}")).collect()
 }
 
-/// Returns a problem message, with its fix, for each brick that has damaged objects and no report in `heals`.
+/// Returns a problem message, with its fix, for each brick in `status` that has damaged objects.
+/// Returns nothing unless `heals`, the volume's heal reports, is empty.
 pub fn damage_without_replicas(status: &VolumeStatusReply, heals: &[BrickHeal]) -> Vec<String> {
     let volume = status.volume.as_ref().map_or("?", |it| it.name.as_str());
     let of_brick = |brick: &BrickState| {

@@ -35,7 +35,8 @@ enum Task {
 }
 
 impl Task {
-    /// Returns the tasks that the peer `me` has in `volume`.
+    /// Returns the background tasks that the peer with the id `me` must run for `volume`: quota
+    /// jobs, snapshot maintenance, restore jobs and geo-replication sessions.
     fn due(view: &View, volume: &Volume, me: u64) -> Vec<Task> {
         let quota_jobs = QuotaJob::due(view, volume, me).into_iter();
         let mut tasks = Vec::from_iter(quota_jobs.map(Task::Quota));
@@ -103,7 +104,8 @@ impl Jobs {
         })
     }
 
-    /// Returns whether this host has seen the replicas of `volume` in sync in this registry `generation`.
+    /// Returns whether this host has seen all replicas of `volume` in sync during the given
+    /// registry `generation`. Each `registry recover` starts a new generation.
     fn replicas_of(&self, volume: &str, generation: u64) -> Replicas {
         let confirmation = Job {
             volume: volume.to_owned(),
@@ -152,8 +154,9 @@ impl AdminService {
         }
     }
 
-    /// Runs `job` as the peer `me`, and returns it with its next status. A quota job makes one attempt, so
-    /// that others get their turn. The other jobs run for as long as they are due.
+    /// Runs the background `job` on this peer, whose id is `me`, and returns the job with its next
+    /// status. A quota job makes one attempt, so that other jobs get their turn. Any other job runs
+    /// until it ends or this peer is no longer responsible for it.
     async fn run_job(
         &self,
         job: Job,

@@ -182,7 +182,8 @@ impl AdminService {
         await_reply_with_timeout(timeout, peer, client.local_heal(request)).await
     }
 
-    /// Runs one step of `request` on the primaries of `peer`.
+    /// Sends `request`, a lock listing or one step of a client's eviction, to the primary bricks on
+    /// `peer`, and waits up to `timeout` for the reply.
     pub(super) async fn sessions_on(
         &self,
         peer: &Peer,

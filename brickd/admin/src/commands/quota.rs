@@ -34,7 +34,8 @@ const PROVISIONED_MODE: u32 = 0o777;
 const PROVISIONED_PARENT_MODE: u32 = 0o700;
 
 impl AdminService {
-    /// Executes one action, and returns the quota that it concerns.
+    /// Executes the `volume quota` command in `request`. Returns the quota that the command
+    /// concerns, or `None` if there is no such quota.
     pub(super) async fn quota(
         &self,
         request: VolumeQuotaRequest,
@@ -333,7 +334,8 @@ impl AdminService {
             .map(|()| id)
     }
 
-    /// Finds the quota of the directory at `path`, or else the one that was last seen there.
+    /// Returns the quota of the directory that is now at `path`, or else the quota whose recorded
+    /// path is `path`. Fails if there is neither.
     async fn existing_quota(&self, volume: &Volume, path: &str) -> Result<Quota, Refusal> {
         let (quotas, owned) = (enabled(volume)?, path.to_owned());
         let root = self
@@ -540,7 +542,8 @@ fn quota_of_claim<'a>(quotas: &'a Quotas, request: &VolumeQuotaRequest) -> Optio
         .or_else(|| quotas.at(&request.path).filter(|it| !it.is_provisioned))
 }
 
-/// Returns `old` after `change`. A quota ends with its last limit.
+/// Returns a copy of the quota `old` with `change` applied. Returns `None` if `change` modifies the
+/// quota and leaves it with neither a byte nor an object limit, which removes the quota.
 fn changed(old: &Quota, change: impl FnOnce(&mut Quota)) -> Option<Quota> {
     let mut new = old.clone();
     change(&mut new);

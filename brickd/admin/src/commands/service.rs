@@ -481,7 +481,8 @@ fn word(constant: &str) -> String {
         .to_lowercase()
 }
 
-/// Names everybody whom a secured pool admits, as sentences to append to the outcome of a recovery.
+/// Returns sentences that list the peers and clients that a secured pool admits, to append to the
+/// result of a registry recovery. Returns "" if the pool is not secured.
 fn admitted(view: &View) -> String {
     let Some(security) = &view.security else {
         return String::new();

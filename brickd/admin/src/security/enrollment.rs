@@ -19,8 +19,9 @@ fn now_secs() -> u64 {
         .as_secs()
 }
 
-/// Refuses a caller that is no client and has no usable token. Anybody can call, so this neither asks
-/// another peer nor copies the view.
+/// Fails unless the caller's `key` belongs to a client or a peer, or `digest` is that of an
+/// enrollment token with uses left. Any host can trigger this check, so it neither queries another
+/// peer nor copies the registry state.
 fn screen(security: Option<&Security>, key: &str, digest: &str) -> Result<(), Refusal> {
     let security = security.ok_or_else(|| Refusal::new(NOT_SECURED))?;
     if security.clients.contains_key(key) || security.is_peer(key) {
@@ -69,7 +70,9 @@ impl SecurityService {
         Ok(EnrollmentToken { authority, secret }.to_string())
     }
 
-    /// Returns the name of the client with `key`, which the TLS handshake has proved.
+    /// Registers the holder of `key` as a client by redeeming the enrollment token in `request`,
+    /// unless the key is registered already. Returns the client's name. The TLS handshake must have
+    /// proved that the caller holds `key`.
     pub(super) async fn enroll_client(
         &self,
         key: Fingerprint,

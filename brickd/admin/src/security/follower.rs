@@ -60,7 +60,8 @@ impl SecurityService {
         }
     }
 
-    /// Stores the policy, and the CA's key if another peer provides it.
+    /// Writes the current security policy to this host's key directory. Also stores the CA's
+    /// private key there, if this host lacks that key and another peer provides it.
     pub(super) async fn update_key_directory(&self) -> Result<(), Refusal> {
         self.with_keys(Authenticator::store).await?;
         match self.fetch_missing_authority_key().await {

@@ -76,7 +76,8 @@ impl SecurityService {
         })
     }
 
-    /// Returns the clients that have not switched to a registered key in time.
+    /// Waits up to `SWITCH_TIMEOUT` for all connected clients to use a registered key. Returns a
+    /// description of each client that still does not.
     async fn wait_for_clients(&self) -> Result<Vec<String>, Refusal> {
         let deadline = mortar_sys::now() + SWITCH_TIMEOUT;
         loop {

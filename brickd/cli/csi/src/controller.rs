@@ -33,8 +33,9 @@ pub struct Provisioner {
 }
 
 impl Provisioner {
-    /// Creates the directory and the quota of the claim at `path`, unless it exists. It must have the size `capacity`, and be
-    /// empty or have been filled from `origin`. Returns its quota and its size.
+    /// Creates the directory and the quota of a Kubernetes volume (claim) at `path`, unless they
+    /// exist, and returns the quota and its size in bytes. Fails with ALREADY_EXISTS if an existing
+    /// claim's size is outside `capacity`, or it was filled from a source other than `origin`.
     async fn provision(
         &self,
         secret: &Secret,
@@ -68,7 +69,8 @@ impl Provisioner {
         Ok((quota, bytes))
     }
 
-    /// Applies `action` to the claim `id`. Returns `None` if it does not exist, or is being deleted.
+    /// Applies the quota `action`, with the optional `limit`, to the Kubernetes volume (claim)
+    /// `id`, and returns its quota. Returns `None` if the claim does not exist or is being deleted.
     async fn act(
         &self,
         id: &str,
@@ -129,7 +131,8 @@ fn limit_for(capacity: Capacity) -> Result<Limit, Status> {
     })
 }
 
-/// Returns the size of `quota` if it is within `capacity`.
+/// Returns the hard byte limit of `quota`, or `None` if it has none or the limit is outside the
+/// range `capacity`.
 fn size_within(quota: &Quota, capacity: Capacity) -> Option<i64> {
     let bytes = i64::try_from(quota.bytes?.hard).ok()?;
     (bytes >= capacity.bytes_min && (capacity.bytes_max == 0 || bytes <= capacity.bytes_max))

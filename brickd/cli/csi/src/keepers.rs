@@ -79,7 +79,9 @@ impl Keepers {
         })
     }
 
-    /// Waits until the end of this pod disturbs no mount, or until its grace period is nearly over.
+    /// Hands every FUSE mount over to the node's other pod, so that this pod can exit without
+    /// losing a mount or its buffered writes. Retries until that succeeds or this pod's grace
+    /// period is nearly over.
     pub fn leave(&self) {
         let began = mortar_sys::now();
         loop {

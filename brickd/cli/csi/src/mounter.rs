@@ -18,7 +18,8 @@ use super::mounts::{BusyPaths, failure, mounted_at};
 const OFFERED_CLIENT: &str = "mortar";
 const OWN_PROGRAM: &str = "/proc/self/exe";
 
-/// Makes new mounts use the release of this process.
+/// Copies this executable into `state_dir`, so that new mounts run this release of the FUSE client.
+/// A failure is only logged.
 pub fn offer_client(state_dir: &Path) {
     let offered = state_dir.join(OFFERED_CLIENT);
     let staged = offered.with_extension("new");

@@ -95,7 +95,8 @@ pub fn sizes(path: &Path) -> Result<Option<StatVfs>, Status> {
     }
 }
 
-/// Returns the mount on `path`, after detaching those whose client has exited.
+/// Returns the Mortar mount on `path` with its statvfs(3) result, or `None` if there is none. First
+/// detaches any mounts there whose FUSE client has exited.
 pub fn live_mount(path: &Path) -> Result<Option<(Mount, StatVfs)>, Status> {
     while let Some(mount) = mounted_at(path)? {
         match sizes(path)? {

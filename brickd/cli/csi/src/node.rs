@@ -54,7 +54,8 @@ impl NodePlugin {
             .join(format!("mount-{:016x}.log", xxh3_64(id.as_bytes())))
     }
 
-    /// Mounts the claim, unless it has a live mount.
+    /// Mounts the Kubernetes volume (claim) that `request` names at its staging path, unless it
+    /// already has a working mount there. Fails if another claim is mounted at that path.
     async fn stage(&self, request: StageRequest) -> Result<(), Status> {
         let log_file = self.log_file(required(&request.id, "the volume id")?);
         check_access(request.access.as_ref())?;
@@ -106,17 +107,19 @@ impl NodePlugin {
     }
 }
 
-/// Returns the key directory of the mount with this log.
+/// Returns the path of the symlink to a mount's key directory, derived from the mount's `log_file`.
 fn keys_link(log_file: &Path) -> PathBuf {
     log_file.with_extension("keys")
 }
 
-/// Returns the file that marks a mount whose changes umount(2) would not wait for.
+/// Returns the path of a marker file, derived from a mount's `log_file`. If the marker exists, the
+/// mount must be synced before it is unmounted, because umount(2) would not wait for its changes.
 fn sync_marker(log_file: &Path) -> PathBuf {
     log_file.with_extension("sync")
 }
 
-/// Builds the client's arguments.
+/// Builds the FUSE client's arguments for mounting `directory`, given as `:/VOLUME/PATH`, from the
+/// servers of `pool` at the staging path in `request`.
 fn mount_request(
     request: StageRequest,
     directory: &str,

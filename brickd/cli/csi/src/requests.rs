@@ -68,7 +68,8 @@ pub fn check_access(access: Option<&Access>) -> Result<Protection, Status> {
     }
 }
 
-/// Returns whether the pods of a claim with this `context` may write.
+/// Returns whether pods may write to a Kubernetes volume (claim), according to its `access` mode.
+/// If the volume attributes in `context` mark the claim as writable, they override that mode.
 pub fn protection_of(
     access: Option<&Access>,
     context: &HashMap<String, String>,

@@ -9,7 +9,8 @@ use mortar_proto::control::VolumeName;
 
 use crate::session::Session;
 
-/// Deletes the emptied volume `clone`. Returns whether that has succeeded.
+/// Deletes the volume `clone`, which a failed clone job has left empty. Returns whether the
+/// deletion succeeded.
 pub async fn delete_failed_clone(clone: &str, session: &Session<'_>) -> bool {
     let Ok(mut client) = session.client().await else {
         return false;

@@ -175,7 +175,7 @@ pub(super) async fn of(command: &VolumeCommand, session: &Session<'_>) -> Option
 
 /// Returns a warning to salvage damaged snapshots first, if `volume` is distributed and has any,
 /// and otherwise "". A replica that returns after a forced start is reconciled like a restored
-/// backup, which damages its snapshots.
+/// backup, which damages that replica's snapshots.
 fn of_damaged_snapshots(volume: &Volume) -> &'static str {
     let mut snapshots = volume.all_snapshots().iter();
     match volume.is_distributed() && snapshots.any(|it| !it.damaged_sets.is_empty()) {

@@ -24,7 +24,9 @@ const IGNORED_FLAGS: [&str; 7] = [
     "--wignore-partition",
 ];
 
-/// Removes the ignored flags, and translates `volume inode-quota`. The arguments of other programs stay.
+/// Returns the command line `arguments` without the GlusterFS flags that Mortar ignores, and with
+/// `volume inode-quota` changed to `volume quota`. Flags after `--` or `daemon` are kept, because
+/// they belong to another program.
 pub fn translate(mut arguments: Vec<OsString>) -> Vec<OsString> {
     let is_word = |it: &&mut OsString| !it.as_encoded_bytes().starts_with(b"-");
     let mut words = arguments.iter_mut().skip(1).filter(is_word);

@@ -22,7 +22,8 @@ pub fn points() -> Vec<PathBuf> {
     mounts.into_iter().map(|it| it.point).collect()
 }
 
-/// Reads the xattr `name` of all `points` at once. One that does not answer in time gets ETIMEDOUT.
+/// Reads the xattr `name` of all mount `points` concurrently, and returns each mount point with its
+/// result. A mount that does not reply in time yields ETIMEDOUT.
 pub async fn ask(points: Vec<PathBuf>, name: &str) -> Vec<(PathBuf, Answer)> {
     let deadline = Instant::now() + ANSWER_TIMEOUT;
     let pending = Vec::from_iter(points.iter().map(|it| read(it.clone(), name.to_owned())));

@@ -18,8 +18,9 @@ pub fn elapsed_secs(volume: &Volume) -> u64 {
     now.map_or(0, |now| now.as_secs().saturating_sub(since_secs))
 }
 
-/// Returns the counts of each host that has a primary, with the status of the whole volume. Tools
-/// take one completed host for a completed rebalance.
+/// Returns the rebalance counters of each host that has a primary brick, each paired with the
+/// rebalance status of the whole volume. A per-host status would mislead tools, which take one
+/// completed host for a completed rebalance.
 pub fn progress_by_host<'a>(
     volume: &Volume,
     reply: &'a VolumeStatusReply,

@@ -16,8 +16,9 @@ pub struct Task {
     pub status: &'static str,
 }
 
-/// Maps each brick host to the PID of its brickd, or 0 if it is unreachable, for the "Self-heal
-/// Daemon" rows. Healing runs inside brickd. The map is empty for a volume that is not healed.
+/// Maps each brick host to the PID of its brickd, or 0 if the host is unreachable, for the
+/// "Self-heal Daemon" rows. Healing runs inside brickd. The map is empty if `volume` is not
+/// replicated or has self-heal turned off.
 pub fn self_heal_pids<'a>(volume: &Volume, reply: &'a VolumeStatusReply) -> BTreeMap<&'a str, u32> {
     let is_healed = volume.replica > 1 && Options::of(volume).self_heal == SelfHeal::On;
     let mut hosts = BTreeMap::new();

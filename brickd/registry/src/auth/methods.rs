@@ -67,7 +67,8 @@ impl Requirement {
         }
     }
 
-    /// Checks a call by `caller`. `volume` counts only for [`Self::VolumeAdmin`]. The error is the denial.
+    /// Checks that `caller` meets this access requirement. `volume` is used only for
+    /// [`Self::VolumeAdmin`]. The error is the denial message for the caller.
     pub fn check(self, caller: &Principal, volume: &str) -> Result<(), String> {
         let unless =
             |is_met: bool, needed: &str| is_met.then_some(()).ok_or_else(|| caller.denial(needed));

@@ -77,7 +77,8 @@ impl Principal {
         }
     }
 
-    /// Returns the only project that the caller may use in `volume`, or [`ProjectId::NONE`].
+    /// Returns the quota (project) id of the directory to which the caller is confined in `volume`,
+    /// or [`ProjectId::NONE`] if the caller is not confined.
     pub fn confinement(&self, volume: &str) -> ProjectId {
         let Principal::Client(client) = self else {
             return ProjectId::NONE;
@@ -122,7 +123,8 @@ impl Principal {
             .map(|()| self.right_on(name))
     }
 
-    /// Explains to the caller that it lacks what is `needed`.
+    /// Returns the error message for this caller when it lacks the key or right that `needed`
+    /// describes.
     pub fn denial(&self, needed: &str) -> String {
         match self {
             Principal::Client(client) => format!(
@@ -138,8 +140,9 @@ impl Principal {
         }
     }
 
-    /// Returns the part of `view` that the caller may see. A volume appears read-only if it is for the
-    /// caller, so that a mount refuses writes before they reach its page cache.
+    /// Returns the part of the registry state `view` that the caller may see. Volumes on which the
+    /// caller has only read access are marked read-only, so that a mount refuses writes before they
+    /// reach its page cache.
     pub fn restrict(&self, mut view: View) -> View {
         if self.right_on(ALL_VOLUMES) == Right::Admin {
             return view;
@@ -179,7 +182,9 @@ impl Principal {
         }
     }
 
-    /// Returns whether a connection that was admitted as `self` must end now that its caller is `next`.
+    /// Returns whether a connection must be closed because a policy change has turned its caller's
+    /// identity from `self` into `next`. True if a caller may no longer act as a peer, or if a
+    /// client's record has changed.
     pub fn is_ended_by(&self, next: &Principal) -> bool {
         match self {
             Principal::Unchecked | Principal::Peer => !next.is_trusted(),

@@ -19,8 +19,10 @@ use crate::error::RegistryError;
 pub(super) const PROBE_MS: u64 = 3000;
 
 impl LocalPeer {
-    /// Identifies the host to invite, and redeems its token. Returns `None` for an offline member. The
-    /// key in the greeting is empty unless the pool is secured.
+    /// Connects to the brickd at `host` and `port` that is to join the pool, and redeems its
+    /// one-time `token`, if given. Returns the channel and the host's greeting, whose key is empty
+    /// unless the pool is secured. Returns `None` if no token is given and the host is an offline
+    /// member.
     pub(super) async fn introduce(
         &self,
         host: &str,
@@ -118,7 +120,8 @@ impl LocalPeer {
         })
     }
 
-    /// Returns what a new peer must enforce until it has received the log.
+    /// Returns the security policy that a joining peer must enforce until it has received the Raft
+    /// log, or `None` if the pool is not secured.
     pub(super) fn policy_for_invitee(&self) -> Option<Policy> {
         let policy = policy_of(&self.instance().applied.view())?;
         Some(Policy {

@@ -89,7 +89,8 @@ impl Confirmations {
         known.was_in_view = is_in_view;
     }
 
-    /// Voids the confirmations of the other holders of the lock that `successor` has taken.
+    /// Records that the lease `successor` now holds its lock, and invalidates the cached
+    /// confirmations of all other leases on that lock.
     pub(super) fn record_takeover(&mut self, successor: &ServiceLock) {
         self.takeovers += 1;
         for (id, known) in &self.by_id {
@@ -99,7 +100,8 @@ impl Confirmations {
         }
     }
 
-    /// Returns whether a change of another holder of the lock of `successor` is in progress.
+    /// Returns whether a file system change is still in progress under another lease on the lock
+    /// that the lease `successor` now holds.
     pub(super) fn has_former_change(&self, successor: &ServiceLock) -> bool {
         self.by_id.iter().any(|(id, known)| {
             *id != successor.id && known.lock == successor.name && known.pass.is_in_use()

@@ -40,8 +40,9 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const INQUIRIES_MAX: usize = 3;
 
 impl Registry {
-    /// Decides whether a primary on this peer may execute a change that is made under `service_lock`. Blocks
-    /// if the registry must be asked.
+    /// Returns the state of `service_lock`, a lease of `mortar lock`: held, ended, unknown, or from
+    /// another pool. A primary on this peer uses it to decide whether to execute a change made
+    /// under that lease. Blocks if the registry must be queried.
     pub fn standing_of(&self, service_lock: ServiceLockRef) -> ServiceLockStanding {
         if service_lock.pool != self.view().pool {
             return ServiceLockStanding::Foreign;
@@ -158,7 +159,9 @@ impl LocalPeer {
         }
     }
 
-    /// Fences the predecessors of `successor` on this peer, and waits a while for their changes in progress.
+    /// Makes this peer refuse changes from earlier holders of the lock that the lease `successor`
+    /// now holds. Waits up to `DRAIN_TIMEOUT` for their changes in progress. The reply lists this
+    /// host as busy if any remain.
     pub(super) async fn fence_on_this_peer(&self, successor: &ServiceLock) -> FormerHoldersReply {
         self.confirmations.lock().record_takeover(successor);
         let is_busy = || self.confirmations.lock().has_former_change(successor);

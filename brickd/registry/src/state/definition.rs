@@ -50,7 +50,8 @@ pub fn is_same(one: &View, other: &View) -> bool {
     lasting(one) == lasting(other)
 }
 
-/// Returns whether `stored` defines `volume` of this pool, with other options, quotas or rights.
+/// Returns whether `stored`, the definition in a brick, describes the same pool and `volume` as the
+/// registry `view`, but with different options, quotas or security settings.
 pub fn has_other_settings(stored: &View, view: &View, volume: &Volume) -> bool {
     stored.volumes.get(&volume.name).is_some_and(|theirs| {
         (stored.pool, &theirs.id) == (view.pool, &volume.id)
@@ -100,9 +101,10 @@ fn has_later_quotas(stored: &View, volume: &Volume) -> bool {
         .is_some_and(|theirs| theirs.id == volume.id && version(theirs) > version(volume))
 }
 
-/// Returns whether `stored` has a layout that the registry `view` has lost. This detects a rollback
-/// of all data directories, which leaves no mark in the registry. Its index is no evidence, because
-/// it counts on from the old value. Layout versions are comparable only within one generation.
+/// Returns whether `stored`, the definition in a brick, has a later layout than `volume` in the
+/// registry `view`. This detects a rollback of all data directories, which leaves no mark in the
+/// registry. The registry's index is no evidence, because it counts on from the old value. Layout
+/// versions are comparable only if no `registry recover` lies between them.
 fn has_later_layout(stored: &View, view: &View, volume: &Volume) -> bool {
     stored.volumes.get(&volume.name).is_some_and(|theirs| {
         theirs.id == volume.id
@@ -271,7 +273,9 @@ pub(super) fn replace(view: &mut View, stored: &View) -> Result<(), String> {
     Ok(())
 }
 
-/// Takes from `theirs` what migrations have changed besides the list of bricks.
+/// Copies the migration state from the definition `theirs` to `volume`: the replica set that holds
+/// the root, the sets being drained, and `exact_layouts`. Also enables directory moves. Does not
+/// change the list of bricks.
 fn adopt_migration_state(volume: &mut Volume, theirs: &Volume) {
     (volume.moves_directories, volume.exact_layouts) = (true, theirs.exact_layouts);
     volume.root_set = theirs.root_set;
@@ -280,8 +284,9 @@ fn adopt_migration_state(volume: &mut Volume, theirs: &Volume) {
     }
 }
 
-/// Replaces `volume` in `view` with `theirs`, its definition in `stored`, if that has a later
-/// layout. Fails if `volume` has a brick that `theirs` never had, because both have then changed.
+/// Updates `volume` in the registry `view` from `theirs`, its definition in a brick's copy
+/// `stored`, if `theirs` has a later layout. Fails if `volume` has a brick that `theirs` never had,
+/// because both definitions have then changed.
 fn adopt_after_rollback(
     view: &mut View,
     stored: &View,

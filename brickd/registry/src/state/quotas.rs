@@ -161,7 +161,8 @@ fn swap(quotas: &mut Quotas, command: &SwapQuota) -> Result<(), String> {
     Ok(())
 }
 
-/// Gives the inner quotas and the objects of the `removed` quota to its parent, whose scan retags them.
+/// Reassigns the nested quotas and the objects of the `removed` quota to its enclosing (parent)
+/// quota. A scan of the parent then tags those objects with the parent's id.
 fn pass_to_parent(quotas: &mut Quotas, removed: &Quota) {
     let references = quotas
         .projects

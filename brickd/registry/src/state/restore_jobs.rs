@@ -127,8 +127,9 @@ pub(super) fn restored_projects(swap: &SwapRestoreJob) -> Option<&[u32]> {
         .then_some(&job.projects)
 }
 
-/// Aborts a job: it goes on to undo its changes or, if `order` leaves those, to end. Fails if it is
-/// too late for that.
+/// Aborts the restore or clone job in `all` that `order` names. The job then undoes its changes, or
+/// just ends if `order.leaves_changes` is set. Fails if the job is unknown or too far advanced to
+/// be aborted that way.
 pub(super) fn abort(all: &mut [RestoreJob], order: AbortRestoreJob) -> Result<(), String> {
     const TOO_LATE: &str =
         "the job has made all its changes: see 'mortar snapshot jobs' for what it has kept";

@@ -16,7 +16,8 @@ use super::definition;
 /// Maximum length of a list. A registry that is further behind is compared field by field.
 const REVISIONS_MAX: usize = 64;
 
-/// Returns whether `stored`, a brick's definition, is a later revision of `volume`.
+/// Returns whether `stored`, the volume definition in a brick, is a later revision of `volume`: its
+/// list of changes contains the latest change of `volume`, followed by at least one more.
 pub fn continues(stored: &View, volume: &Volume) -> bool {
     let theirs = stored
         .volumes
@@ -37,7 +38,8 @@ pub fn restart(view: &mut View, id: u64) {
     }
 }
 
-/// Records the applied `change` in the volume whose definition it has changed.
+/// Appends the id of the applied `change` to the revision list of the volume whose definition it
+/// modified, if any. Keeps the latest `REVISIONS_MAX` ids.
 pub(super) fn record(view: &mut View, change: &Change) {
     let name = change.command.what.as_ref().and_then(changed_volume);
     if let Some(volume) = name.and_then(|it| view.volumes.get_mut(it)) {

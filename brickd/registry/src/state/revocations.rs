@@ -26,7 +26,8 @@ pub(super) fn stamp(security: &mut Security, name: &str, generation: u64) {
     stamp.version = stamp.version.max(security.version).saturating_add(1);
 }
 
-/// Applies the revocations in `policy` to `view`, and describes each. Idempotent.
+/// Applies the revocations of keys and rights in the security `policy` to the registry state
+/// `view`. Returns a description of each revocation that `view` lacked. Idempotent.
 pub fn merge(view: &mut View, policy: &Policy) -> Vec<String> {
     let (Some(ours), Some(theirs)) = (&mut view.security, &policy.security) else {
         return Vec::new();
@@ -153,7 +154,9 @@ fn reduce(ours: &Client, theirs: &Client) -> Option<Client> {
     })
 }
 
-/// Returns the ids of the peers whose keys only `theirs` has retired. A retired key can be probed again.
+/// Returns the ids of the peers whose keys are revoked in the security settings `theirs`, but still
+/// valid in `ours`. Compares how often each key was revoked, because a new `peer probe` can readmit
+/// a key.
 fn retired_peers(ours: &Security, theirs: &Security) -> BTreeSet<u64> {
     let retirements =
         |of: &Security, key| of.former_peer_keys.iter().filter(|it| *it == key).count();

@@ -96,7 +96,7 @@ fn begin(view: &View, command: &BeginSecurity) -> Result<Security, String> {
     })
 }
 
-/// Checks the name of a client or an enrollment token. The error is the rule.
+/// Validates the name of a client or an enrollment token. The error message states the naming rule.
 pub fn check_client_name(name: &str) -> Result<(), String> {
     let is_valid = |it: char| it.is_ascii_alphanumeric() || "._-".contains(it);
     match (1..=NAME_BYTES_MAX).contains(&name.len())

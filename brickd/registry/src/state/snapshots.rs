@@ -271,8 +271,9 @@ pub(super) fn adopt_eras(volume: &mut Volume, theirs: &Volume) {
     }
 }
 
-/// Invalidates the files that mounts have open in the quotas `projects` or, if that is empty, in
-/// the whole volume. The new layout version makes mounts wait for this view.
+/// Invalidates the files that mounts have open in the directories with the quota ids `projects` or,
+/// if that is empty, in the whole volume. `all` is the volume's snapshot state. Also increments the
+/// layout version, which makes mounts wait for this registry change.
 pub(super) fn end_opens(volume: &mut Volume, all: &mut Snapshots, projects: &[u32]) {
     let era = all.current_era().saturating_add(1);
     if projects.is_empty() {

@@ -19,7 +19,9 @@ fn change(volume: &str, what: What) -> command::What {
     })
 }
 
-/// Returns the command that moves the quota `old` to the directory `root`, or the reason against it.
+/// Returns the registry command that moves the quota `old` of `volume` to the directory `root`.
+/// Fails with the reason if a client is confined to that quota, or if the registry state `view`
+/// would reject the command.
 fn move_quota(view: &View, volume: &str, old: &Quota, root: Gfid) -> Result<command::What, String> {
     let mut clients = view.security.iter().flat_map(|it| it.clients.values());
     if let Some(client) = clients.find(|it| it.projects.get(volume) == Some(&old.id)) {
@@ -45,10 +47,13 @@ fn move_quota(view: &View, volume: &str, old: &Quota, root: Gfid) -> Result<comm
 }
 
 impl BrickHost {
-    /// Moves each quota whose directory was merged into another directory of the surviving replica.
-    /// Makes a directory outlive its claim if the merge has left foreign files in it.
+    /// Adjusts the quotas of `volume` for the split-brain merge `merger`. Moves each quota whose
+    /// directory was merged into another directory of the surviving replica. If the merge has left
+    /// unrelated files in the directory of a Kubernetes volume (claim), ensures that the directory
+    /// is kept when the claim is deleted.
     ///
-    /// Must succeed before the merge ends: the heal then erases the fenced side, and deletions resume.
+    /// Must succeed before the merge ends: the heal then erases the fenced side, and deletions
+    /// resume.
     pub(super) fn adjust_quotas(
         &self,
         volume: &str,

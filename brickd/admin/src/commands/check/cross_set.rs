@@ -211,8 +211,10 @@ impl<'a> CrossSetCheck<'a> {
         Ok(())
     }
 
-    /// Reports the pointers whose target or link does not exist. Each entry is re-read before it
-    /// is reported, because a concurrent migration may have updated it.
+    /// Adds a finding to `report` for each pointer in `unmatched` whose object, or hard link to
+    /// that object, does not exist. A pointer is a directory entry for an object in another replica
+    /// set. Each is re-read before it is reported, because a concurrent migration may have updated
+    /// it.
     async fn report_dangling_pointers(
         &self,
         unmatched: &PointerMatcher,
@@ -349,7 +351,9 @@ impl<'a> CrossSetCheck<'a> {
         Ok(())
     }
 
-    /// Returns the path of `gfid` in a mount. It begins with a brick path if an ancestor has no pointer.
+    /// Returns the path that a mount shows for the object `gfid` on the brick `member`. The result
+    /// begins with a path inside a brick if the entry of an ancestor directory, stored in another
+    /// replica set, is not found.
     async fn mount_path(&self, member: &SetBrick, gfid: Gfid) -> Result<String, Refusal> {
         let (mut member, mut path) = (member, self.path(member, gfid).await?);
         for _ in 0..POINTERS_FOLLOWED_MAX {

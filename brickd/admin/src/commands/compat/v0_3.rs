@@ -9,7 +9,8 @@ use mortar_proto::wire::LEVEL_NESTED_QUOTAS;
 
 use crate::commands::AdminService;
 
-/// Returns whether a quota must keep its recorded parent, because a peer cannot nest quotas.
+/// Returns whether a quota must keep the enclosing (parent) quota that the registry records for it.
+/// True if the pool does not use nested quotas yet and a reachable peer is too old for them.
 pub async fn must_keep_quota_parent(admin: &AdminService) -> bool {
     admin.registry.view().level < LEVEL_NESTED_QUOTAS
         && admin.has_peer_below(LEVEL_NESTED_QUOTAS).await

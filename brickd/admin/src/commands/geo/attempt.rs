@@ -61,8 +61,9 @@ fn superseded() -> Refusal {
 }
 
 impl Attempt<'_> {
-    /// Fences the volume `name` against other writers, and does what its role in the geo-replication session
-    /// `id` requires. Records any failure in the registry.
+    /// Runs one attempt of the geo-replication session `id`: fences the volume `name` against other
+    /// writers, and does the work that the volume's role requires. `is_round_due` says whether a
+    /// secondary must begin a new transfer. Records any failure in the registry.
     pub async fn run(
         admin: &AdminService,
         name: &str,
@@ -202,7 +203,8 @@ impl Attempt<'_> {
         .await
     }
 
-    /// Gives this site the `role` in its session. Fails if a command has changed the role meanwhile.
+    /// Sets this site's role in the geo-replication session to `role`. Fails if a command has
+    /// changed the role since this attempt began.
     async fn enter(&self, role: GeoRole) -> Result<(), Refusal> {
         let session = self
             .update(&|it| {
@@ -226,8 +228,9 @@ impl Attempt<'_> {
             .await
     }
 
-    /// Takes the snapshot that ends a round or a demotion. For a round, `copy_of` has the content id of the
-    /// primary's snapshot, and the damaged files that the copy lacks.
+    /// Takes the snapshot that ends a geo-replication transfer or a demotion to secondary. After a
+    /// transfer, `copy_of` has the content id of the primary's snapshot, and the damaged files that
+    /// the copy lacks. For a demotion it is `None`.
     async fn take_round(
         &self,
         copy_of: Option<(u64, Option<&Damage>)>,
@@ -291,7 +294,8 @@ impl Attempt<'_> {
         self.enter(GeoDemoted).await
     }
 
-    /// Prepares a promotion: returns the files to the last complete copy of the primary.
+    /// Prepares the promotion of a geo-replication secondary: reverts the files of `volume` to the
+    /// last complete copy of the primary. Fails if that copy is missing or damaged.
     async fn promote(&self, volume: &Volume) -> Result<(), Refusal> {
         let last = volume.shown_round().filter(|it| it.damaged_sets.is_empty());
         let last = last.ok_or_else(|| {
@@ -391,8 +395,9 @@ impl Attempt<'_> {
         Ok(damage)
     }
 
-    /// Returns the objects that may differ from the primary's although neither site has changed them since the
-    /// snapshot `base`, or `None` if any may.
+    /// Returns the objects that may differ from the primary's although neither site has changed
+    /// them since the snapshot `base`: damaged objects, and those that the transfer of `base` left
+    /// out. Returns `None` if that list is not fully known, so that every object may differ.
     async fn suspects(&self, base: &Snapshot) -> Result<Option<Suspects>, Refusal> {
         let lists = self.order(SnapshotList).await?.into_iter();
         let mut suspects =
@@ -448,8 +453,9 @@ impl Attempt<'_> {
             .map_err(|it| link::explain(&self.session.host, &it))
     }
 
-    /// Deletes the internal snapshots that this volume has taken as a primary since `base`, the last one that
-    /// both sites have. The other site has none of them, and they may keep files that were removed to make room.
+    /// Deletes the geo-replication snapshots that `volume` has taken as a primary since `base`, the
+    /// content id of the last snapshot that both sites have. The other site has none of the later
+    /// snapshots, and they may retain files that were removed to free space.
     async fn delete_unused_rounds(&self, volume: &Volume, base: u64) -> Result<(), Refusal> {
         let newer = volume
             .rounds(self.session.id)

@@ -46,8 +46,8 @@ fn check_started(volume: &Volume) -> Result<(), Refusal> {
     )
 }
 
-/// Returns whether this volume is the primary of a working session whose other site has been
-/// demoted, but has not completed a transfer since.
+/// Returns whether this volume is the primary of a started, fault-free geo-replication `session`
+/// whose other site is being demoted, or was demoted and has not completed a transfer since.
 fn awaits_first_round(session: &GeoSession) -> bool {
     session.role() == GeoPrimary
         && [GeoDemoting, GeoDemoted].contains(&session.other_role())
@@ -327,7 +327,10 @@ impl AdminService {
         self.delete_snapshots(name, vec![taken.id]).await.map(drop)
     }
 
-    /// Makes the volume a secondary, or revokes the token of its session. Returns a new token.
+    /// Makes `volume` a geo-replication secondary, and returns a new token with which the primary
+    /// pairs with it. `known` is the existing session, if any, whose token is revoked; `blank` is
+    /// the template for a new session. `force` accepts a non-empty volume or an already paired
+    /// session.
     async fn accept(
         &self,
         volume: &Volume,
@@ -392,7 +395,8 @@ impl AdminService {
         }))
     }
 
-    /// Creates or renews the primary's side of a session, by redeeming the token at the secondary.
+    /// Creates or renews the primary's side of a geo-replication session, by redeeming `token` at
+    /// the secondary that `blank` names. Renewing the existing session `known` needs `force`.
     /// Returns a warning if the secondary has lower file system limits, and otherwise an empty
     /// string.
     async fn pair(

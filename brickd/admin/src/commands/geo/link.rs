@@ -102,8 +102,9 @@ pub(super) async fn cancellation(progress: &Progress) {
 }
 
 impl AdminService {
-    /// Returns a dialer for the other site that accepts only the servers of `trust` or, without
-    /// that, uses plaintext. Fails if only one of the two pools is secured.
+    /// Returns a dialer for the other geo-replication site. The dialer accepts only servers that
+    /// `trust` accepts, or uses plaintext if `trust` is `None`. Fails if only one of the two pools
+    /// is secured.
     pub(super) fn geo_dialer(&self, trust: Option<Trust>) -> Result<Dialer, Refusal> {
         match (self.peers.dialer().key(), trust) {
             (Some(key), Some(trust)) => Dialer::secured(key, trust).map_err(Refusal::new),

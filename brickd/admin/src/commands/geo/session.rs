@@ -151,7 +151,9 @@ impl AdminService {
         }
     }
 
-    /// Begins an attempt whenever the session `id` has work, until this host is no longer responsible for it.
+    /// Runs an attempt whenever the geo-replication session `id` of the volume `name` has work,
+    /// such as a transfer or a role change. Backs off with `retries` after a failure. Returns once
+    /// this host is no longer responsible for the session.
     async fn run_attempts(&self, name: &str, id: u64, retries: &mut Retries) {
         let mut round_began_ms: Option<u64> = None;
         let mut fenced_layout = None;

@@ -34,7 +34,8 @@ pub(in crate::commands) enum QuotaJob {
 }
 
 impl QuotaJob {
-    /// Returns the jobs that the peer `me` has in `volume`.
+    /// Returns the quota jobs that the peer with the id `me` must run for `volume`. The list is
+    /// empty if quotas are disabled.
     pub fn due(view: &View, volume: &Volume, me: u64) -> Vec<QuotaJob> {
         let Some(quotas) = volume.enabled_quotas().filter(|_| is_candidate(volume, me)) else {
             return Vec::new();
@@ -74,7 +75,8 @@ impl QuotaJob {
 }
 
 impl AdminService {
-    /// Makes one attempt at `job` in `volume`.
+    /// Runs the background quota `job` of `volume` once, without retrying. `replicas` says whether
+    /// this host has seen the volume's replicas in sync.
     pub(in crate::commands) async fn run_quota_job(
         &self,
         volume: &str,

@@ -35,9 +35,10 @@ fn filled_brick(set: &ReplicaSet) -> Option<u64> {
         .filter(|new| set.replaced != 0 && set.is_in_sync(*new))
 }
 
-/// Returns the failed brick that could leave `set` in place of the brick that `replace-brick` is
-/// replacing. Returns `None` unless exactly one brick has failed, and all others are healthy and on
-/// different hosts.
+/// Returns the failed brick that could leave `set` instead of the brick that `replace-brick` is
+/// replacing. Returns `None` unless exactly one brick is unhealthy and all others are on different
+/// hosts. That brick must be offline, out of sync, not stopped by the administrator, and not the
+/// one being replaced.
 fn absent_brick(
     volume: &Volume,
     set: &ReplicaSet,
@@ -178,7 +179,8 @@ impl AdminService {
         })
     }
 
-    /// Ends the replacement in `set` by removing the brick `absent`. The replaced brick stays.
+    /// Ends the `replace-brick` in `set` by removing the failed brick `absent`. The brick that was
+    /// to be replaced stays in the set.
     async fn remove_absent_brick(
         &self,
         volume: &Volume,
@@ -199,7 +201,8 @@ impl AdminService {
         Ok(done)
     }
 
-    /// Keeps finishing the replacements whose new brick is on this host.
+    /// Periodically completes each `replace-brick` whose new brick is on this host and in sync, by
+    /// removing the replica set's surplus brick. Never returns.
     pub async fn finish_replacements(self) {
         let mut seen = HashSet::new();
         // When this host first found each brick absent, in an unbroken series of polls.

@@ -156,7 +156,8 @@ impl AdminService {
     }
 }
 
-/// Returns the damage that the brick `primary`, given as `HOST:/PATH`, states in `reports`.
+/// Returns the number of damaged files that the brick `primary`, given as `HOST:/PATH`, states in
+/// the heal `reports`. The result is `Unknown` if that brick is missing or not connected.
 fn damage_in(reports: &[BrickHeal], primary: Option<&str>) -> Damage {
     let is_from_primary = |it: &&BrickHeal| {
         it.status == CONNECTED && primary == Some(format!("{}:{}", it.host, it.path).as_str())

@@ -106,7 +106,8 @@ fn check(volume: &str, replies: &Replies) -> Result<bool, Refusal> {
 }
 
 impl AdminService {
-    /// Returns the quota of the directory at `path`, or `None` for the root.
+    /// Returns the id of the quota on the directory at `path`, or `None` if `path` is the volume's
+    /// root. Fails for any other directory without a quota, which cannot have snapshots of its own.
     pub(super) async fn snapshot_quota(
         &self,
         volume: &Volume,
@@ -220,7 +221,9 @@ impl AdminService {
             .unwrap_or(alias))
     }
 
-    /// Takes a snapshot of `quota`, or else of the volume.
+    /// Takes and returns the snapshot that `wanted` describes in the volume `name`. It covers the
+    /// directory with the quota id `quota`, or the whole volume if that is `None`. Retries with
+    /// backoff if changes in flight do not finish in time.
     pub(in crate::commands) async fn take_snapshot(
         &self,
         name: &str,
@@ -350,7 +353,9 @@ impl AdminService {
         Ok(true)
     }
 
-    /// Warns above `snap-max-soft-limit` or, with `auto-delete`, deletes the oldest snapshot of the scope.
+    /// Applies `snap-max-soft-limit` after the snapshot `taken` was created in the volume `name`.
+    /// Above the limit, returns a warning or, with `auto-delete`, deletes the oldest snapshot of
+    /// the same directory or volume and returns a note. Returns "" within the limit.
     async fn apply_soft_limit(&self, name: &str, taken: &Snapshot) -> Result<String, Refusal> {
         let (volume, settings) = (
             self.volume(name)?,

@@ -125,8 +125,8 @@ impl AdminService {
     }
 
     /// Fills in the source, the target and the kind of `job`, which restores one directory. The
-    /// source is at the path `below` in `snapshot`. Without a path, the target is the snapshot's
-    /// directory, wherever that is now.
+    /// source is at the path `below` in `snapshot`. If `below` is `None`, the source is the
+    /// snapshot's top directory, and the target is that directory at its current path.
     async fn plan_directory(
         &self,
         volume: &Volume,

@@ -186,9 +186,10 @@ impl AdminService {
             .collect()
     }
 
-    /// Cleans up the job fences in `replies` that have no running job in `volume`, which must have
-    /// been read after them. A fence of an ended job is removed, and one that the registry has lost
-    /// is listed as an unknown job. The next periodic check repeats what fails.
+    /// Cleans up the fences (which shut mounts out during a job) that the replica sets report in
+    /// `replies` but that belong to no running job of `volume`. Lifts the fence of an ended job,
+    /// and registers a job of unknown kind for a fence that the registry has lost. The next
+    /// periodic check repeats what fails. `volume` must have been read after `replies`.
     pub(super) async fn adopt_fences(&self, volume: &Volume, replies: &Replies) {
         for fence in Vec::from_iter(
             replies
@@ -296,8 +297,9 @@ impl Attempt<'_> {
     }
 
     /// Sends `action` to all replica sets, and returns the files that mounts have open in the
-    /// target of an in-place restore, which must replace them. There are none for other jobs. An
-    /// undo need not replace any, because it gives them their old state back.
+    /// target of an in-place restore. The restore must replace those files. Returns an empty set
+    /// for other jobs, and for the `SnapshotHolders` query of an undo, which gives the files their
+    /// old state back and so need not replace any.
     async fn open_files(&mut self, action: SnapshotAction) -> Result<BTreeSet<Gfid>, Refusal> {
         if self.job.kind() != RestoreInPlace || self.job.is_aborted && action == SnapshotHolders {
             return Ok(BTreeSet::new());
@@ -411,9 +413,9 @@ impl Attempt<'_> {
         }
     }
 
-    /// Runs `work` on a [`Walk`] of the job's trees, and stores its progress in the registry
-    /// meanwhile. Returns its result and the final progress. `open_files` are the files that it
-    /// must replace by copies.
+    /// Runs `work` on a [`Walk`] of the job's source and target trees, and periodically stores the
+    /// progress in the registry. Returns the result of `work` and the final progress. `open_files`
+    /// are the files that mounts have open, which the walk must replace by copies.
     async fn walk<T: Send + 'static>(
         &mut self,
         open_files: BTreeSet<Gfid>,
@@ -644,8 +646,9 @@ impl Attempt<'_> {
         Ok(())
     }
 
-    /// Finishes the job: puts a staging copy in place or revokes the opens of replaced files,
-    /// updates the quotas, and admits mounts again.
+    /// Finishes the restore job: puts a staging copy in place or revokes the open handles of
+    /// replaced files, updates the quotas, and admits mounts again. Revocation and the quota update
+    /// are skipped unless the job has shut mounts out (`has_fence`).
     async fn end(&mut self, has_fence: bool) -> Result<(), Refusal> {
         let mut still_open = 0;
         if self.job.kind() == RestoreBeside {

@@ -38,7 +38,8 @@ fn last_due(cron: &Cron) -> Option<i64> {
         .find(is_due)
 }
 
-/// Returns the time for which `schedule` has yet to take a snapshot, if any.
+/// Returns the latest scheduled time of `schedule`, in seconds since 1970, if its snapshot has not
+/// been taken yet. Returns `None` if it has, or if no scheduled time lies within the last day.
 pub(super) fn owed(schedule: &Schedule) -> Option<i64> {
     last_due(&Cron::new(&schedule.cron).parse().ok()?).filter(|it| *it != schedule.done_secs)
 }

@@ -14,14 +14,17 @@ const PATROL_MS: u64 = 30_000;
 /// A snapshot that is pending for this long has lost its command. If that still runs, it fails.
 const ABANDONED_MS: u64 = 120_000;
 
-/// Returns whether the peer `me` must look after the snapshots of `volume`. A restored registry may lack
-/// snapshots that the bricks have.
+/// Returns whether the peer `me` must maintain the snapshots of `volume`. True if `me` runs the
+/// volume's background jobs, and the volume has snapshot state or comes from a registry backup. A
+/// restored registry may lack snapshots that the bricks have.
 pub fn needs_upkeep(volume: &Volume, me: u64) -> bool {
     (volume.snapshots.is_some() || volume.restored.is_some()) && volume.job_peer() == Some(me)
 }
 
 impl AdminService {
-    /// Looks after the snapshots of the volume `name` for as long as the peer `me` is responsible.
+    /// Maintains the snapshots of the volume `name`: reconciles the registry with the replica sets,
+    /// deletes expired geo-replication snapshots, and runs the schedules. Returns once this peer,
+    /// `me`, is no longer responsible for that.
     pub(in crate::commands) async fn tend_snapshots(&self, name: &str, me: u64) {
         let mut pending_since = HashMap::default();
         let mut seen_sets = Vec::new();

@@ -119,7 +119,8 @@ impl Provisioner {
         .await
     }
 
-    /// Returns the definition of the volume `name` after the command.
+    /// Sends the snapshot command `what` for the volume `name` to the pool, and returns the
+    /// volume's definition after the command.
     pub(super) async fn snapshot_command(
         &self,
         secret: &Secret,

@@ -207,8 +207,8 @@ impl<'a> Filling<'a> {
         format!("clone-{:016x}", xxh3_64(self.path.as_bytes()) ^ self.origin)
     }
 
-    /// Returns the source hash that the new claim's quota records, or 0 if no copy into it has
-    /// completed.
+    /// Returns the hash that identifies the source of the new Kubernetes volume (claim), as its
+    /// quota in `volume` records it. Returns 0 if no copy into the claim has completed.
     fn origin_in(&self, volume: &Volume) -> u64 {
         volume
             .quotas

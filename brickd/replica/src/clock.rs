@@ -27,7 +27,8 @@ impl Replica {
         self.change_clock.lock().read(read_clocks())
     }
 
-    /// Records the timestamp of a replicated change, from which this replica continues as primary.
+    /// Records the timestamp of the replicated `change`, so that timestamps continue from there if
+    /// this replica becomes primary.
     pub(super) fn observe_change_time(&self, change: &Change) {
         let position = Position {
             epoch: change.epoch.map_or(0, |it| it.number),
@@ -38,8 +39,9 @@ impl Replica {
         }
     }
 
-    /// If this primary's timestamps are far ahead of its wall clock, and the pool confirms that clock,
-    /// steps them back to it. Blocks while it asks other peers.
+    /// Resets the clock that timestamps changes to this host's wall clock, if it has run far ahead.
+    /// Acts only on the primary, and only if another peer's wall clock agrees or there is no other
+    /// peer. Blocks while it queries the peers.
     pub(super) fn follow_corrected_clock(&self) {
         let is_ahead = self.change_clock.lock().lead_ns(read_clocks()).is_some();
         if !is_ahead || self.role().0 != Role::Primary {

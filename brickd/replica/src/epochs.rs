@@ -68,7 +68,8 @@ impl Replica {
         }
     }
 
-    /// Records how the replica set has changed, if this replica is the primary of `new`.
+    /// Adds to the event log the evictions, completed heals and failover between the epochs `old`
+    /// and `new`. Does nothing unless this replica is the primary of `new` and `old` had a primary.
     fn record_events(&self, old: &Epoch, new: &Epoch) {
         if new.primary != self.setting.me.0 || old.primary == 0 {
             return;
@@ -89,8 +90,10 @@ impl Replica {
         }
     }
 
-    /// Saves the orphans from being freed if `next` makes this replica primary although it is out
-    /// of sync. They may be files and directories that an interrupted heal was renaming.
+    /// Moves this brick's orphans (objects without a name) to `.mortar/stray` and marks its
+    /// snapshot data as untrusted, if epoch `next` forces it to be primary although it is out of
+    /// sync. This keeps the orphans from being freed: an interrupted heal may have been renaming
+    /// them.
     fn keep_orphans_if_forced(&self, next: &Epoch) -> Result<(), brickd_store::brick::BrickError> {
         let me = self.setting().me;
         let stored = self.store.stored_state().epoch;
@@ -142,8 +145,9 @@ impl Replica {
         Ok(())
     }
 
-    /// Returns the record of a stop at this moment, if this replica is in sync and has no change
-    /// outstanding. A change that is applied later makes it invalid.
+    /// Returns the clean shutdown record (current epoch and last applied change) to store if this
+    /// replica stops now. Returns `None` unless the replica is in sync and has no change
+    /// outstanding. Applying a further change invalidates the record.
     pub(super) fn stop_record(&self) -> Option<CleanStop> {
         let applied = self.store.stored_state().applied;
         let has_applied_all = self.follower_state.wait_until_applied(Duration::ZERO)

@@ -113,9 +113,9 @@ impl Replica {
         })
     }
 
-    /// Learns which changes the `primary` of `epoch` lacks, so that fsync still reports them after
-    /// a failover. A short heal would end before the next periodic query. Returns `false` on a
-    /// timeout.
+    /// Fetches from `primary`, which serves in `epoch`, the list of epochs whose changes the
+    /// replica set may have lost, so that fsync still reports the loss after a failover. A short
+    /// heal would end before the next periodic query. Returns `false` on a timeout.
     pub(crate) fn fetch_lost_epochs(&self, primary: BrickId, epoch: EpochRef) -> bool {
         let deadline_ms = now_ms() + STATE_TIMEOUT_MS;
         self.ports.send(primary, self.build_state_query(primary));

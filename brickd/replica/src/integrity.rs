@@ -71,8 +71,8 @@ impl Replica {
 }
 
 impl Integrity<'_> {
-    /// Sets whether changes keep checksums (`features.bitrot`). They begin to once all peers can
-    /// read them.
+    /// Turns the maintenance of data checksums on this brick on or off (`features.bitrot`).
+    /// Checksumming begins only once all peers can read checksums.
     pub fn set_bitrot(self, wanted: Bitrot) {
         let Some(digests) = self.replica.store.digests() else {
             return;
@@ -88,7 +88,8 @@ impl Integrity<'_> {
         }
     }
 
-    /// Returns the coverage of this brick's checksums, and what they have found.
+    /// Returns this brick's checksum status: how much data has checksums, the damage that they have
+    /// detected, and the scrub progress.
     pub fn checksum_state(self) -> ChecksumState {
         let scrub = self
             .replica
@@ -108,7 +109,8 @@ impl Integrity<'_> {
         }
     }
 
-    /// Returns whether the brick verifies `range` of the file `gfid` by itself.
+    /// Returns whether the brick has checksums for `range` of the file `gfid`, and so can verify it
+    /// without another replica.
     pub fn covers(self, gfid: Gfid, range: &Range<u64>) -> bool {
         let digests = self.replica.store.digests();
         digests.is_some_and(|it| it.covers(gfid, range))
@@ -167,8 +169,9 @@ impl Integrity<'_> {
         }
     }
 
-    /// Starts the checks and repairs that are due, and takes the brick offline if it has needed too
-    /// many. Runs every second.
+    /// Starts pending background work: the verification of checksums after an unclean stop, and the
+    /// repair of damaged files and directories. Takes the brick offline if it has needed too many
+    /// repairs and another replica is in sync. Runs every second.
     pub(crate) fn maintain(self) {
         self.forget_idle_donors();
         self.report_redundancy(&self.replica.role().1);
@@ -202,7 +205,8 @@ impl Integrity<'_> {
         !self.replica.is_stopped() && matches!(self.replica.role().0, Role::Primary | Role::Backup)
     }
 
-    /// Runs `work` in the background, unless the `flag` shows that it is running.
+    /// Runs `work` in the background, unless an earlier run is still active. `flag` selects the
+    /// flag that is set while `work` runs.
     fn run_alone(
         self,
         flag: fn(&IntegrityState) -> &AtomicBool,

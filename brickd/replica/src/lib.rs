@@ -380,7 +380,8 @@ impl Replica {
         self.lock_core().epoch_ref().id
     }
 
-    /// Returns whether this replica is primary, has applied all earlier changes, and has its lease.
+    /// Returns whether this replica may serve reads: it is primary, has applied all earlier
+    /// changes, and holds a valid read lease from every backup.
     pub fn may_read(&self) -> bool {
         self.lock_core().may_read(now_ms()).is_ok()
     }

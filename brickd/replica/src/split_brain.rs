@@ -421,7 +421,8 @@ impl SplitBrain<'_> {
         self.replica.lock_core().first_change_missing_in_copy()
     }
 
-    /// Returns whether this replica is fenced because the set has continued from an older backup.
+    /// Returns whether this replica is fenced because it has changes that the replica set lost when
+    /// the set was restored from an older backup.
     pub fn is_ahead_of_restore(self) -> bool {
         self.replica.lock_core().is_ahead_of_restore()
     }

@@ -42,7 +42,8 @@ pub struct Catalog {
     pub fences: JobFences,
 }
 
-/// Returns whether changes must save old state for the snapshot of `folder`.
+/// Returns whether a change must first save the old state of an object for the snapshot of
+/// `folder`. True once the snapshot's point in time is fixed, unless it is damaged or deleted.
 fn is_saving(folder: &Folder) -> bool {
     match folder.state() {
         FolderCut | FolderReady => true,
@@ -50,7 +51,8 @@ fn is_saving(folder: &Folder) -> bool {
     }
 }
 
-/// Returns whether `folder` saves the objects in the quota `project`.
+/// Returns whether the snapshot folder `folder` preserves the old state of the objects in the quota
+/// `project`.
 fn covers(folder: &Folder, project: u32) -> bool {
     folder.saves_all
         || folder.other_projects.contains(&project)
@@ -305,8 +307,9 @@ impl Catalog {
         number == self.highest && folder.is_some_and(|it| it.state() == FolderPending)
     }
 
-    /// Changes the state of the folder of `snapshot` from `from` to `to`. Fails with EBUSY if it is
-    /// in neither state, or if a snapshot other than the newest is to be cut.
+    /// Changes the state of the folder of `snapshot` from `from` to `to`. Fails with EBUSY if the
+    /// folder is in neither state, or if `to` is `FolderCut` (point in time fixed) and `snapshot`
+    /// is not the newest.
     pub fn advance(
         &mut self,
         snapshot: &Snapshot,
@@ -375,8 +378,8 @@ impl Catalog {
         Ok(None)
     }
 
-    /// Returns whether some snapshot saves the objects of one of the two quotas, but not those of
-    /// the other.
+    /// Returns whether some snapshot preserves the objects of exactly one of the quotas `one` and
+    /// `other`.
     pub(crate) fn separates(&self, [one, other]: [u32; 2]) -> bool {
         self.folders
             .values()

@@ -111,8 +111,9 @@ pub struct History<'a> {
 }
 
 impl<'a> History<'a> {
-    /// Combines `context` with a [`Reader`] of its brick. The other arguments become the reader's
-    /// fields.
+    /// Creates a view of the saved snapshot data on the brick of `context`, for reading and for
+    /// planning changes. `catalog` lists the snapshots, and `lost` the file ranges that could not
+    /// be repaired.
     pub fn new(
         context: &'a Context<'a>,
         catalog: &'a Catalog,
@@ -209,7 +210,8 @@ impl Round {
 }
 
 impl<'a> Reader<'a> {
-    /// Returns a reader that knows of no lost range.
+    /// Creates a reader of the snapshot data in `store`, whose snapshots `catalog` lists. The
+    /// reader treats no file range as lost (unrepairable).
     pub fn new(store: &'a dyn Objects, catalog: &'a Catalog, cache: &'a Cache) -> Self {
         Reader {
             store,

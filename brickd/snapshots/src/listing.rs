@@ -85,8 +85,9 @@ impl Reader<'_> {
         Ok(self.cache.add_listing(key, names))
     }
 
-    /// Returns the current entry `name` of `directory`, with a pointer resolved to its target. If
-    /// the name does not exist, the result has no gfid.
+    /// Returns the current entry `name` of `directory`. A pointer, the entry that stands for an
+    /// object in another replica set, is resolved to its target. If the name does not exist, the
+    /// result has no gfid.
     pub(crate) fn live_entry(&self, directory: Gfid, name: &Bytes) -> Result<DirEntry> {
         let find = |parent| if_exists(self.store.lookup(parent, name));
         let entry = DirEntry {

@@ -220,8 +220,9 @@ impl Reader<'_> {
     }
 }
 
-/// Returns the attributes that a snapshot shows for `object`. It normalizes those that a rename, a
-/// last unlink or a migration changes without saving them.
+/// Returns the attributes that a snapshot taken at `created_secs` shows for `object`, under the
+/// gfid `owner`. Normalizes ctime, link count and directory size, because a rename, a last unlink
+/// or a migration changes them without saving the old values.
 fn presented(object: Object, owner: Gfid, created_secs: i64) -> Object {
     // `created_secs` is read shortly before the snapshot's actual point in time.
     let limit = Time {
@@ -314,8 +315,9 @@ impl Chain<'_> {
         })
     }
 
-    /// Returns the directory's entries that have changed since the snapshot. The page lacks `end`
-    /// if any may have.
+    /// Returns the entries of this directory that have changed since the snapshot, with the page's
+    /// `end` flag set. If there are too many, or any entry could have changed, returns an empty
+    /// page without that flag.
     fn changed_names(&self) -> Result<ReadDirPage> {
         let mut entries = Vec::new();
         for version in self.versions() {

@@ -134,8 +134,9 @@ impl History<'_> {
         Ok(round)
     }
 
-    /// Plans the next batch of steps that copy into the version file `older` what only `newer` has
-    /// saved.
+    /// Plans the next batch of steps that copy into the version file `older` the blocks and
+    /// directory entries that only the version file `newer` has saved. `cursor` is the block at
+    /// which to continue.
     fn merge(&self, newer: &Version, older: Version, cursor: u64) -> Result<Round> {
         let object = older.object();
         let mut writer = self.extend(older)?;

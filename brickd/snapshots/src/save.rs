@@ -150,9 +150,10 @@ impl History<'_> {
         Ok(None)
     }
 
-    /// Returns the directory in which clients see the entries of `parent`. That is `parent` itself,
-    /// unless it is the hidden directory that holds another one's pointers; `None` if that other
-    /// one is gone.
+    /// Returns the directory in which clients see the entries of `parent`. That is normally
+    /// `parent` itself. If `parent` is the hidden directory that holds a visible directory's
+    /// pointers (entries for objects in other replica sets), returns the visible directory, or
+    /// `None` if it is gone.
     fn shown_directory(&self, parent: Gfid) -> Result<Option<Gfid>> {
         if !parent.is_pointer() {
             return Ok(Some(parent));
@@ -200,7 +201,8 @@ impl History<'_> {
         }
     }
 
-    /// Returns whether `version` has saved all of `part`.
+    /// Returns whether the version file `version` already holds the old state of all of `part`: the
+    /// object's attributes, directory entries or a byte range.
     fn has(&self, version: &Version, part: &Part) -> Result<bool> {
         Ok(match part {
             Part::Header => true,

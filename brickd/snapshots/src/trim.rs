@@ -121,9 +121,10 @@ impl History<'_> {
         Ok(round)
     }
 
-    /// Plans a version file with the attributes of `kept`, if that has preallocated blocks worth
-    /// freeing. The newest snapshot shows the file as it is, and freeing them would change its
-    /// times and drop its capabilities.
+    /// Plans to save the attributes of the removed file `kept`, stored as `name`, in a version
+    /// file. Plans nothing unless `kept` has preallocated blocks worth freeing. The newest snapshot
+    /// shows the file as it is, and freeing the blocks would change the file's times and drop its
+    /// capabilities.
     fn save_attributes(&self, name: HistoryName, kept: &Kept) -> Result<Round> {
         let mut is_worthwhile = false;
         for range in &kept.preallocated {

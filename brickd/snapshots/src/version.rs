@@ -222,9 +222,9 @@ impl History<'_> {
         })
     }
 
-    /// Plans to durably mark the corrupt version file `name` as lost, so that its readers fail. Its
-    /// object then needs no more saves. Without the mark, a repair could revive a version that has
-    /// missed some.
+    /// Plans to durably mark the corrupt version file `name` as lost, so that its readers fail.
+    /// Changes to the object then no longer save old state in that file. Without the mark, a repair
+    /// could revive a version file that has missed some of those saves.
     pub fn give_up(&self, name: HistoryName) -> Result<Round> {
         self.lock(name.owner, Mode::Change)?;
         let mut round = Round::default();

@@ -36,7 +36,8 @@ impl ApplyPool {
     }
 }
 
-/// Takes the oldest job, or counts the calling worker as ended.
+/// Takes the oldest queued job. If there is none, decrements the worker count and returns `None`;
+/// the calling worker must then exit.
 fn next_job(state: &Mutex<State>) -> Option<Job> {
     let mut state = state.lock();
     let job = state.jobs.pop_front();

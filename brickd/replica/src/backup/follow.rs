@@ -110,7 +110,8 @@ impl FollowerState {
             .map_or(state.received_max, |first| first - 1)
     }
 
-    /// Records that this replica knows that it is in sync, or that its heal has resumed.
+    /// Clears the flag that this replica is joining the in-sync set. Called once the replica knows
+    /// that it is in sync, or when its heal resumes.
     pub(crate) fn end_join(&self) {
         self.lock().is_joining = false;
     }
@@ -274,8 +275,8 @@ impl Follower<'_> {
         ended
     }
 
-    /// Returns whether this replica has failed a change of an earlier primary. The current one
-    /// would never hear of it.
+    /// Returns whether this replica has failed to apply a change sent by an earlier primary. The
+    /// current primary would never learn of that failure.
     fn has_failed_inherited_change(self) -> bool {
         let failed = self.state.first_failed();
         failed.is_some_and(|it| self.replica.undecided_refusals.is_inherited(it))
@@ -401,8 +402,9 @@ impl Follower<'_> {
         Ok(self.dispatch_received(numbered, connection.buffer().len()))
     }
 
-    /// Queues a change behind which `unread_bytes` of the stream wait. Returns it if it is best
-    /// applied inline. A duplicate is only acknowledged again.
+    /// Schedules the received change `numbered`. Returns it if the caller should apply it inline,
+    /// or `None` if it is queued. A duplicate is only acknowledged again, and also yields `None`.
+    /// `unread_bytes` is the amount of stream data that waits behind the change.
     fn dispatch_received(
         self,
         numbered: Arc<OrderedChange>,

@@ -118,7 +118,9 @@ impl CoveredSession {
 }
 
 impl Replica {
-    /// Records the evidence of clients on which a pool with two voters decides to go standalone.
+    /// Records from the client heartbeat `beat` when the client last reached the primary, and that
+    /// a client is active (unless the sender is another replica set). In a pool with two voters,
+    /// these facts decide whether this replica may serve without quorum.
     fn note_heartbeat_of_client(&self, beat: &SessionHeartbeat, now_ms: u64) {
         beat.alive
             .iter()

@@ -16,8 +16,11 @@ const CHUNK_ITEMS_MAX: usize = 4_096;
 const ELEMENT_BYTES: usize = 8;
 
 /// Splits exported `sessions`, cached `results` and `pointers` into frame-sized messages for a
-/// joining replica. Sessions come first, as [`brickd_namespace::session_state::SessionTable::import`]
-/// requires. The first and last messages are flagged as the start and end of the transfer.
+/// joining replica. `pointers` holds the pending unlinks and the unsynced pointers (entries that
+/// stand for files in other replica sets).
+///
+/// Sessions come first, as [`brickd_namespace::session_state::SessionTable::import`] requires. The
+/// first and last messages are flagged as the start and end of the transfer.
 pub fn split_into_parts(
     results: Vec<Recorded>,
     sessions: Vec<SessionState>,

@@ -122,8 +122,9 @@ impl Usage {
         client.bytes_written.fetch_add(written, Ordering::Relaxed);
     }
 
-    /// Stores what the client of `session` reports about itself. It sends its latencies only when
-    /// they change.
+    /// Stores the latencies, restarts and change log status that the client of `session` reports in
+    /// its keepalive `alive`. Keeps the stored latencies if `alive` has none, because the client
+    /// sends them only when they change.
     pub fn store_report(&self, session: SessionId, alive: &KeepAlive) {
         if alive.times.is_empty()
             && alive.restarts.is_none()

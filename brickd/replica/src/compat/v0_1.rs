@@ -10,7 +10,8 @@ use brickd_repair::heal::query::{scrub_sum, with_labels};
 use brickd_store::brick::{BrickError, HealSource};
 use mortar_proto::data::{BeaconAnswer, HealObjectStep, MergeEnd, StatFs};
 
-/// Returns the disk of a replica that has reported only its free bytes in `answer`.
+/// Builds the `statfs` figures of a replica whose heartbeat reply `answer` reports only its free
+/// bytes.
 pub(crate) fn disk_from_free_bytes(answer: &BeaconAnswer) -> StatFs {
     StatFs {
         block_size: 1,
@@ -19,7 +20,8 @@ pub(crate) fn disk_from_free_bytes(answer: &BeaconAnswer) -> StatFs {
     }
 }
 
-/// Returns the `free_bytes` of a heartbeat reply, for a primary that does not read its `disk`.
+/// Returns the available bytes of `disk`. They fill the `free_bytes` field of a heartbeat reply,
+/// for an old primary that ignores the reply's `disk` field.
 pub(crate) fn free_bytes_of(disk: &StatFs) -> u64 {
     disk.blocks_available.saturating_mul(disk.block_size)
 }
@@ -34,8 +36,8 @@ pub(crate) fn attribute_sum(
     Ok(labelled.transpose()?.as_ref().map(scrub_sum))
 }
 
-/// Returns whether `end` does not say into which incarnation of the surviving replica the changes
-/// were merged. It is then accepted by any.
+/// Returns whether `end`, the request that completes a split-brain merge, omits the incarnation (id
+/// of one run) of the surviving replica. Any incarnation accepts such a request.
 pub(crate) fn names_no_incarnation(end: &MergeEnd) -> bool {
     end.incarnation == 0
 }

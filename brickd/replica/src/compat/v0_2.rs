@@ -10,9 +10,11 @@ use mortar_proto::wire::LEVEL_INTEGRITY;
 
 use crate::core::Core;
 
-/// Returns the page cache id that `incarnation` of `brick` has reported in its state message, or 0.
+/// Returns the page cache id (a hash of boot id and mount id) in the last state message of `brick`,
+/// or 0 if there is no such message from its run `incarnation`.
 ///
-/// A replica of a later release gets this answer too, until it has had a stream with this one.
+/// This fallback also applies to a brick of a later release, until that brick has had a replication
+/// stream with the local replica.
 pub(crate) fn page_cache_in_state(core: &Core, brick: BrickId, incarnation: Incarnation) -> u64 {
     core.state_of(brick)
         .filter(|state| state.incarnation == incarnation.0)

@@ -366,8 +366,9 @@ impl Core {
     /// Returns whether this replica, rather than `other`, wins a split-brain and keeps serving.
     ///
     /// If the volume's replica sets have jointly picked a host, the replica on that host wins.
-    /// Otherwise the registry's epoch must be an ancestor of this replica's. If it is one of the
-    /// other's too, its primary wins.
+    /// Otherwise the registry's epoch must be an ancestor of this replica's epoch. If `other`
+    /// descends from the registry's epoch too, this replica must also have been that epoch's
+    /// primary.
     pub(super) fn is_survivor(&self, other: &PartnerState) -> bool {
         let theirs = match other.changed_nothing {
             true => StandaloneChanges::None,

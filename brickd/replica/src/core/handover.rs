@@ -103,8 +103,9 @@ impl Core {
         }
     }
 
-    /// Returns whether `epoch` hands the primary role to this replica, which went standalone before
-    /// it learned of that. No change can have been ordered in `epoch`.
+    /// Returns whether `epoch` is a planned transfer of the primary role to this replica, which
+    /// began to serve alone without quorum before it learned of the transfer. If so, no change can
+    /// have been made in `epoch`.
     pub(super) fn has_missed_handover(&self, epoch: EpochRef) -> bool {
         let mut parents = self.ancestry.iter();
         self.standalone
@@ -112,7 +113,8 @@ impl Core {
             && parents.any(|parent| handover_epoch(*parent, self.me) == epoch)
     }
 
-    /// Returns whether `epoch` hands this replica's current epoch over to another primary.
+    /// Returns whether this replica is the primary of the current epoch, and `epoch` is the next
+    /// epoch that a planned transfer of the primary role creates.
     pub(super) fn is_handover(&self, epoch: &Epoch) -> bool {
         self.epoch.primary == self.me.0
             && handover_epoch(self.epoch_ref(), BrickId(epoch.primary)) == epoch_ref(epoch)

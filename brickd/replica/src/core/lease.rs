@@ -41,8 +41,9 @@ impl Core {
             && (self.has_proposed_handover() || self.links.values().any(is_late))
     }
 
-    /// Returns whether another replica may be serving as primary, as far as this backup can tell.
-    /// With two voters it may be serving standalone.
+    /// Returns whether another replica may be serving as primary. True if this replica is a backup
+    /// that has heard from its primary within three heartbeat intervals. Always true with two
+    /// registry voters, because the other replica may then be serving without quorum.
     pub fn may_have_primary(&self, now_ms: u64) -> bool {
         let is_heard = now_ms < self.primary_heard_ms + 3 * self.timing.heartbeat_ms;
         self.votes() == VotingMode::Two || self.role == Role::Backup && is_heard

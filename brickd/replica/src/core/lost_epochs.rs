@@ -34,7 +34,8 @@ impl Core {
         &self.merged_epochs
     }
 
-    /// Returns whether another replica may have been in sync in a later epoch than the one with this `number`.
+    /// Returns whether the registry lists another replica as in sync in an epoch later than epoch
+    /// `number`. Also returns `true` if the registry has not been read yet.
     pub fn may_have_missed_epochs_after(&self, number: u64) -> bool {
         self.view.as_ref().is_none_or(|view| {
             let mut others = view.last_in_sync.iter().filter(|it| it.0 != self.me);

@@ -124,9 +124,9 @@ impl Core {
         out
     }
 
-    /// Records that the in-sync replica `from`, which may be this primary, has declined change `number`
-    /// and applied nothing. That answers the change like an ack. If this primary applies it and `split`
-    /// allows no undo, it completes only once `from` is evicted.
+    /// Records that the in-sync replica `from`, which may be this primary, could not store change
+    /// `number` and applied nothing. This counts as the ack of `from`. If this primary applies the
+    /// change and `split` allows no undo, the change completes only once `from` is evicted.
     pub fn on_declined(
         &mut self,
         from: BrickId,
@@ -182,8 +182,9 @@ impl Core {
         self.pending.get(&number).is_some_and(has_applied)
     }
 
-    /// Returns whether this primary may complete a change of `epoch` without applying it. No other
-    /// replica that counts as in sync may have the change, not even across a partition.
+    /// Returns whether this primary may complete a change made in `epoch` without applying it. True
+    /// only if it has no in-sync backup and knows of no newer epoch. Without quorum, `epoch` must
+    /// also be the current epoch, or a replica across the network partition might have the change.
     pub fn may_discard(&self, epoch: Option<EpochRef>) -> bool {
         self.role == Role::Primary
             && self.newer.is_none()
@@ -215,7 +216,8 @@ impl Core {
         }
     }
 
-    /// Returns whether ordering is paused for a join or a handover.
+    /// Returns whether new changes are blocked because a healed replica is joining the in-sync set,
+    /// or the primary role is being transferred.
     fn is_draining(&self) -> bool {
         self.join.is_some() || self.handover.is_some()
     }

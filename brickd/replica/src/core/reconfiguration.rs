@@ -534,8 +534,9 @@ impl Core {
         incarnation.is_some_and(|incarnation| self.is_dead(primary, incarnation))
     }
 
-    /// Handles a state query from replica `from`. If nothing recent is known of it, it has just
-    /// started or become reachable, and is queried at once.
+    /// Handles a state query from replica `from`. If `from` has not reported its own state
+    /// recently, it has just started or become reachable, so the other replicas are queried at once
+    /// (subject to a rate limit). Returns the commands to execute.
     pub fn on_query(&mut self, from: BrickId, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         let is_recent = |it: &super::ReportedState| now_ms < it.at_ms + QUERY_MS;

@@ -10,8 +10,8 @@ use mortar_proto::restore_marks::RestoreMark;
 use super::{Core, RegistryView};
 
 impl Core {
-    /// Returns the number from which this brick may lack changes, if it is a restored backup that is not in
-    /// sync.
+    /// Returns the number of the first change that this brick may lack, if the brick was restored
+    /// from a backup or disk image and is not in sync. Returns `None` otherwise.
     pub fn first_change_missing_in_copy(&self) -> Option<u64> {
         let is_restored = (self.copied_at_start || self.is_outdated_image())
             && !self.is_member()
@@ -21,8 +21,9 @@ impl Core {
         is_restored.then(|| (self.applied_at_start + u64::from(has_last_change)).max(1))
     }
 
-    /// Returns whether the epoch lists this brick, although its disk is from before the previous epoch, as
-    /// after the restore of a disk image. A crash can keep a member from entering the current one.
+    /// Returns whether the current epoch lists this brick although its disk is two or more epochs
+    /// behind, as after the restore of a disk image. Being one epoch behind does not count, because
+    /// a crash can cause that.
     fn is_outdated_image(&self) -> bool {
         self.epoch.lists(self.me.0) && self.entered.number + 1 < self.epoch.number
     }
@@ -66,8 +67,9 @@ impl Core {
         view.bricks.len() > 1 && may_be_original && view.restores.iter().any(is_ahead)
     }
 
-    /// Returns whether the replica set has continued from other disks since this one was in sync. No heal
-    /// log then lists the differences.
+    /// Returns whether the registry records that the replica set was restored from other disks
+    /// after the last epoch that this brick entered. If so, no heal log lists how this brick
+    /// differs.
     pub fn has_missed_restore(&self) -> bool {
         let mut marks = self.view.iter().flat_map(|it| &it.restores);
         marks.any(|it| self.entered.number < it.epoch)

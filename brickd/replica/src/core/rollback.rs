@@ -77,8 +77,9 @@ impl Core {
         self.healed_in
     }
 
-    /// Ranks this replica against the other restarted members of its epoch, and against the evicted
-    /// replicas that may be newer than its disk.
+    /// Decides whether this restarted replica takes over as primary, waits, yields to another
+    /// replica or needs the administrator. Compares its data with that of the epoch's other
+    /// restarted members, and of evicted replicas that may be newer.
     pub(super) fn rank(&self, now_ms: u64) -> Ranking {
         let is_better = |state: &&PartnerState| {
             state.takeover_rank > 0
@@ -126,13 +127,13 @@ impl Core {
         }
     }
 
-    /// Finds the evicted bricks that may have newer data than this disk, in case it was rolled
-    /// back. Returns the number of the last epoch in which other bricks were in sync, and those
-    /// bricks.
+    /// Finds the evicted bricks that may have newer data than the local disk, in case that disk was
+    /// rolled back. Returns the number of the last epoch in which other bricks were in sync, and
+    /// those bricks.
     ///
-    /// Returns `None` if they still are in sync, or if this disk has entered a later epoch. A later
-    /// epoch proves nothing for a file-level copy of a brick, whose files can be older than its
-    /// `.mortar`.
+    /// Returns `None` if other bricks are still in sync or none ever was, or if the local disk has
+    /// entered a later epoch. The last test is skipped for a file-by-file copy of a brick, because
+    /// the copied files can be older than the epoch stored in `.mortar`.
     fn unproven_eviction(&self) -> Option<(u64, Vec<BrickId>)> {
         let all = self.view.as_ref()?.last_in_sync.iter();
         let others = all.filter(|(brick, _)| *brick != self.me);
@@ -172,8 +173,9 @@ impl Core {
             && view.ancestry.iter().chain([&current]).any(is_yielded)
     }
 
-    /// Returns whether this disk was rolled back to an ancestor of the epoch in `view`. It then has no
-    /// change of the epochs that a forced start has abandoned, although they list this brick.
+    /// Returns whether the local disk was rolled back or copied, and is now in an ancestor of the
+    /// registry's epoch in `view`, which does not list this brick. If so, the disk holds no change
+    /// from the epochs that a forced start has abandoned, even if those epochs list this brick.
     pub(super) fn is_rolled_back_to_ancestor_of(&self, view: &RegistryView) -> bool {
         (self.rolled_back || self.copied_at_start)
             && view.epoch.number > self.epoch.number
@@ -182,10 +184,11 @@ impl Core {
     }
 }
 
-/// Returns the epoch in which `better` takes over from the only member of `previous`.
+/// Returns the epoch in which the replica `better`, which has newer data, takes over from the only
+/// member of epoch `previous`.
 ///
-/// Its id is not random, so that its member can tell it from a forced start. That member lacks no more
-/// than a power loss may lose, and its snapshots are intact.
+/// The epoch id is not random, so that `better` can tell this takeover from a forced start. Here,
+/// `better` lacks no more than a power loss may lose, and its snapshots are intact.
 pub fn yielded_epoch(previous: &Epoch, better: Copy) -> Epoch {
     let content = [previous.id, better.brick, better.incarnation];
     let rest = xxh3_64(content.map(u64::to_le_bytes).as_flattened()) & !YIELD_MARK_BITS;

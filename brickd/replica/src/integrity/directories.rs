@@ -25,8 +25,9 @@ enum Opinion {
 }
 
 impl Integrity<'_> {
-    /// Takes the brick offline for a full heal if another in-sync replica verifies a directory that
-    /// is damaged here. Gives up the directories that none verifies.
+    /// Asks the other in-sync replicas about each directory that fails its checksum on this brick.
+    /// If one has the directory intact, takes this brick offline for a full heal. If none has,
+    /// marks the directory as unrepairable.
     pub(super) fn yield_to_intact_directory(self, digests: BrickDigests<'_>) {
         let clients = ReplicaClient::in_sync(self.replica, &self.replica.others_in_sync().1);
         for gfid in digests.damaged_directories().into_keys() {

@@ -49,14 +49,16 @@ impl Donors for Partners {
 }
 
 impl Integrity<'_> {
-    /// Lets the brick fetch blocks from the other replicas.
+    /// Registers the other replicas as the sources from which this brick fetches intact data to
+    /// repair its damaged blocks.
     pub(crate) fn connect_donors(self) {
         if let Some(digests) = self.replica.store.digests() {
             digests.set_donors(Arc::new(Partners(self.replica.this.clone())));
         }
     }
 
-    /// Closes the connections to donors that have not been used recently.
+    /// Closes the idle connections to the replicas from which this brick has fetched blocks for
+    /// repairs.
     pub(super) fn forget_idle_donors(self) {
         let is_needed = |it: &Donor| now_ms() < it.spared_until_ms.max(it.used_ms + IDLE_MS);
         let mut donors = self.state.donors.lock();
@@ -65,7 +67,9 @@ impl Integrity<'_> {
         drop(idle);
     }
 
-    /// Answers the request of a replica that repairs its copy.
+    /// Returns the local file blocks that another replica asks for in `request` to repair its own
+    /// copy. The reply also tells how current this brick is. Fails if the brick does not support
+    /// checksums or the read fails.
     pub(super) fn serve_blocks(self, request: &FetchBlocks) -> Result<data::Result, FsError> {
         let digests = self.replica.store.digests().ok_or(FsError::NotSupported)?;
         let range = request.offset..request.offset.saturating_add(request.len.into());
@@ -86,8 +90,9 @@ impl Integrity<'_> {
         })
     }
 
-    /// Returns whether all other replicas are in sync, and reply that they cannot verify the block
-    /// at `offset`. One that does not reply, or does not know the request, may still have it.
+    /// Returns whether all other replicas are in sync and reply that they have no checksum-verified
+    /// copy of the block at `offset` in file `gfid`. Returns `false` if a replica does not reply or
+    /// does not support the request, because it may still have the block.
     pub fn is_lost_everywhere(self, gfid: Gfid, offset: u64) -> bool {
         let is_verified = |it: &RawBlock| it.state() == BlockState::BlockVerified;
         self.replica.partner_bricks().into_iter().all(|brick| {
@@ -132,8 +137,8 @@ impl Integrity<'_> {
         (standing >= least).then_some(Donation { standing, blocks })
     }
 
-    /// Returns the incarnation of `brick`, if that is known to have every change that this replica
-    /// has.
+    /// Returns the incarnation (id of one run) of `brick`, or `None` unless `brick` is known to
+    /// have every change that the local replica has.
     fn in_sync_incarnation(self, brick: BrickId) -> Option<u64> {
         let (role, epoch) = self.replica.role();
         let is_known = match role {
@@ -147,8 +152,9 @@ impl Integrity<'_> {
         member.filter(|_| is_known).map(|it| it.incarnation)
     }
 
-    /// Returns whether the `blocks` of a replica that is out of sync have every acknowledged
-    /// change.
+    /// Returns whether `blocks`, fetched from an out-of-sync replica, are proven to include every
+    /// acknowledged change. `omission` is the evidence that the heal log for that replica lists no
+    /// change to those blocks.
     fn proves_current(self, omission: Omission, blocks: &RawBlocks) -> bool {
         let has_lost_power = self
             .replica

@@ -19,14 +19,16 @@ thread_local! {
     static HELD: Cell<(usize, u64)> = const { Cell::new((0, 0)) };
 }
 
-/// Panics in a debug build if the calling thread holds conflict keys. It is about to wait for a client's
-/// changes, and any queued request can make those wait for its keys.
+/// Panics in a debug build if the calling thread holds conflict keys (request locks). Call it
+/// before waiting for a client's changes: those changes may queue behind a request that needs the
+/// held keys.
 #[track_caller]
 pub fn assert_holds_no_keys() {
     debug_assert_eq!(HELD.get().0, 0, "waiting for a client under conflict keys");
 }
 
-/// Returns whether the calling thread holds conflict keys from before the `current` tenure.
+/// Returns whether the calling thread holds conflict keys (request locks) that it took before
+/// `current`, this replica's present term as primary.
 pub fn holds_outdated_keys(current: Succession) -> bool {
     let (guards, tenure) = HELD.get();
     guards > 0 && tenure != current.number

@@ -96,7 +96,8 @@ impl Drop for Arrival<'_> {
     }
 }
 
-/// Returns the identity of `request` in the lease table.
+/// Returns who `request` counts as coming from in the lease table: one request of a session, the
+/// session as a whole if the request has no sequence number, or a server if no client sent it.
 pub fn author_of(request: &Request) -> Author {
     match SessionId::from_wire(request.session).filter(|_| !request.for_set) {
         None => Author::Server,
@@ -162,8 +163,8 @@ impl<'a> Leases<'a> {
             .for_each(|it| self.replica.callbacks.wake(it));
     }
 
-    /// Does a primary's periodic work for leases: checks the pool level, looks for an outage, and
-    /// forgets old changes.
+    /// Does a primary's periodic work for client cache leases: checks whether all peers support
+    /// leases, detects whether this primary was cut off or stalled, and drops old change records.
     pub(crate) fn maintain(self) {
         let is_supported = self.replica.min_peer_level() >= LEVEL_LEASES;
         self.state
@@ -206,8 +207,9 @@ impl<'a> Leases<'a> {
         }
     }
 
-    /// Adds to `reply` the leases that its results grant, and whether the mount is the only one.
-    /// `readable` says whether this replica held its own lease after it had executed `request`.
+    /// Adds to `reply` the cache leases that its results grant, and whether the requesting mount is
+    /// the only client. `readable` says whether this replica still held its read lease as primary
+    /// after executing `request`.
     pub(super) fn complete_reply(
         self,
         request: &Request,
@@ -284,7 +286,9 @@ impl<'a> Leases<'a> {
         });
     }
 
-    /// Recalls `keys` from all sessions but that of `author`. Blocks for at most one lease term.
+    /// Recalls the cache leases on `keys` from all sessions except that of `author`, who is about
+    /// to make a change. Blocks for at most one lease term. Returns a guard that keeps those leases
+    /// from being granted again; hold it until the change is applied locally.
     pub(super) fn recall(self, keys: Vec<BrokenKey>, author: Author) -> Recalled<'a> {
         let mut recalled = Recalled {
             replica: self.replica,
@@ -309,7 +313,9 @@ impl<'a> Leases<'a> {
         recalled
     }
 
-    /// Recalls all keys of `objects`, and gives even idle holders one term to register their opens.
+    /// Recalls all client leases on `objects` before they migrate, and gives even idle holders one
+    /// lease term to register their opens. Returns a guard that keeps the leases from being granted
+    /// again.
     pub fn recall_for_migration(self, objects: &[Gfid]) -> Recalled<'a> {
         self.replica.write_leases().recall(objects, None);
         let deadline_ms = now_ms() + LEASE_WAIT_MS;
@@ -320,16 +326,17 @@ impl<'a> Leases<'a> {
         recalled
     }
 
-    /// Recalls every key without waiting, because replies would now differ although nothing
-    /// changed.
+    /// Recalls all cache leases of all clients, without waiting. Used when requests would now get
+    /// different replies although no object has changed.
     pub fn revoke_all(self) {
         let mut state = self.replica.lock_session_state();
         state.leases.revoke_all();
         self.notify_holders(state);
     }
 
-    /// Blocks until the holders have reached `stage`, or both their leases and `deadline_ms` are
-    /// over.
+    /// Blocks until the clients that hold the `recalled` leases have processed the recall up to
+    /// `stage`, or until both their leases and `deadline_ms` have expired. Waits at most
+    /// `LEASE_WAIT_MS`.
     fn wait_for_holders(self, recalled: &Recalled<'_>, stage: RecallStage, deadline_ms: u64) {
         if !recalled.had_holders {
             return;
@@ -353,7 +360,9 @@ impl<'a> Leases<'a> {
         }
     }
 
-    /// Returns the status of a `request` that has waited in vain for the changes of `holder`.
+    /// Builds the retry status for a `request` that has waited in vain for session `holder` to send
+    /// its buffered changes. The message names the holder's mount, unless the requester is confined
+    /// and must not learn of other hosts.
     fn held_up_by(self, holder: SessionId, request: Option<&Request>) -> NotServed {
         let mount = match request.is_some_and(|it| it.confined_to != 0) {
             // A confined client must learn nothing about other hosts.

@@ -41,7 +41,9 @@ impl LockGrace {
         ))
     }
 
-    /// Begins the grace period if `core`, which has just become primary, may lack locks.
+    /// Starts the grace period in which no file lock is granted, if this replica (`core`) has just
+    /// become primary and may not know all locks that clients hold. The period lasts
+    /// `session_timeout_ms`.
     pub fn take_over(&self, core: &Core, session_timeout_ms: u64) {
         let mut knowledge = self.0.lock();
         let ms = match *knowledge {
@@ -52,14 +54,17 @@ impl LockGrace {
         *knowledge = Knowledge::CompleteFrom { ms };
     }
 
-    /// Takes over the grace period of the primary, together with its locks.
+    /// Records that this replica has received the primary's file locks, and that the grace period
+    /// in which no lock is granted ends in `left_ms`.
     pub fn adopt(&self, left_ms: u64) {
         *self.0.lock() = Knowledge::CompleteFrom {
             ms: now_ms().saturating_add(left_ms),
         };
     }
 
-    /// Forgets a clean stop if the `next` epoch shows that the brick has run since then, as when it is restored from a backup.
+    /// Discards the record that no file lock was held at the last clean stop, if `brick` has run
+    /// since then, as when it is restored from a backup. The evidence is that epoch `next` lists a
+    /// run of `brick` that is neither the current `incarnation` nor listed in the `stored` epoch.
     pub fn on_epoch(&self, stored: &Epoch, next: &Epoch, (brick, incarnation): (u64, u64)) {
         let listed = next.in_sync.iter().find(|it| it.brick == brick);
         let has_run =

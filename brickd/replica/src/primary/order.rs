@@ -325,7 +325,8 @@ impl Replica {
         self.apply_own_change(numbered)
     }
 
-    /// Implements [`Replica::apply_locally`] for a change whose time this replica's clock knows.
+    /// Applies the change `numbered` like [`Replica::apply_locally`], but does not pass its
+    /// timestamp to this replica's clock, which must already know it.
     pub(super) fn apply_own_change(&self, numbered: &OrderedChange) -> Result<Applied, BrickError> {
         let change = &numbered.change;
         let memory_only = change.step.as_ref().is_some_and(is_memory_only);
@@ -429,7 +430,9 @@ impl Replica {
             .map(|()| true)
     }
 
-    /// Replicates the step that `step_at` returns, if the replica set is ready soon.
+    /// Replicates an internal step, which `step_at` builds for the assigned timestamp, and waits
+    /// until all in-sync replicas have applied it. Releases the locks in `guard`. Fails if the
+    /// replica set is not ready within `MAINTENANCE_TIMEOUT`.
     pub(super) fn order_maintenance(
         &self,
         step_at: &mut dyn FnMut(Time) -> Option<Step>,

@@ -140,7 +140,7 @@ impl QuotaEnforcer<'_> {
         (!quotas.projects.is_empty()).then(|| Arc::clone(quotas))
     }
 
-    /// Returns the version of the settings in force.
+    /// Returns the version number of the quota settings in force.
     pub fn version(self) -> u64 {
         self.state.0.lock().quotas.version
     }
@@ -157,7 +157,8 @@ impl QuotaEnforcer<'_> {
         }
     }
 
-    /// Records that `set` has not answered. It counts with its last report.
+    /// Records that the replica set `set` has not answered a request for its quota usage. Its last
+    /// report stays in use.
     pub fn record_silence(self, set: SetIndex) {
         self.state
             .0
@@ -187,7 +188,8 @@ impl QuotaEnforcer<'_> {
             .retain(|it, _| sets.contains(it));
     }
 
-    /// Adopts the registry's settings.
+    /// Replaces the quota settings with `quotas`, as read from the registry. `None` means that the
+    /// volume has no quotas.
     pub fn set_quotas(self, quotas: Option<&Quotas>) {
         let old = Arc::clone(&self.state.0.lock().quotas);
         if *quotas.unwrap_or(&Quotas::default()) == *old {
@@ -223,7 +225,8 @@ impl QuotaEnforcer<'_> {
         state.tags = tags;
     }
 
-    /// Returns what this replica set stores and has reserved.
+    /// Builds the report of this replica set's stored and reserved usage per quota, for the other
+    /// replica sets. `others` supplies the objects that are migrating.
     pub fn usage_report(self, others: &dyn OtherUsage) -> UsageReport {
         let Transient {
             excluded,

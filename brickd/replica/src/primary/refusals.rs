@@ -145,8 +145,9 @@ impl UndecidedRefusals {
         first.map_or(number, |first| number.min(first.saturating_sub(1)))
     }
 
-    /// Records that this replica follows `primary`, and has received the changes up to
-    /// `received_max`. Returns `false` if an earlier primary has left a refusal undecided.
+    /// Records that this replica now follows `primary`, and has received the changes up to
+    /// `received_max`. Returns `false` if an earlier primary never decided whether to keep or void
+    /// a change that a disk could not store.
     pub(crate) fn follow(&self, primary: BrickId, received_max: u64) -> bool {
         let mut state = self.state.lock();
         if state.primary.replace(primary) != Some(primary) {
@@ -258,8 +259,9 @@ impl Refusals<'_> {
         Applied::Declined(error)
     }
 
-    /// Returns what becomes of `numbered` if some replicas decline it with `error`, and others
-    /// apply it.
+    /// Returns how to proceed if some replicas cannot store the change `numbered` (`error`) and
+    /// others apply it. The change is undone if `error` is a file system limit, an undo step
+    /// exists, and all peers support that. Otherwise the replicas that lack it are evicted.
     fn partial_refusal(self, numbered: &OrderedChange, error: FsError) -> PartialRefusal {
         // Other errors, such as EPERM, mean that one brick was tampered with. It must not stop the
         // others.
@@ -280,8 +282,8 @@ impl Refusals<'_> {
         }
     }
 
-    /// Handles the answer of the in-sync replica `from`, which may be this primary, that it has
-    /// declined `numbered`.
+    /// Handles the report of the in-sync replica `from`, which may be this primary, that it did not
+    /// apply the change `numbered` because its disk cannot store it (`error`).
     pub(super) fn on_declined(self, from: BrickId, numbered: &OrderedChange, error: FsError) {
         let change = &numbered.change;
         let split = self.partial_refusal(numbered, error);

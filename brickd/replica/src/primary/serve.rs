@@ -244,7 +244,9 @@ impl Replica {
         }
     }
 
-    /// Adds to the `reply` that refuses `request` what its client needs to resume the session.
+    /// Adds to `reply`, which refuses `request` because its session has timed out, the data needed
+    /// to resume that session: its count of timeouts and, if `request` asks to resume, the locks
+    /// that it has lost.
     fn describe_silence(&self, request: &Request, reply: &mut Reply) {
         let session = SessionId(request.session);
         let state = self.lock_session_state();

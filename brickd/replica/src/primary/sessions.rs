@@ -31,7 +31,7 @@ pub(super) struct SessionTenure {
 }
 
 impl SessionTenure {
-    /// Returns the state of a tenure that begins at `now_ms`.
+    /// Creates the session expiry state for a term as primary that begins at `now_ms`.
     pub(super) fn new(now_ms: u64) -> Self {
         SessionTenure {
             checked_ms: AtomicU64::new(now_ms),
@@ -104,9 +104,9 @@ impl Sessions<'_> {
         }
     }
 
-    /// Ends the sessions of the keys for which `is_revoked` holds. Their connections must be
-    /// closed. The sessions outlive their leases, so that a change still waits until their caches
-    /// have expired.
+    /// Ends the sessions of the clients whose key fingerprint satisfies `is_revoked`. The
+    /// connections of those clients must be closed. Each session ends only after its leases have
+    /// run out, so that changes still wait until the client's cache has expired.
     pub fn revoke(self, is_revoked: impl Fn(Fingerprint) -> bool) {
         let mut revoked = self.replica.lock_session_state().owners();
         revoked.retain(|(_, key)| is_revoked(*key));
@@ -127,8 +127,8 @@ impl Sessions<'_> {
         });
     }
 
-    /// Ends `session` if it has changed its locks in `locked_in`, an epoch of the other side of a
-    /// split-brain.
+    /// Ends `session` and returns an error if the session last took or released a file lock on the
+    /// other side of a split-brain. `locked_in` is the epoch of that lock change, if any.
     pub(super) fn check_lock_origin(
         self,
         session: SessionId,

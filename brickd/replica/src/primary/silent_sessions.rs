@@ -49,8 +49,8 @@ pub struct SilentSessions<'a> {
 }
 
 impl Replica {
-    /// Returns the part of this replica that keeps the sessions that have timed out until their
-    /// state is in somebody's way.
+    /// Returns the part of this replica that manages timed-out client sessions. It keeps such a
+    /// session until its state, such as a lock, obstructs another client.
     pub fn silent_sessions(&self) -> SilentSessions<'_> {
         SilentSessions {
             replica: self,
@@ -127,7 +127,8 @@ impl SilentSessions<'_> {
         Ok(())
     }
 
-    /// Returns for how long the client of `session` was unheard before it last resumed, at most.
+    /// Returns an upper bound on how long the client of `session` was out of contact before it last
+    /// resumed the session.
     pub(super) fn outage_ms(self, session: SessionId) -> u64 {
         let unnoticed_ms = self.replica.setting.timing.session_timeout_ms + SILENCE_DELAY_MAX_MS;
         let silence_ms = self.replica.lock_session_state().silence_ms(session);
@@ -213,8 +214,9 @@ impl SilentSessions<'_> {
         Ok(())
     }
 
-    /// Frees the locks on `file` of the owner of `held`, whose session is silent. The other
-    /// programs on that mount keep their locks and data.
+    /// Releases all locks that the owner of the lock `held` has on `file`, because the owner's
+    /// session has timed out. Other programs on that mount keep their locks and data. Ends the
+    /// whole session instead if single locks cannot be broken.
     fn break_lock(self, file: Gfid, held: Lock) -> Result<(), NotServed> {
         let session = SessionId(held.session);
         if self.replica.min_peer_level() < LEVEL_SERVICE_LOCK_FENCES

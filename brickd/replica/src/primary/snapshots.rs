@@ -183,7 +183,8 @@ impl Snapshots<'_> {
         }
     }
 
-    /// Returns the primary's cache of the history, or `None` in another role.
+    /// Returns the primary's cache of saved snapshot data, or `None` if this replica is not
+    /// primary.
     pub fn cache(self) -> Option<Arc<Cache>> {
         self.replica
             .tenure()
@@ -212,15 +213,16 @@ impl Snapshots<'_> {
         FsError::NoSpace.into()
     }
 
-    /// Returns the current tenure and its catalog, or `None` unless this replica is a primary that
-    /// has loaded it.
+    /// Returns the state of the current term as primary, and the snapshot catalog. Returns `None`
+    /// unless this replica is primary and has loaded the catalog.
     fn loaded_catalog(self) -> Option<(Arc<Tenure>, Arc<Catalog>)> {
         let tenure = self.replica.tenure()?;
         tenure.snapshots.barrier.catalog().map(|it| (tenure, it))
     }
 
-    /// Returns the catalog. The first call of a tenure loads it from the brick under its conflict
-    /// key, so the caller must hold no conflict key.
+    /// Returns the catalog of this replica set's snapshots. The first call in each term as primary
+    /// locks the catalog and loads it from the brick, so the caller must hold no conflict key
+    /// (request lock).
     pub fn catalog(self) -> Outcome<Arc<Catalog>> {
         if let Some((_, catalog)) = self.loaded_catalog() {
             return Ok(catalog);
@@ -306,9 +308,9 @@ impl Snapshots<'_> {
         )
     }
 
-    /// Runs `read` on the history, and returns its result. `read` runs again whenever it has asked
-    /// for more conflict keys, or for the repair of a range. It sees only the project
-    /// `confined_to`, unless that is [`ProjectId::NONE`].
+    /// Runs `read` on the saved snapshot data, and returns its result. `read` is run again whenever
+    /// it asks for more conflict keys (request locks) or for the repair of a range. It sees only
+    /// the quota project `confined_to`, unless that is [`ProjectId::NONE`].
     pub fn read_history<T>(
         self,
         others: Option<OtherSets<'_>>,
@@ -496,7 +498,8 @@ impl Snapshots<'_> {
         }
     }
 
-    /// Replaces the corrupt version `name` with a mark that makes its readers fail with EIO.
+    /// Marks `name`, a corrupt file with an object's saved state for a snapshot, as lost, so that
+    /// its readers fail with EIO.
     fn give_up_version(self, others: Option<OtherSets<'_>>, name: HistoryName) -> Outcome<()> {
         self.run_rounds(others, |it, _| it.give_up(name))
     }

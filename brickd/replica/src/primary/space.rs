@@ -262,8 +262,8 @@ impl<'a> SpaceManager<'a> {
         disk
     }
 
-    /// Subtracts the space of `planned`, which is being ordered, from the free space of every
-    /// replica. The caller keeps the result until the change is complete.
+    /// Subtracts the bytes and inodes that the change `planned` needs from the cached free space of
+    /// every replica. The caller keeps the returned guard until the change is complete.
     pub(super) fn charge_plan(self, planned: &Planned) -> Charge<'a> {
         if planned.space_bytes == 0 && planned.space_objects == 0 {
             return Charge {

@@ -106,7 +106,8 @@ impl Drop for CoreGuard<'_> {
 }
 
 impl CoreGuard<'_> {
-    /// Begins or ends the tenure, if the role has changed.
+    /// Creates the state of a new term as primary (a tenure) if this replica has become primary, or
+    /// drops that state if it has lost the role.
     fn update_tenure(&mut self) {
         let current = (*self.role() == Role::Primary).then(|| self.succession());
         if current.map(|it| it.number) == self.state.tenure.as_ref().map(|it| it.number) {
@@ -144,7 +145,7 @@ impl Replica {
         epoch.id != 0 && self.core_summary.epoch_id.load(Ordering::SeqCst) == epoch.id
     }
 
-    /// Returns the current tenure, if this replica is primary.
+    /// Returns the state of this replica's current term as primary, or `None` if it is not primary.
     pub fn tenure(&self) -> Option<Arc<Tenure>> {
         self.role_state.lock().tenure.clone()
     }

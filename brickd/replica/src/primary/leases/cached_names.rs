@@ -39,7 +39,8 @@ pub(super) fn record(state: &mut SessionTable, request: &Request) {
 }
 
 impl Leases<'_> {
-    /// Records that mounts may have cached names of `directory` while another replica set had it.
+    /// Records that mounts may cache entries of `directory` without a lease for one more dentry
+    /// TTL, because they may have looked them up while another replica set stored the directory.
     pub fn expect_cached_names(self, directory: Gfid) {
         let mut state = self.replica.lock_session_state();
         state

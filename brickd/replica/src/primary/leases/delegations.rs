@@ -127,7 +127,9 @@ impl Delegations<'_> {
             .map(|it| access(&mut it.delegations.0.lock()))
     }
 
-    /// Returns the error for `op` if it asks for a delegation that `session` cannot have now.
+    /// Returns the error for `op` if it requests a directory delegation that `session` cannot have
+    /// now: `NotSupported` if delegations are disabled or a peer lacks them, otherwise `Busy`.
+    /// Returns `None` if `op` may proceed.
     pub(in crate::primary) fn refusal(
         self,
         op: &Op,
@@ -169,8 +171,9 @@ impl Delegations<'_> {
         (!is_free).then_some(FsError::Busy)
     }
 
-    /// Returns whether a mount may log changes in `project`: delegations are not paused, there is
-    /// enough space, and it may buffer writes there.
+    /// Returns whether a mount may log directory changes locally, under a delegation, in the quota
+    /// `project`. True if delegations are not paused, there are enough free bytes and inodes, and
+    /// write buffering is allowed in `project`.
     fn may_log_in(self, project: ProjectId) -> bool {
         let space = self.replica.space().left();
         let in_quota = self
@@ -231,8 +234,9 @@ impl Delegations<'_> {
         outcome
     }
 
-    /// Returns the directories among the `keys` of `operation` that another session must return
-    /// first.
+    /// Returns the directories that `operation` uses, according to its conflict `keys` (request
+    /// locks), and that are delegated to another session. Those delegations must be returned before
+    /// `operation` can run.
     pub(in crate::primary) fn held_by_others(
         self,
         sessions: MutexGuard<'_, SessionTable>,
@@ -347,8 +351,8 @@ impl Delegations<'_> {
         self.flush_logs_of(|_| true)
     }
 
-    /// Waits for the buffers and logs of all mounts, and allows none until the volume has had time
-    /// to stop.
+    /// Prepares for a stop of the volume: waits until all mounts have sent their buffered writes
+    /// and locally logged changes, and forbids new buffering for `COOLDOWN_MS`.
     ///
     /// # Errors
     /// Fails if a mount takes too long.
@@ -359,14 +363,15 @@ impl Delegations<'_> {
         flushed
     }
 
-    /// Returns whether the mounts were drained for a stop of the volume, or this replica is not
-    /// primary.
+    /// Returns whether `drain_mounts` ran within the last `COOLDOWN_MS`, so that a stop of the
+    /// volume is expected. Also returns `true` if this replica is not primary.
     pub(super) fn expects_stop(self) -> bool {
         self.with_recalls(|it| now_ms() < it.stopping_until_ms) != Some(false)
     }
 
-    /// Keeps a backup running for a moment, in case its primary is stopping too and still accepts
-    /// logs.
+    /// Blocks for up to `PAUSE_MS` while any session holds a directory delegation. This keeps a
+    /// stopping backup running in case its primary is stopping too, and is still receiving the
+    /// changes that clients have logged.
     pub(super) fn linger_for_logs(self) {
         let until_ms = now_ms() + PAUSE_MS;
         while now_ms() < until_ms

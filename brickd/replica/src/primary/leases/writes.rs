@@ -57,7 +57,7 @@ pub(in crate::primary) struct WriteLeaseTenure {
 }
 
 impl WriteLeaseTenure {
-    /// Returns the state of a tenure that begins at `now_ms`.
+    /// Creates the write lease state for a term as primary that begins at `now_ms`.
     pub(in crate::primary) fn new(now_ms: u64) -> Self {
         WriteLeaseTenure {
             outage_checked_ms: AtomicU64::new(now_ms),
@@ -95,11 +95,11 @@ impl<'a> WriteLeases<'a> {
         }
     }
 
-    /// Ends write-behind before a clean stop. No replica may be left to accept the buffers
-    /// afterwards.
+    /// Disables write-behind and waits for the clients' buffered changes, before a clean stop.
+    /// After the stop, no replica may be left to accept them.
     ///
-    /// This can take seconds. The replica must still get its partners' messages, or it loses its
-    /// lease and evicts them.
+    /// This can take seconds. Meanwhile this replica must still get the other replicas' messages,
+    /// or it loses its read lease and evicts those replicas.
     pub fn drain(self) {
         self.state.is_enabled.store(false, Ordering::SeqCst);
         self.flush_all();
@@ -114,8 +114,9 @@ impl<'a> WriteLeases<'a> {
         self.recall(&files, None);
     }
 
-    /// Returns the file that `request` has changed, and whether its further changes can be
-    /// buffered.
+    /// Returns the file that `request` has changed, and whether the client may buffer further
+    /// changes to that file. Returns `None` if no write lease can exist, or if the request is not
+    /// of a kind that earns one, such as a write, create or setattr.
     pub(super) fn bufferable_file(
         self,
         request: &Request,
@@ -151,8 +152,9 @@ impl<'a> WriteLeases<'a> {
         ))
     }
 
-    /// Returns whether a mount may acknowledge changes in `project` before it sends them, given the
-    /// space.
+    /// Returns whether a mount may buffer changes in the quota `project`, reporting success before
+    /// it sends them. Does not check free space. False if write-behind is off, a stop is expected,
+    /// this replica lacks quorum, a snapshot is being taken, or a job bars mounts from `project`.
     pub(super) fn may_buffer_in(self, project: ProjectId) -> bool {
         // A merge would end the session of a standalone replica, and discard its buffers.
         self.state.is_enabled()
@@ -162,9 +164,9 @@ impl<'a> WriteLeases<'a> {
             && !self.replica.snapshots().has_job_fence(project.0)
     }
 
-    /// Returns whether the disk and the quota of `project` have space for buffered writes. When
-    /// that ends, revokes the leases: each file that kept its own could add a buffer beyond the
-    /// limit.
+    /// Returns whether the disk and the quota of `project` have space for buffered writes. If the
+    /// space has run out since an earlier check, revokes all leases: each file that kept its write
+    /// lease could add a buffer beyond the limit.
     fn check_space_for_buffers(self, project: ProjectId) -> bool {
         let Some(tenure) = self.replica.tenure() else {
             return false;

@@ -52,7 +52,9 @@ pub trait OtherUsage {
     fn other_set_count(&self) -> usize;
     /// Returns the local objects that are migrating.
     fn migrating(&self) -> Vec<(Gfid, Phase)>;
-    /// Sends `own` to the other sets, and records their reports. Blocks.
+    /// Sends this replica set's usage report `own` to the other sets, and blocks until their
+    /// reports are recorded. `freshness` says whether those sets must first complete their pending
+    /// frees.
     fn exchange(&self, own: UsageReport, freshness: Freshness);
 }
 
@@ -200,7 +202,9 @@ impl<'a> Admission<'a> {
             .unwrap_or(Fit::WithinShare)
     }
 
-    /// Brings the usage up to date. The caller must hold no conflict key.
+    /// Exchanges quota usage reports with the other replica sets. `freshness` says whether to wait
+    /// for pending frees first. Fails with a retry status after `EXCHANGES_MAX` exchanges. The
+    /// caller must hold no conflict key (request lock).
     pub fn ask(&mut self, freshness: Freshness) -> Result<(), NotServed> {
         self.exchanges += 1;
         match freshness {

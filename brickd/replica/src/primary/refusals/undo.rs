@@ -37,7 +37,8 @@ fn is_record(parent: Option<Gfid>) -> bool {
     matches!(parent, Some(Gfid::RENAME_INTENTS | Gfid::DECISIONS))
 }
 
-/// Undoes `change` if it only adds a name or an empty object, or moves a name to a free place.
+/// Returns the step that undoes `change`, if `change` is a create, a link, or a rename that
+/// replaces nothing. Returns `None` for other changes, and for those that cannot be undone.
 fn undo_new_name(change: &Change) -> Option<Step> {
     if let Some(Step::Rename(step)) = &change.step {
         return undo_rename(step);
@@ -93,7 +94,8 @@ fn undo_rename(step: &RenameStep) -> Option<Step> {
     })
 }
 
-/// Returns the steps that close the file of an undone create for the sessions that it has opened it for.
+/// Returns the steps that release the opens made by the create `change`, one per session, for use
+/// when that create is undone. Returns no steps for any other change.
 pub(super) fn releases_of(change: &Change) -> Vec<Step> {
     let Some(Step::Create(step)) = &change.step else {
         return Vec::new();

@@ -15,8 +15,9 @@ use super::bad_blocks::Search;
 use super::{FINE_SUM_BYTES, SUM_BYTES, ScrubError, Scrubber, Scrubs, pieces};
 
 impl Scrubs<'_> {
-    /// Repairs what an in-sync replica verifies of `gfid`, and accepts the primary's bytes or names
-    /// for the rest. Blocks that the disk cannot read become zeros.
+    /// Accepts the damaged file or directory `gfid` at the administrator's request. Repairs the
+    /// parts of which an in-sync replica has a checksum-verified copy, and takes the primary's
+    /// bytes or names as correct for the rest. Blocks that the disk cannot read become zeros.
     ///
     /// # Errors
     /// Fails if the replica set changes meanwhile, and for a file while a replica is out of sync.

@@ -53,8 +53,9 @@ impl Scrubber<'_> {
         self.recheck(gfid, suspected, findings, versions)
     }
 
-    /// Removes from the differing `ranges` what a truncated replica merely lacks. That casts no
-    /// doubt on the data of the others, and is reported as a difference in the attributes.
+    /// Returns the `ranges` in which the replicas of file `gfid` differ, without the parts beyond
+    /// the end of the shortest replica. A truncated replica casts no doubt on the others' data, and
+    /// is reported as a difference in the attributes.
     pub(super) fn without_truncated(
         &self,
         gfid: Gfid,

@@ -79,7 +79,8 @@ pub(in crate::primary) struct DamageList {
     is_storing: AtomicBool,
 }
 
-/// Returns whether the regular file `gfid` is in `.mortar-history`. No other one has such a gfid.
+/// Returns whether the regular file `gfid` holds snapshot data in `.mortar-history`. Decides by the
+/// form of the gfid, which no other regular file shares.
 fn is_history(gfid: Gfid) -> bool {
     gfid.is_pointer()
 }
@@ -281,7 +282,8 @@ impl DamagedFiles<'_> {
         records
     }
 
-    /// Runs `edit` on the locked list. The first call of a tenure loads it.
+    /// Runs `edit` on the list of damaged files, under its lock, and returns the result. The first
+    /// call in each term as primary loads the list from disk.
     fn with_list<T>(self, edit: impl FnOnce(&mut BTreeMap<Gfid, FileSums>) -> T) -> T {
         // A request that has outlived its tenure gets the stored list.
         let damaged = self

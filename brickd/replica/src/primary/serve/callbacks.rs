@@ -141,8 +141,9 @@ impl CallbackChannels {
         all.insert(session, summons);
     }
 
-    /// Returns the lock guard once `session` has a live channel, after summoning its client if
-    /// necessary. Returns `None` if the client takes no callbacks or does not come in time.
+    /// Returns the locked table of callback channels once the client of `session` is polling for
+    /// callbacks, after asking it to poll if necessary. Returns `None` if the client takes no
+    /// callbacks or does not poll in time.
     fn reach(
         &self,
         session: SessionId,
@@ -164,7 +165,7 @@ impl CallbackChannels {
         live_channel(&mut state, session).is_some().then_some(state)
     }
 
-    /// Asks the client of `session` to poll, unless it does.
+    /// Asks the client of `session` to poll for callbacks, unless it is already polling.
     pub fn summon(&self, session: SessionId) {
         let summons = self.summons.lock().get(&session).and_then(Weak::upgrade);
         let is_polling = self.lock().get(&session).is_some_and(|it| it.is_polling);

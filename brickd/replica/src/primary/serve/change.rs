@@ -360,8 +360,9 @@ impl Replica {
         Ok(pass)
     }
 
-    /// If `next` removes a directory in another set, which cannot be undone, admits the steps that
-    /// will follow. A lack of space for the snapshots then refuses the whole operation.
+    /// If `next` asks another replica set to remove a directory, checks in advance that the
+    /// snapshots allow the local steps of `operation` that will follow. The removal cannot be
+    /// undone, so a lack of space for the snapshots must refuse the whole operation first.
     fn admit_ahead(
         &self,
         next: &Next,
@@ -418,7 +419,8 @@ impl Replica {
         }))
     }
 
-    /// Recalls the lease keys that the steps of `next` break.
+    /// Recalls the client cache leases that the steps in `next`, planned for `operation`,
+    /// invalidate. Returns a guard that keeps those leases from being granted again.
     fn recall_for(&self, next: &Next, operation: &Operation<'_>) -> Recalled<'_> {
         let author = match operation.requester() {
             None => Author::Server,
@@ -526,7 +528,9 @@ impl Replica {
         })
     }
 
-    /// Waits for `obstacle` or repairs it. Returns the operation's errno if it is known to persist.
+    /// Tries to clear `obstacle`, a possibly temporary condition that blocks `operation`, by
+    /// waiting or by repairing it. Returns `Ok(Ok(()))` if the operation should be planned again,
+    /// and `Ok(Err(errno))` if the obstacle is known to persist.
     fn remove_obstacle(
         &self,
         obstacle: Obstacle,

@@ -45,8 +45,9 @@ fn is_late(request: &Request) -> bool {
 }
 
 impl Replica {
-    /// Makes the client repeat the request if a lock of the caller may have ended while `operation` waited.
-    /// The caller holds the conflict keys, so no change of the next holder can come in between.
+    /// Fails with a retry status if a lock of the requesting client may have expired while
+    /// `operation` waited. The caller of this function must hold the conflict keys (request locks),
+    /// so that no change by the lock's next holder can come between this check and the operation.
     pub(super) fn check_in_time(&self, operation: &Operation<'_>) -> Result<(), NotServed> {
         let request = operation.request;
         let sessions = self.lock_session_state();

@@ -71,8 +71,10 @@ impl<'a> Operation<'a> {
         }
     }
 
-    /// Turns the `failure` of an fsync that follows a flush into EAGAIN, after which the client sends it alone.
-    /// A retry of both would hold up the client's recalls for as long as the fsync waits for another set.
+    /// Converts a "not ready" `failure` into an EAGAIN result if this operation is an fsync that
+    /// follows a flush in the same request; the client then sends the fsync alone. Returns any
+    /// other failure as the error. Retrying both would delay the client's lease recalls while the
+    /// fsync waits for another replica set.
     pub(super) fn detach_from_flush(&self, failure: NotServed) -> Result<Executed, NotServed> {
         let first = self.request.ops.first().and_then(|it| it.op.as_ref());
         match (first, &self.op.op, failure.status) {
@@ -126,7 +128,8 @@ impl Progress {
         self.has_read
     }
 
-    /// Returns the status of the request if it cannot continue because of `failure`.
+    /// Returns `failure`, which ends the request, marked as having had a partial effect if an
+    /// earlier operation of the request has applied a change.
     pub fn ended_by(self, failure: NotServed) -> NotServed {
         match self.has_changed {
             true => failure.with_partial_effect(),

@@ -61,7 +61,9 @@ impl<'a> Pipeline<'a> {
         self.held.is_empty()
     }
 
-    /// Orders the logged `operation` unless it must wait for something. Returns whether it has.
+    /// Starts replicating `operation`, an entry of a client's change log, without waiting for acks.
+    /// Returns `false`, without starting it, if the operation would have to wait or needs special
+    /// handling.
     ///
     /// # Errors
     /// The failure of this or an earlier operation.

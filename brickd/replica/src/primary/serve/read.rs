@@ -16,8 +16,8 @@ const READ_ATTEMPTS_MAX: usize = 8;
 const PREFETCHED_FILES_MAX: usize = 64;
 
 impl Replica {
-    /// Starts to fetch the files that a request reads after its first, so that the disk can order
-    /// its seeks.
+    /// Starts readahead for the reads in `ops`, except the first, that begin at offset 0. This lets
+    /// the disk reorder its seeks. Covers at most `PREFETCHED_FILES_MAX` files.
     pub(super) fn prefetch(&self, ops: &[Op]) {
         let reads = ops.iter().filter_map(|it| {
             if let Some(OpKind::Read(read)) = &it.op {

@@ -14,7 +14,8 @@ pub(super) struct ReplySize {
 }
 
 impl ReplySize {
-    /// Adds `result`, and fails if the reply no longer fits in a frame.
+    /// Adds the size of `result` to the size of the reply, and fails if the reply no longer fits in
+    /// a frame.
     pub fn add(&mut self, result: &data::Result) -> Result<(), NotServed> {
         self.header += result.encoded_len();
         if let Some(Answer::PayloadLen(bytes)) = result.ok {

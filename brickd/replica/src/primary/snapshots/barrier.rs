@@ -96,7 +96,9 @@ impl Pass {
         Some(Pass(tenure, Phase::Held))
     }
 
-    /// Admits a change at once, if the loaded catalog has no snapshot and changes are not held.
+    /// Lets a change through the snapshot barrier without waiting, and returns a guard that holds
+    /// off the next snapshot. Returns `None` if the snapshot catalog is not loaded, a snapshot
+    /// needs old state saved, or changes are blocked for a new snapshot.
     pub(super) fn without_snapshots(tenure: &Arc<Tenure>) -> Option<Pass> {
         let mut state = tenure.snapshots.barrier.state.lock();
         if state.catalog.as_ref()?.newest(..).is_some() || state.phase == Phase::Held {
@@ -128,7 +130,7 @@ impl Barrier {
         state.catalog = None;
     }
 
-    /// Blocks until the hold phase is over.
+    /// Blocks while the snapshot barrier stops all changes (the hold phase).
     pub fn wait_while_held(&self) {
         drop(self.wait_while(|it| it.phase == Phase::Held));
     }
@@ -151,8 +153,9 @@ impl Barrier {
         state
     }
 
-    /// Waits for the running operations of the kind that `phase` stops, and returns the locked
-    /// state. Fails with EBUSY unless the attempt `number` is still in that phase.
+    /// Waits until the running operations of the kind that `phase` blocks have finished, and
+    /// returns the barrier's locked state. Fails with EBUSY if the attempt to take snapshot
+    /// `number` is no longer in that phase.
     fn drain(&self, number: u32, phase: Phase) -> Result<MutexGuard<'_, State>, FsError> {
         let is_current = |it: &State| (it.number, it.phase) == (number, phase);
         Some(self.wait_while(|it| is_current(it) && it.running[phase as usize] > 0))
@@ -193,8 +196,9 @@ impl Snapshots<'_> {
             .is_some_and(|it| it.snapshots.barrier.wait_while(|_| false).phase != Phase::Open)
     }
 
-    /// Records the files that have no name before the snapshot `number` is cut. It does not contain
-    /// them, so they are neither saved nor kept for it.
+    /// Records the unlinked files that are not freed yet, before the point in time of snapshot
+    /// `number` is fixed. The snapshot does not contain those files, so their data is not preserved
+    /// for it.
     pub fn note_unnamed_files(self, number: u32) {
         let mut files = {
             let state = self.replica.lock_session_state();
@@ -223,9 +227,10 @@ impl Snapshots<'_> {
         counts.filter(|it| it.1 > 0).collect()
     }
 
-    /// Begins the attempt to take the snapshot `number`: stops new compound changes, has the mounts
-    /// flush their buffers and logs, and waits for the compound changes in flight. Fails with EBUSY
-    /// if that takes too long, or if the attempt cannot begin.
+    /// Begins to take the snapshot `number`: blocks new operations that span two replica sets,
+    /// makes the mounts send their buffered and logged changes, and waits for the two-set
+    /// operations in flight. Fails with EBUSY if that takes too long, or if the attempt cannot
+    /// begin.
     pub fn quiesce(self, number: u32) -> Result<(), FsError> {
         let tenure = self.replica.tenure().ok_or(FsError::Busy)?;
         let mut state = tenure.snapshots.barrier.wait_while(|_| false);
@@ -247,8 +252,8 @@ impl Snapshots<'_> {
             .map(drop)
     }
 
-    /// Continues the attempt `number`: stops all new changes, and waits for those in flight. Fails
-    /// with EBUSY if the attempt has ended.
+    /// Blocks all new changes and waits for those in flight, as the second phase of taking the
+    /// snapshot `number`. Fails with EBUSY if the attempt to take that snapshot has ended.
     pub fn hold(self, number: u32) -> Result<(), FsError> {
         let tenure = self.replica.tenure().ok_or(FsError::Busy)?;
         if let Ok(mut state) = tenure.snapshots.barrier.drain(number, Phase::Quiesced) {
@@ -265,8 +270,8 @@ impl Snapshots<'_> {
         Ok(())
     }
 
-    /// Makes the present state the content of `snapshot`, and lets changes continue. Fails with
-    /// EBUSY if the hold phase has ended without a cut.
+    /// Fixes the present state of this replica set as the content of `snapshot`, and unblocks
+    /// changes. Fails with EBUSY if changes were unblocked before that state could be fixed.
     pub fn cut(self, snapshot: &Snapshot) -> Result<(), FsError> {
         let _guard = self.replica.lock_keys(catalog_key());
         let (tenure, catalog) = self.loaded_catalog().ok_or(FsError::Busy)?;
@@ -283,7 +288,8 @@ impl Snapshots<'_> {
         Ok(())
     }
 
-    /// Opens the barrier, if it is the attempt `number` that has closed it.
+    /// Unblocks the operations that were blocked to take the snapshot `number`. Does nothing if the
+    /// barrier was closed for another snapshot.
     pub fn end_barrier(self, number: u32) {
         let Some(tenure) = self.replica.tenure() else {
             return;

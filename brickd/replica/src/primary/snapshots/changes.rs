@@ -100,8 +100,9 @@ impl Snapshots<'_> {
         ))
     }
 
-    /// Removes the cause of `delay`, and returns the further conflict keys that the change needs.
-    /// Records in `saves` what it saves. The caller must hold no conflict key.
+    /// Resolves `delay`, the reason why snapshots hold up a change, for example by saving old data.
+    /// Returns the additional conflict keys (request locks) that the change needs. Records the
+    /// saved ranges in `saves`. The caller must hold no conflict key.
     pub(in crate::primary) fn resolve_delay(
         self,
         delay: Delay,

@@ -19,16 +19,16 @@ const OPEN_FILES_MAX: usize = 40_000;
 const HOLDERS_MAX: usize = 20;
 
 impl Snapshots<'_> {
-    /// Returns whether a fence keeps mounts from the objects with the quota tag `project`. Returns
-    /// `false` while the catalog is not loaded.
+    /// Returns whether a job, such as a restore, bars mounts from the objects in the quota
+    /// `project`. Returns `false` while the snapshot catalog is not loaded.
     pub(in crate::primary) fn has_job_fence(self, project: u32) -> bool {
         self.loaded_catalog()
             .is_some_and(|it| it.1.fences.raised.iter().any(|it| it.excludes(project)))
     }
 
-    /// Lists the open files behind `fence`, and the mounts that have them open. Fails with EAGAIN
-    /// while mounts reclaim their opens after a failover, and with E2BIG if there are too many
-    /// files.
+    /// Lists the open files covered by `fence`, a job's ban on access by mounts, and the mounts
+    /// that have them open. Fails with EAGAIN while mounts reclaim their opens after a failover,
+    /// and with E2BIG if there are too many files.
     pub fn open_files(self, fence: &JobFence) -> Outcome<FolderList> {
         let state = self.replica.lock_session_state();
         if state.reclaim() == Reclaim::Running {
@@ -63,8 +63,9 @@ impl Snapshots<'_> {
         })
     }
 
-    /// Ends the sessions of all mounts, with their opens and locks. Fails with EBUSY if `fence` is
-    /// no longer raised, and with EAGAIN if a session is left.
+    /// Ends the sessions of all mounts, with their opens and locks. Fails with EBUSY if `fence`,
+    /// the requesting job's ban on access by mounts, is no longer in force, and with EAGAIN if a
+    /// session is left.
     pub fn evict_mounts(self, fence: &JobFence) -> Outcome<()> {
         if !self.catalog()?.fences.raised.contains(fence) {
             return Err(FsError::Busy.into());
@@ -85,8 +86,8 @@ impl Snapshots<'_> {
             .ok_or(FsError::Again.into())
     }
 
-    /// Ends the opens and locks of the files behind `fence` that have lost their names, and frees
-    /// those files. Fails with EBUSY if `fence` is no longer raised.
+    /// Ends the opens and locks of the unlinked files covered by `fence`, a job's ban on access by
+    /// mounts, and frees those files. Fails with EBUSY if `fence` is no longer in force.
     pub fn revoke_opens(self, fence: &JobFence) -> Outcome<()> {
         if !self.catalog()?.fences.raised.contains(fence) {
             return Err(FsError::Busy.into());

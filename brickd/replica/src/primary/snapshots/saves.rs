@@ -77,8 +77,9 @@ impl Saves {
 }
 
 impl Snapshots<'_> {
-    /// Saves `part` of the object `gfid`, and records that in `saves`. If the change frees that
-    /// part and the whole copy does not fit, saves only its last piece.
+    /// Copies `part` of the object `gfid` for the snapshots before a change modifies it, and
+    /// records the copy in `saves`. If the change frees that range and the whole copy does not fit
+    /// on disk, copies only the last piece of the range.
     pub(super) fn save_for_change(
         self,
         others: Option<OtherSets<'_>>,
@@ -158,8 +159,9 @@ impl Snapshots<'_> {
         Ok(())
     }
 
-    /// Frees the copies in `saves`, whose change has been refused. A failure leaves them with the
-    /// snapshot. The caller must hold no conflict key.
+    /// Frees the blocks listed in `saves`, which were copied for a snapshot before a change that
+    /// was then refused. After a failure, the snapshot keeps the copies. The caller must hold no
+    /// conflict key (request lock).
     pub(in crate::primary) fn undo_saves(self, saves: Saves, others: Option<OtherSets<'_>>) {
         if mortar_sys::is_planted("keep-refused-copies") {
             return;

@@ -36,7 +36,8 @@ pub(super) fn is_disk_full(failure: &BrickError) -> bool {
     matches!(failure.fs_error(), FsError::NoSpace | FsError::Quota)
 }
 
-/// Returns whether `step` is one of those that leave a file's size unchanged if they do not fit.
+/// Returns whether `step` adds data to a file: a write, a range copy, or an fallocate that does not
+/// mark data as lost. Such a step leaves the file's size unchanged if it does not fit.
 fn adds_file_data(step: &Step) -> bool {
     matches!(step, Step::Write(_) | Step::CopyRange(_))
         || matches!(step, Step::Fallocate(it) if !it.lose)

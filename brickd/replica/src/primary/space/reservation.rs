@@ -42,7 +42,9 @@ struct Reservation {
 }
 
 impl Reservation {
-    /// Returns what `planned` must reserve, if anything. `bytes_left` is the replicas' free space.
+    /// Returns the steps that preallocate disk blocks for the large change `planned`, or `None` if
+    /// it needs no preallocation. `bytes_left` returns the replicas' free space; a range copy
+    /// preallocates only if that is low.
     fn of(planned: &Planned, bytes_left: impl FnOnce() -> u64) -> Option<Self> {
         let is_large = |bytes| bytes > Space::UNRESERVED_BYTES_MAX;
         let steps = match planned.step()? {
@@ -101,8 +103,8 @@ fn without(range: Range<u64>, kept: &[Extent]) -> Vec<Range<u64>> {
 }
 
 impl SpaceTracker {
-    /// Returns whether `change` is a reservation that `failure` reports as not fitting, and if so
-    /// records it for the primary.
+    /// Returns whether `change` preallocates space for a large change and `failure` says that the
+    /// disk is full. If so, also records the change number, to be reported to the primary.
     pub(crate) fn record_if_failed_reservation(
         &self,
         change: &Change,
@@ -221,8 +223,8 @@ impl SpaceManager<'_> {
         Err(ChangeError::NotNow(NotServing::Wait))
     }
 
-    /// Returns the steps that will free the blocks of `reservation`, but none that the file has
-    /// now.
+    /// Returns the steps that will free the blocks preallocated by `reservation`. They spare the
+    /// blocks that the file already has now.
     fn undo_steps(self, reservation: &Reservation) -> Result<Vec<Step>, BrickError> {
         let file = reservation.file;
         let object = self.replica.store.object(file)?;

@@ -60,7 +60,9 @@ pub(super) fn is_unresponsive(state: &SessionTable, session: SessionId) -> bool 
 }
 
 impl Delegations<'_> {
-    /// Returns for how long `mount`, whose session is `session`, has been stalled, if it is.
+    /// Returns for how many seconds `mount`, whose session is `session`, has failed to send the
+    /// buffered or logged changes that are awaited. Returns `None` if that is less than
+    /// `STALLED_AFTER_MS`, or if this replica is not primary.
     pub(crate) fn stalled_secs(self, session: SessionId, mount: u64) -> Option<u64> {
         let now_ms = now_ms();
         let evicted_ms = self.with_recalls(|it| it.evicted.stall_ms(mount, now_ms))?;

@@ -194,7 +194,11 @@ pub fn run(config: &Config) -> Result<(), DaemonError> {
     mortar_common::logging::start(&config.log_level, config.log_file.as_deref())
         .map_err(DaemonError::Config)?;
     if let Err(error) = reserved {
-        info!(%error, "cannot reserve descriptors: check the limit on open files (RLIMIT_NOFILE)");
+        info!(
+            %error,
+            "cannot reserve descriptors for brickd's files and connections at startup: check the \
+             limit on open files (RLIMIT_NOFILE)"
+        );
     }
     // Otherwise a client that extends a file beyond RLIMIT_FSIZE ends the process, without a log line.
     signal_hook::flag::register(signal_hook::consts::SIGXFSZ, Arc::default())?;
@@ -288,7 +292,8 @@ impl Server {
         });
     }
 
-    /// Hands the primary roles to other hosts, and closes the bricks.
+    /// Shuts brickd down: hands the primary roles of its bricks to other hosts, and closes the
+    /// bricks.
     pub fn stop(self) {
         info!("stopping");
         self.host.drain();

@@ -178,7 +178,10 @@ impl BrickHost {
         let spawned = mortar_sys::spawn("host", move || follower.watch_registry());
         match spawned {
             Ok(thread) => *host.registry_watcher.lock() = Some(thread),
-            Err(error) => error!(%error, "cannot spawn the registry watcher thread"),
+            Err(error) => error!(%error,
+                "cannot spawn the registry watcher thread, which starts and stops this host's \
+                 bricks"
+            ),
         }
         let tasks = [
             ("roots", Self::run_root_listing_refresh as fn(&Self)),

@@ -146,7 +146,8 @@ pub trait Registry: Send + Sync + 'static {
     /// forced `registry recover`. Each recovery starts a new registry generation. These peers must
     /// be probed again to rejoin.
     fn peers_in_other_generation(&self) -> BTreeSet<u64>;
-    /// Returns the lowest pool level among the other peers. An unknown level counts as 0.
+    /// Returns the lowest feature level (op-version) among the other peers. An unknown level counts
+    /// as 0.
     fn min_peer_level(&self) -> u32;
     /// Returns this host's peer record, or the record it would have if it is not in a pool yet.
     fn local(&self) -> Peer;
@@ -184,7 +185,7 @@ pub trait Registry: Send + Sync + 'static {
 pub trait Peers: Send + Sync + 'static {
     /// Returns a gRPC channel to `peer`. The channel may connect lazily, on first use.
     fn channel(&self, peer: &Peer) -> Result<Channel, Refusal>;
-    /// Returns the credentials for other connections to peers.
+    /// Returns the dialer, which holds this host's credentials, for opening connections to peers.
     fn dialer(&self) -> Dialer {
         Dialer::default()
     }
@@ -232,7 +233,7 @@ impl AdminService {
             .ok_or_else(|| Refusal(format!("Volume {name} does not exist")))
     }
 
-    /// Returns access to the files of `volume`.
+    /// Returns a handle for accessing the files and directories of `volume`.
     fn tree(&self, volume: &Volume) -> Tree {
         Tree::new(Arc::new(self.clone()), volume)
     }

@@ -36,7 +36,8 @@ pub struct SecurityService {
 }
 
 impl SecurityService {
-    /// Creates the service, and spawns the tasks that follow the registry on `runtime`.
+    /// Creates the security service and applies the current security settings. Spawns tasks on
+    /// `runtime` that apply later changes in the registry and maintain the key directory.
     pub fn start(registry: Registry, runtime: &tokio::runtime::Handle) -> Self {
         let this = SecurityService { registry };
         runtime.block_on(this.enforce_view());

@@ -244,7 +244,8 @@ async fn of_client(command: &ClientCommand, session: &Session<'_>) -> Option<Con
     ask(what, text)
 }
 
-/// Describes the outage if `brick` is the last in-sync replica of its set.
+/// Returns a description of the outage that stopping `brick` would cause, if it is the last in-sync
+/// replica of its set.
 async fn of_stopping(brick: &str, session: &Session<'_>) -> Option<String> {
     let peers = Vec::from_iter(session.view().await.ok()?.peers.into_values());
     let (peer, spec) = resolve_brick_hosts(&peers, vec![brick.parse().ok()?])

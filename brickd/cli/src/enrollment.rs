@@ -84,7 +84,8 @@ fn list(view: &View) -> Report {
     )
 }
 
-/// Reads a token from `file`, or from standard input for `-`. Other users can see a command's arguments.
+/// Reads an enrollment token from `file`, or from standard input for `-`. The token is not passed
+/// as a command-line argument, because other users can see those.
 pub fn read_token(file: &Path) -> Result<String, Failure> {
     let mut bytes = Vec::new();
     let read = match file == Path::new("-") {
@@ -102,7 +103,8 @@ pub fn read_token(file: &Path) -> Result<String, Failure> {
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Runs `mortar enroll`.
+/// Runs `mortar enroll`, which uses an enrollment token to set this host up as a client of a
+/// secured pool.
 pub async fn enroll(args: &Enroll, global: &Global) -> Result<Report, Failure> {
     let failed = |why: &dyn std::fmt::Display| Failure(format!("enroll: failed: {why}"));
     let token = read_token(&args.file)?.parse().map_err(|it| failed(&it))?;

@@ -71,7 +71,8 @@ pub(super) fn operations_json(times: &[OperationTimes]) -> Vec<Value> {
     times.iter().map(one).collect()
 }
 
-/// Formats left-aligned columns, and escapes control characters.
+/// Formats `headings` and `rows` as a text table with left-aligned columns. Control characters in
+/// the rows are escaped.
 pub(super) fn table<const N: usize>(headings: [&str; N], rows: &[[String; N]]) -> String {
     let mut lines = vec![headings.map(str::to_owned)];
     lines.extend(

@@ -352,7 +352,7 @@ fn unrecognized_after(accepted: usize, words: &[String], known: &[&str]) -> Fail
     ))
 }
 
-/// Borrows `words`, for slice patterns.
+/// Returns `words` as string slices, so that they can be matched against slice patterns.
 pub fn strs(words: &[String]) -> Vec<&str> {
     words.iter().map(String::as_str).collect()
 }

@@ -170,7 +170,8 @@ fn select_sessions(
     Ok(found)
 }
 
-/// Runs `volume evict`.
+/// Runs `volume evict`, which ends all sessions of one mount of `volume`. `mount` names it as
+/// `HOST:PID`, `HOST:MOUNTPOINT` or session ids.
 pub async fn evict(volume: &str, mount: &str, session: &Session<'_>) -> Result<Report, Failure> {
     let sessions = find_mount(volume, mount, session)
         .await?

@@ -177,7 +177,8 @@ async fn reports(name: &str, session: &Session<'_>) -> Result<Vec<QuotaReport>, 
     Ok(volume.quota_reports(&status.bricks))
 }
 
-/// Updates the recorded paths of renamed directories.
+/// Asks brickd to update the recorded path of each quota in the volume `name` whose directory was
+/// renamed.
 pub async fn refresh_paths(name: &str, session: &Session<'_>) -> Result<(), Failure> {
     let refresh = VolumeQuotaRequest {
         volume: name.to_owned(),

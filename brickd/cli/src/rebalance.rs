@@ -64,7 +64,8 @@ pub async fn run(
     Ok(report.and_xml(xml.await?))
 }
 
-/// Accepts GlusterFS's `fix-layout start`, which has no work to do.
+/// Handles GlusterFS's `rebalance fix-layout start` as a no-op, because `add-brick` has already
+/// updated the layout. `what` is the command name that prefixes the message.
 async fn fix_layout(what: &str, name: String, session: &Session<'_>) -> Result<Report, Failure> {
     query_status(name, session).await?;
     Ok(Report::message(format!(
@@ -115,7 +116,8 @@ fn status_word(volume: &Volume, relocations: &Relocations) -> &'static str {
     }
 }
 
-/// Formats the table of GlusterFS. Mortar counts neither scanned files nor failures.
+/// Formats the rebalance status of `volume` as the table that GlusterFS prints. Mortar counts
+/// neither scanned files nor failures.
 fn gluster_text(volume: &Volume, reply: &VolumeStatusReply) -> String {
     let row = |[node, files, size, scanned, failures, skipped, status, time]: [&str; 8]| {
         format!(

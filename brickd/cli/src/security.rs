@@ -13,7 +13,8 @@ use super::rights::{describe_rights, prepare_rights};
 use super::session::Session;
 use super::{Failure, Report, print_status, report_outcome};
 
-/// Prints this host's token. Its JSON form is `{token, key}`.
+/// Runs `mortar token`, which creates the one-time token with which `peer probe` adds this host to
+/// a secured pool. The JSON form is `{token, key}`.
 pub fn token(global: &Global) -> Result<Report, Failure> {
     let failed = |why: &dyn std::fmt::Display| Failure(format!("token: failed: {why}"));
     if global.host.is_some() {
@@ -115,7 +116,8 @@ fn list(security: &Security, view: &View) -> Result<Report, Failure> {
     ))
 }
 
-/// Runs `pool web-ca`. The JSON form is `{certificate}`.
+/// Runs `pool web-ca`, which reports the CA certificate for web browsers. Fails if the pool is not
+/// secured. The JSON form is `{certificate}`.
 pub async fn web_ca(session: &Session<'_>) -> Result<Report, Failure> {
     let failed = |why: &str| Failure(format!("pool web-ca: failed: {why}"));
     let view = session.view().await?;

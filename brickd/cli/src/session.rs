@@ -51,7 +51,7 @@ impl Deref for Session<'_> {
 }
 
 impl<'a> Session<'a> {
-    /// Creates a session without connecting.
+    /// Creates a CLI session with brickd from the `global` command-line flags, without connecting.
     pub fn new(global: &'a Global) -> Self {
         let admin = Admin {
             address: address_of(global),
@@ -61,7 +61,7 @@ impl<'a> Session<'a> {
         Session { global, admin }
     }
 
-    /// Returns the global flags.
+    /// Returns the command-line flags that apply to every `mortar` command, such as `--host`.
     pub fn global(&self) -> &Global {
         self.global
     }

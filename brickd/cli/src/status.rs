@@ -89,7 +89,8 @@ impl Summary {
     }
 }
 
-/// Returns the bytes read, the bytes written and the operations per second.
+/// Samples the counters of all bricks twice, and returns three rates per second: bytes read, bytes
+/// written and operations.
 async fn rates(session: &Session<'_>) -> Result<[u64; 3], Failure> {
     let sample = async || {
         Ok::<_, Failure>((

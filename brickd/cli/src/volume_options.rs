@@ -14,7 +14,7 @@ use super::query::find_volume;
 use super::session::Session;
 use super::{Failure, Report, keywords, print_status, report_outcome};
 
-/// Runs `volume set`.
+/// Runs `volume set`, which sets options of the volume `name`. `pairs` alternates keys and values.
 pub async fn set(name: String, pairs: &[String], session: &Session<'_>) -> Result<Report, Failure> {
     match (name.as_str(), pairs) {
         ("help", []) => return Ok(set_help().with_xml(help_xml())),
@@ -94,7 +94,8 @@ fn help_xml() -> Element {
     }))
 }
 
-/// Runs `volume get all`. Mortar's only pool-wide values are its levels.
+/// Runs `volume get all KEY`, which reports pool-wide options. Mortar has only two:
+/// `cluster.op-version` and `cluster.max-op-version`.
 async fn get_of_pool(key: &str, session: &Session<'_>) -> Result<Report, Failure> {
     let levels = [
         ("cluster.op-version", session.view().await?.level),
@@ -170,7 +171,8 @@ pub async fn get(name: &str, key: &str, session: &Session<'_>) -> Result<Report,
     Ok(Report::new(text, json!({ "volume": name, "options": json })).with_xml(xml))
 }
 
-/// Runs `volume reset`.
+/// Runs `volume reset`, which restores the defaults of options of the volume `name`. `words` are
+/// the `[KEY] [force]` arguments; without a key, all options are reset.
 pub async fn reset(
     name: String,
     words: &[String],

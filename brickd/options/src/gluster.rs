@@ -140,7 +140,8 @@ pub(super) fn accepts(key: &str) -> bool {
     treatment_of(key).is_some()
 }
 
-/// Validates the value `text` of an option that [`accepts`] knows.
+/// Validates `text` as the value of `key`, a GlusterFS option that has no counterpart in Mortar
+/// (see [`accepts`]).
 pub(super) fn assign(key: String, text: &str) -> Result<Assignment, InvalidOption> {
     let text = text.trim();
     let invalid = |why: String| {
@@ -172,7 +173,7 @@ pub(super) fn assign(key: String, text: &str) -> Result<Assignment, InvalidOptio
     })
 }
 
-/// Validates `volume set VOLUME group NAME`.
+/// Validates the option group `name` in GlusterFS's `volume set VOLUME group NAME`.
 pub(super) fn assign_group(name: &str) -> Result<Assignment, InvalidOption> {
     let name = values::keyword(name);
     let noted = |note: String| Assignment {

@@ -62,7 +62,8 @@ impl HostList {
         }
     }
 
-    /// Returns the pool level at which every peer can parse the list `text`.
+    /// Returns the feature level (op-version) that peers need in order to parse the host list
+    /// `text`.
     pub fn level_of(text: &str) -> u32 {
         let is_recent = |entry: &Entry| match entry {
             Entry::Not(_) => true,
@@ -160,8 +161,8 @@ fn invalid_entry(text: &str) -> InvalidOption {
     InvalidOption(format!("'{text}' is not a valid host: expected {SYNTAX}"))
 }
 
-/// Returns the text before the `*` of a pattern such as `10.0.*`, the only kind that every release
-/// parses.
+/// Returns the text before the `*` of an address pattern such as `10.0.*`. That is the only kind of
+/// wildcard pattern that every release can parse.
 fn network_prefix(pattern: &str) -> Option<&str> {
     let prefix = pattern.strip_suffix('*')?;
     (prefix.ends_with(['.', ':']) && !prefix.contains(['*', '?'])).then_some(prefix)

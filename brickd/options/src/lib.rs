@@ -299,8 +299,8 @@ pub const TABLE: &[Spec] = &[
 /// The access-control options.
 const ACCESS_KEYS: [&str; 2] = [AUTH_ALLOW.key, AUTH_REJECT.key];
 
-/// Returns the pool level at which `key` may be set to `value`. Older peers would ignore or
-/// misread it.
+/// Returns the feature level (op-version) that all peers need before the volume option `key` may be
+/// set to `value`. Older peers would ignore or misread the setting.
 pub fn level_of(key: &str, value: &str) -> u32 {
     match key {
         key if key == ROOT_SQUASH.key => wire::LEVEL_SERVICES,
@@ -497,7 +497,8 @@ pub enum PrimaryPlacement {
     First,
 }
 
-/// Returns `cluster.primary-placement`.
+/// Returns the option `cluster.primary-placement` of `volume`, which selects the brick that each
+/// replica set prefers as its primary.
 pub fn primary_placement(volume: &Volume) -> PrimaryPlacement {
     match value(volume, &PRIMARY_PLACEMENT) {
         0 => PrimaryPlacement::Spread,
@@ -505,7 +506,8 @@ pub fn primary_placement(volume: &Volume) -> PrimaryPlacement {
     }
 }
 
-/// Returns `cluster.failback-delay`, or `None` if primaries never fail back.
+/// Returns the delay before the primary role returns to a replica set's preferred brick
+/// (`cluster.failback-delay`), or `None` if it never returns.
 pub fn failback_delay(volume: &Volume) -> Option<Duration> {
     Some(Duration::from_secs(value(volume, &FAILBACK_DELAY))).filter(|it| !it.is_zero())
 }

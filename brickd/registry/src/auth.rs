@@ -50,7 +50,8 @@ struct State {
 }
 
 impl Authenticator {
-    /// Loads the keys and the policy in `data_dir`, if there are any.
+    /// Creates the authenticator from this host's keys and the pool's security policy, if
+    /// `data_dir` has any.
     pub fn open(data_dir: &Path) -> Result<Arc<Self>, KeyError> {
         let this = Authenticator {
             dir: KeyDir::new(&data_dir.join(KeyDir::NAME)),
@@ -76,7 +77,7 @@ impl Authenticator {
         &self.dialer
     }
 
-    /// Returns the policy, or `None` if the pool is not secured.
+    /// Returns the security policy that this host enforces, or `None` if the pool is not secured.
     pub fn policy(&self) -> Option<Arc<Policy>> {
         self.lock().policy.clone()
     }
@@ -87,7 +88,8 @@ impl Authenticator {
         security_of(&self.lock().stored).map_or(0, |it| it.version)
     }
 
-    /// Notifies of each change of the policy, after the affected connections were closed.
+    /// Returns a receiver that is notified of each change of the security policy, after the
+    /// affected connections were closed.
     pub fn subscribe(&self) -> watch::Receiver<()> {
         self.changed.subscribe()
     }
@@ -114,7 +116,8 @@ impl Authenticator {
         self.lock().principal(key)
     }
 
-    /// Lets the holder of `key`, who has presented this host's token, invite this host.
+    /// Allows the peer with `key` to invite this host into its pool. That peer has presented this
+    /// host's one-time token for `peer probe`.
     pub fn set_introducer(&self, key: Fingerprint) {
         self.lock().introducer = Some(key);
     }
@@ -134,7 +137,8 @@ impl Authenticator {
         }
     }
 
-    /// Enforces and stores `policy`, when this host joins, leaves or re-creates a pool.
+    /// Enforces and stores `policy` as this host's security policy. Used when this host joins,
+    /// leaves or re-creates a pool.
     pub fn replace(&self, policy: Option<Policy>) -> Result<(), KeyError> {
         self.enforce(policy).and_then(|()| self.store())
     }
@@ -223,7 +227,7 @@ impl State {
     }
 }
 
-/// Returns the policy in `view`, if its pool is secured.
+/// Returns the security policy in the registry state `view`, or `None` if the pool is not secured.
 pub fn policy_of(view: &View) -> Option<Policy> {
     Some(Policy {
         pool: view.pool,
@@ -233,14 +237,15 @@ pub fn policy_of(view: &View) -> Option<Policy> {
     })
 }
 
-/// Returns the settings in `policy`.
+/// Returns the pool's security settings, such as its peer and client keys, from `policy`, if there
+/// are any.
 pub fn security_of(policy: &Option<Arc<Policy>>) -> Option<&Security> {
     policy.as_ref()?.security.as_ref()
 }
 
-/// Returns whether the security settings in `view` must replace `policy`, the copy that this host
-/// enforces. Different settings of an equal registry version count, because a joining peer gets a
-/// policy without the clients.
+/// Returns whether the security settings in the registry state `view` must replace `policy`, the
+/// copy that this host enforces. That includes differing settings of an equal registry version,
+/// because the policy that a peer receives on joining omits the clients.
 fn supersedes(view: &View, policy: Option<&Policy>) -> bool {
     view.security.is_some()
         && policy.is_none_or(|old| {

@@ -33,7 +33,9 @@ pub enum RegistryError {
         voters: usize,
     },
     /// The caller cancelled the proposal before it reached a leader. Nothing was changed.
-    #[error("the registry change was cancelled")]
+    #[error(
+        "the registry change was cancelled before it reached the Raft leader; nothing was changed"
+    )]
     Cancelled,
     /// The request was rejected; the message gives the reason and the remedy. Nothing was changed.
     #[error("{0}")]

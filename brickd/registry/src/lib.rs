@@ -228,7 +228,8 @@ impl Registry {
         })
     }
 
-    /// Returns the number of Raft voters, or 0 during a membership change and outside a pool.
+    /// Returns the number of Raft voters. Returns 0 during a membership change, or if this peer is
+    /// in no pool.
     pub fn voters(&self) -> usize {
         self.inner.node().map_or(0, |node| node.voters())
     }
@@ -244,7 +245,7 @@ impl Registry {
         self.inner.local()
     }
 
-    /// Returns this host's keys and policy.
+    /// Returns the authenticator, which holds this host's keys and the pool's security policy.
     pub fn authenticator(&self) -> &Arc<Authenticator> {
         &self.inner.authenticator
     }

@@ -33,7 +33,8 @@ pub trait LocalBricks: Send + Sync {
     /// Executes a `volume heal` request on this host: starts a heal, reports heal status or
     /// resolves a split-brain.
     fn heal(&self, request: &VolumeHealRequest) -> VolumeHealReply;
-    /// Lists the file locks of the primaries on this host, or runs one step of an eviction there.
+    /// Lists the file locks of the primary bricks on this host, or runs one step of a client's
+    /// eviction on them.
     fn sessions(&self, _request: &SessionsRequest) -> SessionsReply {
         SessionsReply::default()
     }

@@ -149,7 +149,8 @@ impl Node {
         })
     }
 
-    /// Asks the voter `peer` to start an election. Returns `None` if it does not reply, or this peer is not the leader.
+    /// Asks the voter `peer` to start an election and so take over the Raft leadership. Returns
+    /// `None` if `peer` does not reply, or this peer is not the leader.
     ///
     /// This peer leads until it sees the new term. openraft's own transfer stops it at once and for good,
     /// which can leave the pool without a leader if `peer` then fails.

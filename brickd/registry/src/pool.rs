@@ -85,8 +85,9 @@ fn put_peer(peer: Peer) -> Command {
     put_peer_replacing(peer, 0, String::new())
 }
 
-/// Builds the command that adds `peer` in place of the peer with id `replaces` (0 = none). An empty `key`
-/// changes no key.
+/// Builds the registry command that adds `peer` in place of the peer with the id `replaces` (0 for
+/// none). `key` identifies the peer's key in a secured pool; if it is empty, the registered keys
+/// are unchanged.
 fn put_peer_replacing(peer: Peer, replaces: u64, key: String) -> Command {
     let put = PutPeer {
         peer: Some(peer),
@@ -195,7 +196,11 @@ impl LocalPeer {
                     Ok(()) => return,
                     Err(_) if *inner.stopping.borrow() => return,
                     Err(error) => {
-                        tracing::info!("pool bootstrap is incomplete and will be retried: {error}")
+                        tracing::info!(
+                            "pool bootstrap is incomplete (the initial state of the new or \
+                             recovered registry is not committed yet) and will be retried: \
+                             {error}"
+                        )
                     }
                 }
                 drop(inner);

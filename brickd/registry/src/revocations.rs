@@ -23,7 +23,8 @@ use super::{LocalPeer, Registry};
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Registry {
-    /// Returns whether `policy` revokes something that this peer's view still allows.
+    /// Returns whether the security `policy` revokes a key or an access right that this peer's copy
+    /// of the registry still allows.
     pub fn lacks_revocations(&self, policy: &Policy) -> bool {
         !self.inner.missed_revocations(policy).1.is_empty()
     }
@@ -122,9 +123,10 @@ impl LocalPeer {
         }
     }
 
-    /// Commits the revocations of keys and rights that the peers in `returned` know of. These are
-    /// reachable again, but a `registry recover` has separated them, and nobody may ever probe
-    /// them. Skips the peers in `asked`, and adds those whose revocations are now committed.
+    /// Commits to the registry the revocations of keys and rights that the peers in `returned` know
+    /// of. Those peers are reachable again but have had a separate registry since a `registry
+    /// recover`, and may never rejoin. Skips the peers in `asked`, and adds to `asked` each peer
+    /// whose revocations are now committed.
     pub(super) async fn learn_from_returned_peers(
         self: &Arc<Self>,
         returned: BTreeSet<u64>,
@@ -171,8 +173,8 @@ impl LocalPeer {
     }
 }
 
-/// Returns the policy of the host at `channel`. It is empty if the host has none, runs a release
-/// without this request, or does not know this peer.
+/// Fetches the security policy of the host at `channel`. The policy is empty if the host has none,
+/// runs a release without this request, or does not know this peer.
 async fn query_policy(channel: Channel) -> Result<Policy, String> {
     let mut client = SecurityClient::new(channel);
     match tokio::time::timeout(QUERY_TIMEOUT, client.get_policy(Empty {})).await {

@@ -72,7 +72,8 @@ fn sample_of(bricks: &[BrickState], last: &mut Counters) -> Sample {
     }
 }
 
-/// Returns the samples and the recent events of this host, the latest first.
+/// Returns this host's recent samples of brick counters and its recent events, newest first, for
+/// the status page.
 pub fn of_this_host() -> Activity {
     let events = events::recent().into_iter().map(|it| Event {
         age_ms: it.at.elapsed().as_millis() as u64,

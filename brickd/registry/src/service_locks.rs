@@ -209,7 +209,8 @@ impl LocalPeer {
         })
     }
 
-    /// Returns the service locks in the local Raft log, if the pool has two voters and the other is unreachable.
+    /// Returns the service locks (leases on locks and group memberships) in the local Raft log.
+    /// Fails unless the pool has two voters and the other voter is unreachable.
     async fn locks_without_quorum(self: &Arc<Self>) -> Result<Vec<ServiceLock>, RegistryError> {
         let (reachable, voters) = self.count_voters().await;
         let generation_status = self.node().map(|node| node.generation_tracker.get());

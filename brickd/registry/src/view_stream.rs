@@ -105,7 +105,7 @@ impl Drop for ViewStream {
     }
 }
 
-/// Returns the part of `view` that a mount of the volume `name` needs.
+/// Returns the part of the registry state `view` that a mount of the volume `name` needs.
 fn for_mount(view: &View, name: &str) -> View {
     let without_ancestry = |volume: &Volume| {
         let mut volume = volume.clone();

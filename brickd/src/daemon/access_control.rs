@@ -56,7 +56,8 @@ pub async fn authorize_grpc(
     }
 }
 
-/// Checks the caller's key and then its address. Attaches the caller to the request.
+/// Authorizes a gRPC `request` by the caller's key and then by its IP address. Attaches the
+/// caller's identity to the request.
 async fn authorize(
     host: Arc<BrickHost>,
     caller: Caller,

@@ -37,7 +37,8 @@ const CONTROL_BACKLOG: usize = 64;
 /// Stack size of a thread that serves a data connection.
 const STACK_BYTES: usize = 512 << 10;
 
-/// Opens the port. Connections queue until [`start`].
+/// Binds brickd's TCP listener to `address`. Connections queue until [`start`] begins to accept
+/// them.
 pub fn bind(address: std::net::SocketAddr) -> io::Result<Box<dyn Listener>> {
     mortar_sys::net::listen(address, LISTEN_BACKLOG)
 }

@@ -49,7 +49,10 @@ pub fn acquire(data_dir: &Path) -> Result<DataDirLock, DaemonError> {
     let pid = format!("{}\n", std::process::id());
     let written = file.write_all(pid.as_bytes());
     if let Err(error) = written.and_then(|()| file.set_len(pid.len() as u64)) {
-        tracing::info!("cannot write the PID to {LOCK}; starting without it: {error}");
+        tracing::info!(
+            "cannot write the PID to the data directory's lock file {LOCK}; brickd starts anyway, \
+             because the PID is only informational: {error}"
+        );
     }
     Ok(DataDirLock { _file: file })
 }

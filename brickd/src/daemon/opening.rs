@@ -35,7 +35,8 @@ pub(super) enum Opening {
     Tls(Protocol),
 }
 
-/// Reads the Hello of a data connection, after the handshake with `tls` if that is given.
+/// Reads the first message (Hello) of a data connection. If `tls` is given, performs the TLS
+/// handshake first.
 pub(super) fn receive_hello(
     connection: TcpStream,
     tls: Option<Arc<ServerConfig>>,

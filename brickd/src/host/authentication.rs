@@ -14,7 +14,7 @@ use mortar_proto::registry::Right;
 use super::{AccessDenied, BrickHost};
 
 impl BrickHost {
-    /// Returns this host's keys and policy.
+    /// Returns the authenticator, which holds this host's keys and the pool's security policy.
     pub fn authenticator(&self) -> &Arc<Authenticator> {
         self.registry.authenticator()
     }
@@ -51,7 +51,8 @@ impl BrickHost {
         }
     }
 
-    /// Returns what `caller` may do in the role and on the volume that `hello` names.
+    /// Returns the access privilege of `caller` for the connection role and the volume that the
+    /// handshake `hello` names.
     ///
     /// # Errors
     /// Returns the reason for the denial.

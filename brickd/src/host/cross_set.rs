@@ -41,8 +41,9 @@ impl Routers {
 }
 
 impl BrickHost {
-    /// Returns a client of one replica set. Each operation fails with ETIMEDOUT once `timeout` returns
-    /// `None`, or has elapsed.
+    /// Returns a client for the replica set `set` of `volume`. `timeout` supplies each operation's
+    /// time limit. An operation fails with ETIMEDOUT if that limit elapses, or if `timeout` returns
+    /// `None`.
     pub(super) fn client_of_set(
         &self,
         volume: (VolumeId, &str),
@@ -87,7 +88,8 @@ impl BrickHost {
                 warn!(
                     volume = name,
                     problem,
-                    "cross-set request failed: cannot open a client connection to the volume"
+                    "a request from this host to a replica set failed: cannot open a client \
+                     connection to the volume"
                 );
                 return None;
             }

@@ -82,7 +82,11 @@ impl BrickHost {
         }
         let outcome = self.store_definition(&volume.name, brick);
         if let Err(error) = &outcome {
-            debug!(brick.path, %error, "cannot store the volume definition; will retry");
+            debug!(
+                brick.path, %error,
+                "cannot store the backup copy of the volume's configuration in the brick; will \
+                 retry"
+            );
         }
         outcome.is_ok()
     }
@@ -198,7 +202,9 @@ impl BrickHost {
         }
         info!(
             volume = volume.name,
-            brick.path, "updated the registry from the brick's newer volume definition"
+            brick.path,
+            "updated the registry from the brick's newer volume definition (the copy of the \
+             volume's configuration that each brick stores)"
         );
         Ok(DefinitionStatus::Replaced)
     }
@@ -233,7 +239,8 @@ impl BrickHost {
             {
                 info!(
                     volume,
-                    "updated the registry from a brick's later revision of the volume"
+                    "the registry's configuration of the volume was outdated; updated it from the \
+                     later revision stored in a brick"
                 );
                 return true;
             }

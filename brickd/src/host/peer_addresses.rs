@@ -73,7 +73,11 @@ impl PeerAddresses {
                 if let Err(error) =
                     mortar_sys::spawn("names", move || names.resolve_and_cache(&name))
                 {
-                    warn!(%error, "cannot spawn the DNS refresh thread");
+                    warn!(
+                        %error,
+                        "cannot spawn the DNS refresh thread; the cached addresses of the host \
+                         name stay in use"
+                    );
                 }
             }
             return known.addresses.clone();

@@ -124,8 +124,8 @@ impl BrickHost {
         }
     }
 
-    /// Returns the free-space reserve (`storage.reserve`) of `volume`, or the default if the volume
-    /// does not exist yet.
+    /// Returns the disk space that bricks of `volume` must keep free (`storage.reserve`), or the
+    /// default if the volume does not exist yet.
     fn reserve_of(&self, volume: &str) -> Reserve {
         let view = self.registry.view();
         let volume = view.volumes.get(volume);

@@ -328,8 +328,8 @@ pub(super) fn heal(host: &BrickHost, request: &VolumeHealRequest) -> VolumeHealR
     }
 }
 
-/// Accepts as it is the damaged object that `heal info` lists under the path or gfid `name`. The
-/// reply's message is empty if no primary on this host lists that object.
+/// Accepts the current contents of the damaged object that `heal info` lists under the path or gfid
+/// `name`. The reply's message is empty if no primary brick on this host lists that object.
 fn accept(host: &BrickHost, volume: &Volume, name: &str) -> VolumeHealReply {
     let mut paths = VolumePaths::new(host, volume, PATHS_TIMEOUT);
     let name = name.strip_prefix("gfid:").unwrap_or(name);

@@ -89,7 +89,11 @@ impl BrickHost {
             }
         });
         if let Err(error) = spawned {
-            warn!(%error, "cannot spawn the scrub thread");
+            warn!(
+                %error,
+                "cannot spawn the scrub thread, so this comparison of the replicas' data does not \
+                 run"
+            );
         }
     }
 }

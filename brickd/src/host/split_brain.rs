@@ -49,7 +49,10 @@ enum MergeFailure {
          in time that it is ready"
     )]
     NoReply(BrickId),
-    #[error("cannot move a quota to its merged directory: {0}")]
+    #[error(
+        "the split-brain merge combined two directories, but cannot move the quota to the merged \
+         directory: {0}"
+    )]
     Quota(String),
     #[error(transparent)]
     Merge(#[from] MergeError),
@@ -261,7 +264,8 @@ impl BrickHost {
         Session::open(view, set, mounted)
     }
 
-    /// Returns what an ordinary client needs to open sessions with `volume`.
+    /// Returns the connection parameters that an ordinary client needs to open sessions with
+    /// `volume`.
     fn client_of(&self, volume: &str) -> Result<(Arc<ViewWatch>, MountInfo), String> {
         let local = self.registry.local();
         let own = Host {

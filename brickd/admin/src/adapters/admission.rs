@@ -12,8 +12,8 @@ use brickd_registry::has_host_name;
 /// A hung disk must not block a recovery. Its brick passes on its revocations when it starts.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns the distinct security policies that are stored in the bricks that `view` places on the
-/// host `me`.
+/// Returns the distinct security policies stored in the bricks of the peer `me`. The registry state
+/// `view` supplies the list of bricks.
 pub(super) async fn policies_in_bricks(view: &View, me: &Peer) -> Vec<Policy> {
     let is_me = |it: &Peer| it.port == me.port && has_host_name(it, &me.host);
     let paths = Vec::from_iter(

@@ -28,7 +28,9 @@ impl AdminService {
             && !self.has_peer_below(LEVEL_MIGRATIONS).await
     }
 
-    /// Lets directories of `volume` migrate if they can. Older clients are refused from then on.
+    /// Enables the migration of directories between the replica sets of `volume`, unless a
+    /// reachable peer or a mounted client is too old for it. Once it is enabled, older clients are
+    /// refused.
     pub(super) async fn allow_directory_moves(&self, volume: &Volume) -> Result<(), Refusal> {
         if !volume.moves_directories && self.can_move_directories(volume).await {
             let volume = volume.name.clone();

@@ -191,7 +191,8 @@ pub(super) fn check_client_releases<'a>(
     }
 }
 
-/// Returns a mounted client that `states` report with a lower level than `level`.
+/// Returns a mounted client whose feature level (op-version) is below `level`, if the brick
+/// `states` list one.
 pub(super) fn older_client<'a>(
     states: impl Iterator<Item = &'a BrickState>,
     level: u32,

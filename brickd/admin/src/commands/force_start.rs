@@ -105,8 +105,8 @@ pub(super) fn add_advice(volume: &Volume, bricks: &mut [BrickState], quorum: Quo
     }
 }
 
-/// Returns whether `brick` has never been in sync although other bricks of its set have, according
-/// to the epoch ancestry in the registry.
+/// Returns whether `brick` has never been in sync although other bricks of its replica set have,
+/// according to the set's history of epochs in the registry.
 fn was_never_in_sync(volume: &Volume, brick: u64) -> bool {
     let set = volume.set_with(brick);
     let mut epochs = set

@@ -39,8 +39,8 @@ impl AdminService {
         Ok((volume, session))
     }
 
-    /// Replaces the session `old` of the volume `name` in the registry, or deletes it if `new` is
-    /// `None`. Fails if the session has changed meanwhile.
+    /// Replaces the geo-replication session `old` of the volume `name` with `new` in the registry,
+    /// or deletes it if `new` is `None`. Fails if the stored session no longer matches `old`.
     async fn swap_session(
         &self,
         name: &str,

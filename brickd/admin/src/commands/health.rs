@@ -121,7 +121,7 @@ fn quarantine_problems(status: &VolumeStatusReply) -> Vec<(String, String)> {
     bricks.map(of_brick).collect()
 }
 
-/// Returns a problem message, with its fix, for each limit that is not enforced.
+/// Returns a problem message, with its fix, for each quota limit of `volume` that is not enforced.
 pub fn quota_problems(volume: &Volume) -> impl Iterator<Item = String> {
     let quotas = volume.quotas.iter().flat_map(|it| it.projects.values());
     quotas
@@ -191,7 +191,8 @@ pub fn snapshot_problems(status: &VolumeStatusReply) -> Vec<String> {
     found
 }
 
-/// Returns a problem message, with its fix, for the mounts that have lost logged changes, or fail to send them.
+/// Returns a problem message, with its fix, for the mounts in `status` that have lost changes from
+/// their change logs, or fail to send those changes to the bricks.
 pub fn mount_problems(status: &VolumeStatusReply) -> Vec<String> {
     let primaries = status
         .bricks
@@ -243,7 +244,7 @@ pub fn volume_problems(status: &VolumeStatusReply, heals: &[BrickHeal]) -> Vec<S
 }
 
 /// Returns a problem message, with its fix, for each brick in `status` that has damaged objects.
-/// Returns nothing unless `heals`, the volume's heal reports, is empty.
+/// Applies only to a volume without heal reports: returns nothing unless `heals` is empty.
 pub fn damage_without_replicas(status: &VolumeStatusReply, heals: &[BrickHeal]) -> Vec<String> {
     let volume = status.volume.as_ref().map_or("?", |it| it.name.as_str());
     let of_brick = |brick: &BrickState| {

@@ -14,18 +14,20 @@ const PAUSE_MIN: Duration = Duration::from_millis(500);
 pub(super) struct Retries(Backoff);
 
 impl Retries {
-    /// Creates the backoff of a job that pauses for at most `pause_max`.
+    /// Creates the retry backoff of a background job. A pause between attempts lasts at most
+    /// `pause_max`.
     pub fn new(pause_max: Duration) -> Self {
         Retries(Backoff::new(PAUSE_MIN, pause_max))
     }
 
-    /// Makes the next pause the shortest one again.
+    /// Resets the retry backoff to its shortest pause.
     pub fn reset(&mut self) {
         self.0.reset();
     }
 
-    /// Waits before the next attempt. If `is_unchanged` returns `false`, a command or a failover may have
-    /// removed the cause, so the pause ends at once, and the backoff starts over.
+    /// Waits for the backoff pause before a failed job's next attempt. If `is_unchanged` returns
+    /// `false`, the pause ends at once and the backoff is reset, because a command or a failover
+    /// may have removed the cause of the failure.
     pub async fn pause(&mut self, is_unchanged: impl Fn() -> bool) {
         let mut left = self.0.next_delay();
         while !left.is_zero() {

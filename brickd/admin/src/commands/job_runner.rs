@@ -49,7 +49,7 @@ impl Task {
         tasks
     }
 
-    /// Returns the longest pause between two failed attempts.
+    /// Returns the longest pause before a failed attempt of this background task is retried.
     fn pause_max(&self) -> Duration {
         Duration::from_secs(match self {
             // Their attempts are cheap, and Kubernetes waits for them.

@@ -58,7 +58,8 @@ impl AdminService {
         }
     }
 
-    /// Returns the registry's view, and its Raft status unless that takes long.
+    /// Returns the registry's contents and its Raft status. The Raft status is omitted if its query
+    /// is slow.
     pub(crate) async fn registry_state(&self) -> (Arc<View>, RegistryStatusReply) {
         let status = tokio::time::timeout(super::PEER_TIMEOUT, self.registry.status()).await;
         (self.registry.view(), status.unwrap_or_default())
@@ -152,7 +153,7 @@ pub fn clients<'a>(
     mounts.into_iter()
 }
 
-/// Returns `off`, `optional` or `required`.
+/// Returns the pool's TLS mode according to the registry `view`: `off`, `optional` or `required`.
 pub fn tls_state(view: &View) -> &'static str {
     match &view.security {
         None => "off",

@@ -206,7 +206,8 @@ impl AdminService {
         .await
     }
 
-    /// Returns the recent activity of each peer that replies, with its host name.
+    /// Returns the host name and the recent activity (counter samples and events) of each peer that
+    /// replies.
     pub(crate) async fn activities(&self) -> Vec<(String, Activity)> {
         let view = self.registry.view();
         let replies = view.peers.values().map(|peer| async move {

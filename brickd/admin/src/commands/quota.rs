@@ -205,8 +205,8 @@ impl AdminService {
     }
 
     /// Applies to the quota `old` a `change` that detaches its directory from its Kubernetes volume
-    /// (claim), which cancels any deletion. First removes the directory's mark that allows the
-    /// deletion, so that a rollback of the registry cannot undo a recorded cancellation.
+    /// (claim), and so cancels any deletion of the directory. First removes the on-disk flag that
+    /// permits the deletion, so that a rollback of the registry cannot undo the cancellation.
     async fn release_claim(
         &self,
         volume: &Volume,
@@ -490,7 +490,8 @@ impl AdminService {
             .map_err(Refusal)
     }
 
-    /// Runs `work` on a thread that a shutdown does not wait for. `path` names its subject in errors.
+    /// Runs `work` on the files of `volume`, on a thread that a shutdown does not wait for. `path`
+    /// is the path to name in errors.
     pub(super) async fn with_tree<T: Send + 'static>(
         &self,
         volume: &Volume,

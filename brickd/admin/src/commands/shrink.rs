@@ -165,7 +165,8 @@ impl AdminService {
         }
     }
 
-    /// Ends a move or a replacement by removing the bricks `outgoing`. All others must be healthy.
+    /// Completes a replica set move or a brick replacement by removing the bricks `outgoing` from
+    /// `set`. All other bricks of the set must be healthy.
     pub(super) async fn remove_replicas_from_set(
         &self,
         volume: &Volume,

@@ -113,7 +113,8 @@ impl AdminService {
     }
 }
 
-/// Changes the owner as a mount would, so that the change is replicated and leases are recalled.
+/// Sets the owner and group of the root directory of `volume` to `owner`. Acts as an ordinary
+/// client, so that the change is replicated and leases are recalled.
 fn chown_root(
     volume: &str,
     hosts: Vec<Host>,

@@ -9,7 +9,7 @@ pub fn now_secs() -> i64 {
         .map_or(0, |it| it.as_secs() as i64)
 }
 
-/// Formats a time in UTC, as strftime(3) does.
+/// Formats `secs`, in seconds since 1970, as a UTC time with the strftime(3) pattern `format`.
 pub fn format_time(secs: i64, format: &str) -> String {
     DateTime::from_timestamp(secs, 0)
         .unwrap_or_default()

@@ -32,7 +32,10 @@ impl SecurityService {
                 .with_keys(move |it| it.observe(|| registry.view()))
                 .await
         {
-            warn!("cannot connect to the other peers: {error}");
+            warn!(
+                "cannot connect to the other peers: this host failed to apply the pool's security \
+                 settings: {error}"
+            );
         }
     }
 
@@ -48,7 +51,10 @@ impl SecurityService {
                 match self.update_key_directory().await {
                     Ok(()) if keys.policy().is_none() || keys.authority_key().is_some() => break,
                     Err(error) if delay == RETRY_DELAY.0 => {
-                        warn!("cannot store the security settings; retrying: {error}")
+                        warn!(
+                            "cannot store the security settings of the pool in this host's key \
+                             directory; retrying: {error}"
+                        )
                     }
                     Ok(()) | Err(_) => {}
                 }

@@ -58,8 +58,9 @@ impl SecurityService {
         })
     }
 
-    /// Waits until all peers have stored this host's settings and the CA's key, and returns their
-    /// reports. The error lists the other peers, each with the cause.
+    /// Waits up to `timeout` until all peers have stored this host's version of the security
+    /// settings and the CA's key, and returns their reports. The error lists the peers that have
+    /// not, each with the cause.
     pub(super) async fn wait_for_peers(
         &self,
         timeout: Duration,

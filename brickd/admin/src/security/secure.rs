@@ -90,7 +90,8 @@ impl SecurityService {
     }
 }
 
-/// Describes the clients that use no key on any of their connections.
+/// Returns a description of each client in the peers' `reports` that presents no registered key on
+/// any of its connections.
 fn keyless_clients(reports: &[SecurityReport], view: &View) -> BTreeSet<String> {
     let all = || reports.iter().flat_map(|it| &it.clients);
     let switched: HashSet<u64> = all()

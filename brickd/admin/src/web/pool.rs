@@ -29,7 +29,8 @@ pub fn to_json(overview: &PoolOverview) -> Value {
     })
 }
 
-/// Returns `{term, generation, members: [{host, role, reachable, lag}]}`.
+/// Formats the registry's Raft `status` for the status page, as `{term, generation, members:
+/// [{host, role, reachable, lag}]}`.
 pub fn registry(status: &RegistryStatusReply) -> Value {
     let members = status.members.iter().map(|it| {
         let role = match it.voter {
@@ -42,7 +43,8 @@ pub fn registry(status: &RegistryStatusReply) -> Value {
     json!({ "term": status.term, "generation": status.generation, "members": Vec::from_iter(members) })
 }
 
-/// Returns `{state, clients: [{name, rights}]}`.
+/// Formats the pool's TLS mode and registered clients for the status page, as `{state, clients:
+/// [{name, rights}]}`.
 pub fn tls(view: &View) -> Value {
     let mut clients = Vec::from_iter(view.security.iter().flat_map(|it| it.clients.values()));
     clients.sort_by_key(|it| &it.name);

@@ -111,7 +111,8 @@ pub struct SnapshotMetrics {
 }
 
 impl SnapshotMetrics {
-    /// Adds the metrics of `volume`, with the space that its `bricks` have measured.
+    /// Adds the snapshot and geo-replication metrics of `volume`. The space that each snapshot uses
+    /// comes from the measurements in `bricks`.
     pub fn add(&mut self, volume: &Volume, bricks: &[BrickState]) {
         self.counts
             .push((volume.name.clone(), COUNTS.map(|it| it.2(volume))));

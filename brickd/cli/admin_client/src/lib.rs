@@ -87,7 +87,7 @@ pub struct Admin {
 }
 
 impl Admin {
-    /// Sends one quota action, and returns the quota that it concerns.
+    /// Sends the quota command `request` to brickd, and returns the affected quota, if any.
     pub async fn quota(&self, request: VolumeQuotaRequest) -> Result<Option<Quota>, Failure> {
         let reply = self
             .call(self.client().await?.volume_quota(request))

@@ -74,7 +74,8 @@ impl Role {
     }
 }
 
-/// Serves until SIGTERM, and then exits the process.
+/// Runs the CSI driver: serves its gRPC socket until SIGTERM, and then exits the process. Returns
+/// only on failure.
 pub async fn run(args: CsiArgs) -> Result<Infallible, Failure> {
     let socket = args.role.socket(&args.state_dir);
     let served = serve(args).await;

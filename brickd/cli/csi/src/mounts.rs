@@ -43,7 +43,8 @@ impl BusyPaths {
 }
 
 impl BusyPath {
-    /// Runs `work` to its end, even if the caller disconnects.
+    /// Runs `work` with this path on a blocking thread, and returns its result. `work` runs to
+    /// completion even if the caller disconnects.
     pub async fn run<T: Send + 'static>(
         self,
         work: impl FnOnce(&Path) -> Result<T, Status> + Send + 'static,

@@ -30,7 +30,8 @@ pub fn required<'a>(value: &'a str, what: &str) -> Result<&'a str, Status> {
         .ok_or_else(|| Status::invalid_argument(format!("the request lacks {what}")))
 }
 
-/// Returns an entry of `map`, which comes from the Kubernetes object `source`.
+/// Returns the trimmed value of the required `key` in `map`. `source` names the Kubernetes object
+/// that `map` comes from, for the error if the value is missing.
 pub fn entry<'a>(
     map: &'a HashMap<String, String>,
     key: &str,
@@ -93,8 +94,8 @@ pub struct Pool {
 }
 
 impl Pool {
-    /// Atomically points the symlink `link` to the keys. A client that reads its keys through it adopts
-    /// those of a changed Secret.
+    /// Atomically points the symlink `link` to this pool's key directory. A FUSE client that reads
+    /// its keys through `link` thus picks up the keys of a changed Kubernetes Secret.
     pub fn link_keys(&self, link: &Path) -> std::io::Result<()> {
         if link.read_link().is_ok_and(|it| it == self.key_dir) {
             return Ok(());

@@ -183,7 +183,8 @@ fn copy_in(pool: &Pool, source: &Path, name: &str) -> Result<TreeSize, String> {
     Ok(copied)
 }
 
-/// Removes a directory after a snapshot, and copies it back from `.snaps`.
+/// Demonstrates snapshots: takes one, removes a directory, and copies the directory back from
+/// `.snaps`.
 fn recover_from_snapshot(pool: &Pool, steps: &mut StepLog) -> Result<(), String> {
     let (root, interruption) = (pool.mount_point(), pool.interruption());
     let (directory, saved) = (root.join("letters"), root.join(".snaps/before/letters"));

@@ -45,7 +45,7 @@ impl StepLog {
     }
 }
 
-/// Writes a line that the next output overwrites.
+/// Writes a progress line to standard error, if that is a terminal. The next output overwrites it.
 fn show(line: &str) {
     if std::io::stderr().is_terminal() {
         // The terminal may be gone.

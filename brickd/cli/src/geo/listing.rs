@@ -81,7 +81,7 @@ fn xml_of(view: &View, volume: &Volume, session: &GeoSession) -> Element {
         .children(pairs)
 }
 
-/// Returns the output of `status` for the `selected` sessions.
+/// Returns the output of the geo-replication `status` command for the `selected` sessions.
 pub fn status(view: &View, selected: &Selection<'_>) -> Report {
     let rows = Vec::from_iter(selected.iter().map(|(volume, it)| {
         let age = age_secs(it).map_or(UNKNOWN.to_owned(), |it| format_hms(it as u64));
@@ -128,8 +128,8 @@ pub fn status(view: &View, selected: &Selection<'_>) -> Report {
         .with_xml(Element::new("geoRep").children(volumes))
 }
 
-/// Returns the output of `status detail`, for which it measures the space of the sessions'
-/// snapshots.
+/// Measures the space that the `selected` geo-replication sessions use for snapshots, and returns
+/// the output of their `status detail` command.
 pub async fn detail(
     view: &View,
     selected: &Selection<'_>,
@@ -183,7 +183,8 @@ pub async fn detail(
     Ok(output)
 }
 
-/// Returns the output of `config`: the setting `key`, or else all.
+/// Returns the output of the geo-replication `config` command: the setting `key` of `session`, or
+/// all settings if no key is given.
 pub fn config(session: &GeoSession, key: Option<&str>) -> Report {
     let settings = session.settings();
     let all = [

@@ -115,7 +115,7 @@ impl Rewritten {
         !self.arbiters.is_empty() && !self.words.iter().any(|it| it.contains(":/"))
     }
 
-    /// Fails unless the host of each arbiter is a peer.
+    /// Checks that the host of each arbiter brick on the command line is a peer of the pool.
     pub async fn check_witnesses(&self, session: &Session<'_>) -> Result<(), Failure> {
         if !self.arbiters.is_empty() {
             resolve_brick_hosts(

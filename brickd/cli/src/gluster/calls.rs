@@ -45,7 +45,8 @@ pub fn translate(mut arguments: Vec<OsString>) -> Vec<OsString> {
     arguments
 }
 
-/// Fails for a query that has no XML schema. A tool would take its text for an empty result.
+/// Fails if `command` is a query that has no XML output. A tool that expects XML would mistake the
+/// text output for an empty result.
 pub fn check_has_xml(command: &Command) -> Result<(), Failure> {
     let lacks_xml = match command {
         Command::Pool(PoolCommand::AdminAllow { hosts }) => hosts.is_empty(),
@@ -76,7 +77,8 @@ pub fn check_has_xml(command: &Command) -> Result<(), Failure> {
     }
 }
 
-/// Answers `system:: uuid get`.
+/// Runs GlusterFS's `system:: uuid get`, which reports this peer's UUID. Fails if this host is in
+/// no pool.
 pub async fn own_uuid(session: &Session<'_>) -> Result<Report, Failure> {
     let peers = session
         .call(session.client().await?.peer_status(Empty {}))

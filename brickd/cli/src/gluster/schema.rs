@@ -212,7 +212,8 @@ fn brick_node(view: &View, brick: &BrickState, shown: StatusView) -> Element {
     }
 }
 
-/// Appends the status of a task. GlusterFS cannot pause one, so "paused" has the number of "stopped".
+/// Appends the `status` of a rebalance or remove-brick task to the XML `element`, as GlusterFS's
+/// numeric code and as text. GlusterFS cannot pause a task, so "paused" gets the code of "stopped".
 fn with_status(element: Element, status: &str) -> Element {
     let number = match status {
         rebalance::IN_PROGRESS => 1,

@@ -21,7 +21,7 @@ pub struct Element {
 }
 
 impl Element {
-    /// Creates an empty element.
+    /// Creates an empty XML element with the tag `name`.
     pub fn new(name: &'static str) -> Self {
         Element::with_text(name, "")
     }
@@ -44,23 +44,23 @@ impl Element {
         self
     }
 
-    /// Appends a child that has only text.
+    /// Appends a child XML element with the tag `name` that contains only `text`.
     pub fn field(self, name: &'static str, text: impl Display) -> Self {
         self.child(Element::with_text(name, text))
     }
 
-    /// Appends one child.
+    /// Appends `child` to this XML element's children.
     pub fn child(self, child: Element) -> Self {
         self.children([child])
     }
 
-    /// Appends children.
+    /// Appends all of `children` to this XML element's children.
     pub fn children(mut self, children: impl IntoIterator<Item = Element>) -> Self {
         self.children.extend(children);
         self
     }
 
-    /// Returns a document with this element as its root.
+    /// Serializes this element as the root of an indented XML document.
     pub fn render(&self) -> String {
         let mut writer = Writer::new_with_indent(Vec::new(), b' ', 2);
         let declaration = Event::Decl(BytesDecl::new("1.0", Some("UTF-8"), Some("yes")));
@@ -84,7 +84,8 @@ impl Element {
     }
 }
 
-/// Renders the output of a command: its result `body`, and its `error` if it has failed.
+/// Renders the XML document that a command prints: its result `body`, and its `error` if it has
+/// failed.
 pub fn document(error: Option<&str>, body: Vec<Element>) -> String {
     let root = Element::new("cliOutput")
         .field("opRet", error.map_or(0, |_| -1))

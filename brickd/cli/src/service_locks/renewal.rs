@@ -96,8 +96,9 @@ impl PoolClient {
         }
     }
 
-    /// Makes the primaries refuse the changes of earlier holders of the lock `name`, which this process
-    /// has taken with the service lock `id`. Returns `None` if the peer's release cannot do that.
+    /// Makes the primary bricks reject file system changes from earlier holders of the lock `name`.
+    /// `id` is the lease with which this process now holds the lock. Returns `None` if the
+    /// contacted peer's release does not support this.
     pub async fn fence_former_holders(
         &self,
         name: &str,

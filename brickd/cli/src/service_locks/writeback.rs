@@ -13,9 +13,10 @@ use super::renewal::LockRenewer;
 const WAIT_MAX: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Waits until no mount has a file open that the command under `service_lock` could have
-/// memory-mapped, because the release of the lock would fence its dirty pages. Gives up after
-/// `WAIT_MAX`, or when the lock expires. Returns the mount points that still have such a file.
+/// Waits until no mount has a file open that the command of `mortar lock` could have memory-mapped.
+/// Once the lease `service_lock` is released, writeback of such a file's dirty pages would be
+/// rejected. Gives up after `WAIT_MAX`, or when the lease expires. Returns the mount points that
+/// still have such a file.
 pub async fn wait(service_lock: ServiceLockRef, renewer: &LockRenewer) -> Vec<PathBuf> {
     let mut busy = mounts::points();
     let deadline = Instant::now() + WAIT_MAX;

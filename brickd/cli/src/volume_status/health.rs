@@ -18,7 +18,7 @@ pub struct Examination {
     pub problems: Vec<String>,
 }
 
-/// Examines the peers and the volume `name`, or all volumes.
+/// Collects the problems of the peers and of the volume `name`, or of all volumes if it is `None`.
 pub async fn examine(name: Option<&str>, session: &Session<'_>) -> Result<Examination, Failure> {
     let view = session.view().await?;
     let refresh =

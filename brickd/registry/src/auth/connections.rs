@@ -23,7 +23,8 @@ pub enum Transport {
 }
 
 impl Transport {
-    /// Returns the caller's key.
+    /// Returns the fingerprint of the key that the caller presented in the TLS handshake, or `None`
+    /// if it presented none or uses plaintext.
     pub fn key(self) -> Option<Fingerprint> {
         match self {
             Transport::Plaintext => None,
@@ -55,7 +56,8 @@ pub struct Registration {
 }
 
 impl Authenticator {
-    /// Adds a connection, before any of its requests is authorized.
+    /// Registers an incoming connection, so that a change of the security policy can close it
+    /// through `close`. Call this before any of its requests is authorized.
     pub fn register(
         self: &Arc<Self>,
         transport: Transport,
@@ -78,7 +80,8 @@ impl Authenticator {
         }
     }
 
-    /// Returns the connected mounts and lock holders.
+    /// Returns the clients that are connected to this host: mounts, and processes that hold a
+    /// `mortar lock` or a group membership.
     pub fn connected_clients(&self) -> HashSet<ConnectedClient> {
         let describe = |it: &Entry| {
             Some(ConnectedClient {
@@ -114,7 +117,8 @@ impl Registration {
         self.authenticator.principal(self.transport.key())
     }
 
-    /// Records that the caller is the mount that sent `hello`. An empty one stands for a lock holder.
+    /// Records that this connection belongs to the mount at `address` that sent the handshake
+    /// `hello`. An empty `hello` stands for a `mortar lock` or `mortar member` process.
     pub fn set_client(&self, address: IpAddr, hello: &Hello) {
         let client = ConnectedClient {
             address: address.to_canonical().to_string(),

@@ -32,7 +32,8 @@ pub enum Principal {
 }
 
 impl Principal {
-    /// Identifies the holder of `key`.
+    /// Returns the identity, such as peer or client, of a caller that presented `key`, according to
+    /// the pool's `security` settings. Without settings, every caller is `Unchecked`.
     pub fn of(key: Option<Fingerprint>, security: Option<&Security>) -> Self {
         let Some(security) = security else {
             return Principal::Unchecked;
@@ -49,7 +50,8 @@ impl Principal {
         }
     }
 
-    /// Returns the caller of `request`. The TCP port attaches it; the admin socket is only for root.
+    /// Returns the caller identity that the TCP server has attached to `request`. A request on the
+    /// admin socket has none and is `Unchecked`, because only root can use that socket.
     pub fn of_request<T>(request: &tonic::Request<T>) -> Self {
         request
             .extensions()
@@ -99,7 +101,8 @@ impl Principal {
             .fold(all, Right::max)
     }
 
-    /// Checks that the caller has at least `right` on `volume`. The error is the denial.
+    /// Checks that the caller has at least the access right `right` on `volume`. The error is the
+    /// denial message for the caller.
     pub fn require(&self, right: Right, volume: &str) -> Result<(), String> {
         let volume = if volume.is_empty() {
             ALL_VOLUMES
@@ -112,7 +115,8 @@ impl Principal {
         }
     }
 
-    /// Checks that the caller may mount the volume with the given id. The error is the denial.
+    /// Checks that the caller may mount the volume with the given `id`. The error is the denial
+    /// message for the caller.
     pub fn may_mount(&self, id: &[u8], view: &View) -> Result<Right, String> {
         let name = view
             .volumes

@@ -130,7 +130,8 @@ impl LocalPeer {
         })
     }
 
-    /// Replaces this host's policy, after its Raft instance was replaced.
+    /// Replaces the security policy that this host enforces with `policy`. Called after this peer's
+    /// Raft node was replaced, as when it joins or leaves a pool.
     pub(super) async fn replace_policy(&self, policy: Option<Policy>) -> Result<(), RegistryError> {
         let authenticator = Arc::clone(&self.authenticator);
         let replaced = tokio::task::spawn_blocking(move || authenticator.replace(policy));

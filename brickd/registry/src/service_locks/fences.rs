@@ -176,9 +176,10 @@ impl LocalPeer {
     }
 }
 
-/// Returns the ids of the peers that host a primary brick of a started volume. Only these must
-/// fence a lock's former holder: a later primary applies what its predecessor has ordered before it
-/// serves, and its view of the registry has the new holder.
+/// Returns the ids of the peers that host a primary brick of a started volume. Only these peers
+/// must be told to reject the changes of a lock's former holder. A brick that becomes primary later
+/// first applies the changes that the previous primary accepted, and its copy of the registry
+/// already has the new holder.
 fn peers_with_primaries(view: &View) -> BTreeSet<u64> {
     let mut peers = BTreeSet::new();
     for volume in view.volumes.values() {

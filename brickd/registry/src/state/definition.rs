@@ -101,10 +101,10 @@ fn has_later_quotas(stored: &View, volume: &Volume) -> bool {
         .is_some_and(|theirs| theirs.id == volume.id && version(theirs) > version(volume))
 }
 
-/// Returns whether `stored`, the definition in a brick, has a later layout than `volume` in the
-/// registry `view`. This detects a rollback of all data directories, which leaves no mark in the
-/// registry. The registry's index is no evidence, because it counts on from the old value. Layout
-/// versions are comparable only if no `registry recover` lies between them.
+/// Returns whether `stored`, the volume definition in a brick, has a later layout than `volume` in
+/// the registry `view`. This detects a rollback of all peers' data directories, which the registry
+/// cannot detect itself: its index simply continues from the old value. Layout versions are
+/// comparable only if no `registry recover` lies between them.
 fn has_later_layout(stored: &View, view: &View, volume: &Volume) -> bool {
     stored.volumes.get(&volume.name).is_some_and(|theirs| {
         theirs.id == volume.id
@@ -245,7 +245,8 @@ fn only_volume(stored: &View) -> Result<&Volume, String> {
     }
 }
 
-/// Replaces a volume in `view` with its definition in `stored`. Keeps its status and any newer epochs.
+/// Replaces a volume in the registry `view` with `stored`, the definition found in a brick. Keeps
+/// the volume's current status and any newer replica set epochs.
 pub(super) fn replace(view: &mut View, stored: &View) -> Result<(), String> {
     let theirs = only_volume(stored)?;
     let ours = super::volume_mut(view, &theirs.name)?.clone();

@@ -8,7 +8,7 @@ const QUOTAS_MAX: usize = 4096;
 /// As in GlusterFS.
 const DEFAULT_SOFT_PERCENT: u32 = 80;
 
-/// The refusal of a quota command on a volume without quotas.
+/// Returns the error for a quota command on `volume` while its quotas are disabled.
 pub fn quotas_disabled(volume: &str) -> String {
     format!("Quota is disabled: run 'mortar volume quota {volume} enable'")
 }

@@ -56,8 +56,8 @@ pub(super) fn begin(
     Ok(())
 }
 
-/// Appends the job `new` to `all`, with the next job number. If the list is full, the oldest
-/// finished job is dropped.
+/// Appends the restore or clone job `new` to the job list in `all`, with the next job number. If
+/// the list is full, the oldest finished job is dropped.
 fn list(all: &mut Vec<RestoreJob>, new: &RestoreJob) {
     let number = all
         .iter()
@@ -103,8 +103,8 @@ pub(super) fn discard_clone(view: &mut View, clone: &Volume, id: u64) -> Result<
     Ok(())
 }
 
-/// Replaces a job's record. Fails if the job no longer has the state and the attempt that `swap`
-/// expects.
+/// Updates a restore or clone job in `all` by compare-and-swap. Fails if the job no longer has the
+/// state and the attempt that `swap` expects.
 pub(super) fn swap(all: &mut [RestoreJob], swap: &SwapRestoreJob) -> Result<(), String> {
     let new = swap
         .new

@@ -210,7 +210,7 @@ fn key_of(security: &Security, name: &str) -> Result<String, String> {
         .ok_or_else(|| format!("there is no client {name}: see 'mortar client list'"))
 }
 
-/// Removes the client with this key, if there is one.
+/// Removes the client that is registered with `key` from the `security` settings, if there is one.
 pub(super) fn remove_client(security: &mut Security, key: &str) {
     if let Some(client) = security.clients.remove(key) {
         security.stamps.remove(key);
@@ -223,7 +223,7 @@ pub(super) fn remove_client(security: &mut Security, key: &str) {
     }
 }
 
-/// Bars `key` from enrolling.
+/// Records in the `security` settings that `key` may no longer enroll as a client.
 pub(super) fn retire_key(security: &mut Security, key: &str) {
     security.used_tokens.retain(|it| it != key);
     retire_token(security, key.to_owned());
@@ -233,7 +233,7 @@ fn retire_token(security: &mut Security, token: String) {
     push_bounded(&mut security.used_tokens, token, CLIENTS_MAX);
 }
 
-/// Refuses a peer that would have no key in a secured pool.
+/// Fails if the pool is secured and `command` would leave the peer `id` without a registered key.
 pub(super) fn check_peer(view: &View, id: u64, command: &PutPeer) -> Result<(), String> {
     match view
         .security
@@ -245,7 +245,8 @@ pub(super) fn check_peer(view: &View, id: u64, command: &PutPeer) -> Result<(), 
     }
 }
 
-/// Replaces the key of the peer `id`, or removes it.
+/// Sets the key that the security settings in `view` register for the peer `id`, or removes that
+/// peer's key.
 pub(super) fn set_peer_key(view: &mut View, id: u64, key: Option<&str>) {
     let Some(security) = &mut view.security else {
         return;
@@ -279,7 +280,8 @@ pub(super) fn forget_volume(view: &mut View, name: &str) {
     }
 }
 
-/// Ends the rights of enrollment tokens on the quotas that the volume `name` no longer has.
+/// Revokes the access rights that enrollment tokens grant on quota directories that the volume
+/// `name` no longer has.
 pub(super) fn forget_quotas(view: &mut View, name: &str) {
     let quotas = view.volumes.get(name).and_then(|it| it.quotas.as_ref());
     let is_gone = |id: &u32| {

@@ -158,9 +158,10 @@ pub(super) fn set_rebalance(view: &mut View, command: &SetRebalance) -> Result<(
     Ok(())
 }
 
-/// Records a stopped rebalance in the volume that `command` names, unless it has had a rebalance.
-/// Every client that can mount several replica sets takes that record as the sign that files may
-/// have migrated. Fails if the record is needed while the layout is changing.
+/// Marks the volume that `command` names as one whose files may have migrated between replica sets.
+/// Does so by recording a stopped rebalance, which every client with support for several sets
+/// understands. Does nothing if the volume has had a rebalance, and otherwise fails while the
+/// layout is changing.
 pub(super) fn allow_file_moves(view: &mut View, command: &AllowFileMoves) -> Result<(), String> {
     let volume = volume_mut(view, &command.volume)?;
     if volume.rebalance.is_some() {

@@ -148,7 +148,7 @@ pub(super) fn configure(view: &mut View, settings: SnapshotSettings) -> Result<(
     Ok(())
 }
 
-/// Refuses the deletion of a volume that has snapshots or secondaries.
+/// Checks that `volume` may be deleted: fails if it has snapshots or geo-replication secondaries.
 pub(super) fn check_none(volume: &Volume) -> Result<(), String> {
     let name = &volume.name;
     if let (None, Some(session)) = (volume.as_secondary(), volume.geo_sessions().first()) {

@@ -17,18 +17,24 @@ impl BrickHost {
         };
         let source = format!("brick {}", brick.path);
         if let Err(error) = self.registry.adopt_revocations(policy, source) {
-            debug!(brick.path, %error, "cannot repeat the brick's revocations; will retry");
+            debug!(
+                brick.path, %error,
+                "cannot commit to the registry the revocations of keys and access rights that are \
+                 stored in this brick; will retry"
+            );
         }
     }
 
-    /// Returns whether `stored`, the volume definition in a brick, has revocations or security
-    /// settings that the registry lacks. Overwriting it would then readmit somebody.
+    /// Returns whether `stored`, the volume definition in a brick, has security settings or
+    /// revocations of keys and rights that the registry lacks. Overwriting that definition would
+    /// restore revoked access.
     pub(super) fn has_unadopted_revocations(&self, stored: &View) -> bool {
         self.has_lost_security(stored)
             || policy_of(stored).is_some_and(|it| self.registry.lacks_revocations(&it))
     }
 
-    /// Fails if `brick` was last served only over TLS, and this host would now admit anybody.
+    /// Fails if `brick` last required TLS, but this host would now serve it to unauthenticated
+    /// callers.
     pub(super) fn check_still_secured(&self, brick: &reg::Brick) -> Result<(), String> {
         match stored(brick).is_ok_and(|it| self.has_lost_security(&it)) {
             true => Err(

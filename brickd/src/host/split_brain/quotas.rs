@@ -68,7 +68,8 @@ impl BrickHost {
                 info!(
                     volume,
                     path = claim.path,
-                    "a merged directory will be kept when its claim is deleted"
+                    "a split-brain merge left unrelated files in the directory of a Kubernetes \
+                     volume; the directory will be kept when that Kubernetes volume is deleted"
                 );
             }
         }
@@ -83,7 +84,8 @@ impl BrickHost {
                     volume,
                     path = old.path,
                     why,
-                    "a merged directory has lost its quota: check its files, and set its limit again"
+                    "after a split-brain merge, a merged directory has lost its quota: check the \
+                     directory's files, and set its quota limit again"
                 ),
                 None => {}
             }
@@ -100,7 +102,11 @@ impl BrickHost {
         if quotas.is_some()
             && let Err(why) = self.commit(change(volume, What::Rescan(RescanQuotas {})))
         {
-            warn!(volume, %why, "merged files may be missing from their quota: run 'mortar volume check'");
+            warn!(
+                volume, %why,
+                "cannot start a quota rescan after a split-brain merge, so the merged files may \
+                 be missing from their quota's usage: run 'mortar volume check'"
+            );
         }
     }
 }

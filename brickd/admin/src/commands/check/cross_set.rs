@@ -258,9 +258,9 @@ impl<'a> CrossSetCheck<'a> {
         Ok(())
     }
 
-    /// Returns whether a migration or a rename in progress may explain why the pointer `name` has
-    /// no hard link in its object's replica set. A pointer is a directory entry, here in
-    /// `entry_set`, whose object is in another set.
+    /// Returns whether a migration or a rename in progress may explain a missing hard link. `name`
+    /// is a directory entry in the replica set `entry_set`, whose object is stored in another set
+    /// and should have an internal hard link there.
     async fn may_be_in_transit(
         &self,
         name: &PointerKey,
@@ -430,9 +430,9 @@ impl<'a> CrossSetCheck<'a> {
     }
 }
 
-/// Returns whether the record of an unfinished cross-set operation, whose file name is `record`,
-/// may involve `object`. Each record is named after its object's gfid, except that of a migration,
-/// which may therefore involve any object.
+/// Returns whether an unfinished operation that spans replica sets may involve `object`. `record`
+/// is the name of the file that tracks the operation. That name contains the object's gfid, except
+/// for a migration, which may therefore involve any object.
 fn may_concern(record: &str, object: Gfid) -> bool {
     record.parse::<Gfid>().ok().is_none_or(|it| it == object)
 }

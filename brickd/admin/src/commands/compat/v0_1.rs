@@ -19,7 +19,8 @@ const DETAIL_PREFIXES: [(&str, CopyReason); 3] = [
     ),
 ];
 
-/// Returns the reason that the beginning of a brick's `detail` text stands for.
+/// Derives the reason code for a brick's state from the prefix of its status text `detail`. Returns
+/// `ReasonOther` if no known prefix matches.
 pub fn reason_from_detail(detail: &str) -> CopyReason {
     let has_prefix = |(prefix, _): &&(&str, CopyReason)| detail.starts_with(prefix);
     DETAIL_PREFIXES

@@ -20,7 +20,8 @@ use crate::commands::replace::OutgoingBrick;
 use crate::commands::replica_count::check_no_set_moving;
 use crate::commands::{AdminService, Refusal};
 
-/// Adds the new replicas to `set`. Fails if any set of `volume` already has additional replicas.
+/// Starts to move the replica set `set` by adding its destination bricks as extra replicas. Fails
+/// if any set of `volume` already has extra replicas.
 pub(in crate::commands) async fn start_set_move(
     admin: &AdminService,
     volume: &Volume,
@@ -130,7 +131,8 @@ async fn check_move_target(
     Ok(limits)
 }
 
-/// Removes the old replicas of `set`, which are `outgoing`. Fails unless the new ones are in sync.
+/// Completes the move of the replica set `set` by removing its old bricks, `outgoing`. Fails unless
+/// the new bricks are in sync.
 pub(in crate::commands) async fn commit_set_move(
     admin: &AdminService,
     volume: &Volume,

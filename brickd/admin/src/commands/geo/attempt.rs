@@ -61,9 +61,10 @@ fn superseded() -> Refusal {
 }
 
 impl Attempt<'_> {
-    /// Runs one attempt of the geo-replication session `id`: fences the volume `name` against other
-    /// writers, and does the work that the volume's role requires. `is_round_due` says whether a
-    /// secondary must begin a new transfer. Records any failure in the registry.
+    /// Runs one attempt of the geo-replication session `id`: blocks other writers to the volume
+    /// `name`, and does the work that the volume's role (such as secondary) requires.
+    /// `is_round_due` says whether a secondary must begin a new transfer. Records any failure in
+    /// the registry.
     pub async fn run(
         admin: &AdminService,
         name: &str,
@@ -249,8 +250,9 @@ impl Attempt<'_> {
             .await
     }
 
-    /// Keeps the internal snapshot `round` as a regular one called `name`, unless that name is taken. `event`
-    /// goes into its description.
+    /// Preserves `round`, an internal geo-replication snapshot, as a regular snapshot called
+    /// `name`. Does nothing if that name is taken. The new snapshot is described as the state
+    /// before `event`.
     async fn keep(
         &self,
         volume: &Volume,
@@ -395,9 +397,10 @@ impl Attempt<'_> {
         Ok(damage)
     }
 
-    /// Returns the objects that may differ from the primary's although neither site has changed
-    /// them since the snapshot `base`: damaged objects, and those that the transfer of `base` left
-    /// out. Returns `None` if that list is not fully known, so that every object may differ.
+    /// Returns the objects of this geo-replication secondary that may differ from the primary's
+    /// although neither site has changed them since the snapshot `base`. These are damaged objects,
+    /// and those that the transfer of `base` left out. Returns `None` if that list is not fully
+    /// known, so that every object may differ.
     async fn suspects(&self, base: &Snapshot) -> Result<Option<Suspects>, Refusal> {
         let lists = self.order(SnapshotList).await?.into_iter();
         let mut suspects =

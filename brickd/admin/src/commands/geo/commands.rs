@@ -56,8 +56,8 @@ fn awaits_first_round(session: &GeoSession) -> bool {
         && session.report().failure.is_empty()
 }
 
-/// Fails if the other site could not fetch this volume's last changes after a demotion. Neither
-/// site would then accept writes.
+/// Checks, before a geo-replication primary is demoted, that the other site could fetch this
+/// volume's last changes. Fails otherwise, because neither site would then accept writes.
 fn check_successor(session: &GeoSession) -> Result<(), Refusal> {
     let cure = match session.settings().state() {
         GeoState::GeoStarted => "",
@@ -94,7 +94,8 @@ fn check_successor(session: &GeoSession) -> Result<(), Refusal> {
     )
 }
 
-/// Puts `session` into the demoting role, with a new fence that has the number `fence_number`.
+/// Marks the geo-replication `session` as being demoted from primary to secondary. Assigns it a new
+/// fence, which blocks writes by mounts, with the number `fence_number`.
 fn begin_demotion(session: &mut GeoSession, fence_number: u32) {
     session.set_role(GeoDemoting);
     (session.fence_id, session.fence_number) = (random_id(), fence_number);
@@ -270,8 +271,8 @@ impl AdminService {
         self.check_first_snapshot(&volume.name, force).await
     }
 
-    /// Returns the number for a new fence, which reserves `volume` for geo-replication. It exceeds
-    /// the numbers of all fences that the replica sets have removed.
+    /// Returns the number for a new fence, which blocks all writers to `volume` except
+    /// geo-replication. The number exceeds those of all fences that the replica sets have removed.
     async fn next_fence_number(&self, volume: &Volume) -> Result<u32, Refusal> {
         let lists = self
             .order_for(volume, Default::default(), SnapshotList)
@@ -312,8 +313,9 @@ impl AdminService {
         })
     }
 
-    /// Checks that a demotion could take its snapshot, by taking and deleting a similar one. The
-    /// demotion itself shuts out all mounts first, so it would notice a failure too late.
+    /// Checks that the demotion of a geo-replication primary could take its snapshot, by taking and
+    /// deleting a similar one. The real demotion blocks all mounts first, and so would notice a
+    /// failure too late.
     async fn rehearse_demotion(&self, name: &str, session: &GeoSession) -> Result<(), Refusal> {
         // If this host fails, the next round deletes it: each has a higher run.
         let trial = Round {
@@ -511,8 +513,8 @@ impl AdminService {
         Ok(self.swap_session(&volume.name, session, None).await?)
     }
 
-    /// Asks the other site for its state, records the reply or the failure in the registry, and
-    /// returns the updated session.
+    /// Queries the other site of the geo-replication `session` for its state, and stores the reply
+    /// or the failure in the registry. Returns the updated session of the volume `name`.
     async fn refreshed(&self, name: &str, session: &GeoSession) -> Result<GeoSession, Refusal> {
         let other = async { self.link(session)?.describe().await }.await;
         self.update_session(name, session.id, &|it| {
@@ -522,8 +524,8 @@ impl AdminService {
         .await
     }
 
-    /// Starts to turn the primary `volume` into a secondary. Without `force`, it fails unless the
-    /// other site can take over.
+    /// Starts to demote `volume` from geo-replication primary to secondary. Without `force`, fails
+    /// unless the other site can take over as the primary.
     async fn begin_demote(
         &self,
         volume: &Volume,
@@ -569,9 +571,9 @@ impl AdminService {
         .map(drop)
     }
 
-    /// Starts to turn the secondary `volume` into the primary. Without `force`, it fails unless the
-    /// other site has been demoted, and succeeds without any effect while that site's last changes
-    /// are still being copied.
+    /// Starts to promote `volume` from geo-replication secondary to primary. Without `force`, fails
+    /// unless the other site has been demoted, and does nothing while that site's last changes are
+    /// still being copied.
     async fn begin_promote(
         &self,
         volume: &Volume,

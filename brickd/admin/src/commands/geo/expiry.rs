@@ -17,8 +17,8 @@ const SUPERSEDED_MAX: usize = 64;
 #[derive(Default)]
 pub struct Expiry(BTreeMap<u64, u64>);
 
-/// Returns whether no snapshot of a user is a second name (alias) for the geo-replication snapshot
-/// `round`. An alias keeps it from being deleted.
+/// Returns whether the internal geo-replication snapshot `round` has no alias in `volume`. An alias
+/// is a user-visible snapshot that shares the data of `round` and prevents its deletion.
 pub(super) fn is_unnamed(volume: &Volume, round: &Snapshot) -> bool {
     volume
         .ready_snapshots()

@@ -3,8 +3,8 @@
 use brickd_store::xattr_size::xattr_room;
 use mortar_proto::registry::Limits;
 
-/// Returns a warning if the `primary` accepts files that the `secondary` cannot store, and
-/// otherwise an empty string.
+/// Compares the file system limits of two geo-replication sites. Returns a warning if the `primary`
+/// accepts files that the `secondary` cannot store, and otherwise an empty string.
 pub(super) fn warning(primary: Limits, secondary: Limits) -> String {
     let named = |it: Limits| {
         [

@@ -43,7 +43,8 @@ pub(super) struct Link {
     turn: watch::Sender<usize>,
 }
 
-/// Parses HOST or HOST:PORT.
+/// Parses `host`, given as HOST or HOST:PORT, into the gRPC endpoint of a peer at the other
+/// geo-replication site.
 pub(super) fn endpoint(host: &str) -> Result<Endpoint, Refusal> {
     let address = match host.starts_with('[') && !host.ends_with(']') {
         true => host.to_owned(),
@@ -190,8 +191,8 @@ impl Link {
             .map_err(|it| explain(&self.host, &it))
     }
 
-    /// Returns a reader for `snapshot` at the other site. Its reads block through outages and
-    /// pauses, so that a transfer keeps its position.
+    /// Returns a reader for `snapshot` at the other geo-replication site. Reads block during
+    /// outages and pauses instead of failing, so that a transfer keeps its position.
     pub fn tree(
         self: &Arc<Self>,
         snapshot: &Snapshot,

@@ -12,9 +12,9 @@ use crate::commands::{AdminService, Refusal};
 use brickd_jobs::volume_tree::changes::CHANGED_MAX;
 
 impl AdminService {
-    /// Answers the secondary's request for a new transfer in the session `id`. Returns the snapshot
-    /// to copy and, unless everything must be compared, the common snapshot and the objects that
-    /// have changed since.
+    /// Handles a geo-replication secondary's request for a new transfer in the session `id`.
+    /// Returns the snapshot to copy. For an incremental transfer, also returns the last snapshot
+    /// that both sites have, and the objects that have changed since.
     pub(super) async fn offer(
         &self,
         name: &str,

@@ -76,9 +76,9 @@ impl GeoService {
         }
     }
 
-    /// Returns the volume and the session that `call` names, if `caller` is that session's other
-    /// site. Anybody can call, so this uses only the local view of the registry, and asks no other
-    /// peer.
+    /// Authorizes a geo-replication `call`: returns the volume and the session that it names, if
+    /// `caller` is that session's other site. Any host can trigger this check, so it uses only the
+    /// local copy of the registry and queries no other peer.
     fn admit(
         &self,
         call: &GeoCall,

@@ -15,7 +15,8 @@ use crate::commands::{AdminService, Refusal};
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Records in `session` the other site's description of itself, or why that could not be fetched.
+/// Updates the geo-replication `session` with `other`, the result of querying the other site:
+/// either that site's role and state, or the error of the query.
 pub(super) fn adopt(session: &mut GeoSession, other: &Result<GeoDescription, Refusal>) {
     let other = match other {
         Ok(other) => other,
@@ -113,7 +114,8 @@ impl AdminService {
         .await;
     }
 
-    /// Polls the other site of the session `id`, and records its state in the registry. Never returns.
+    /// Polls the other site of the geo-replication session `id` of the volume `name`, and stores
+    /// that site's state in the registry. Never returns.
     async fn watch_other_site(&self, name: &str, id: u64) {
         let address = |it: &GeoSession| {
             (

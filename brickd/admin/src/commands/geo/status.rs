@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 
 use crate::commands::wall_clock::now_secs;
 
-/// Returns the age of the secondary's data in seconds, or `None` if that is not yet a copy of the
-/// primary's.
+/// Returns the age, in seconds, of the data on the secondary of the geo-replication `session`.
+/// Returns `None` if the secondary does not hold a copy of the primary yet.
 pub fn age_secs(session: &GeoSession) -> Option<i64> {
     let is_own = matches!(
         (session.role(), session.other_role()),
@@ -22,8 +22,8 @@ pub fn age_secs(session: &GeoSession) -> Option<i64> {
         .map(|it| now_secs().saturating_sub(it.synced_secs).max(0))
 }
 
-/// Returns the message for a volume whose bricks belong to a secondary, although a rolled-back
-/// registry lists it as the primary.
+/// Returns the message for the volume `name` when its bricks belong to a geo-replication secondary,
+/// but a rolled-back registry lists it as the primary.
 pub(super) fn lost_role(name: &str) -> String {
     format!(
         "the registry is older than the bricks, which were being overwritten: if this volume was \
@@ -116,7 +116,7 @@ pub fn json_of_damage(damage: &Damage) -> Value {
     json!({ "count": damage.count, "paths": paths })
 }
 
-/// Returns the session as `--json` prints it.
+/// Returns the status of the geo-replication `session` of `volume`, as `--json` prints it.
 pub fn json_of(volume: &Volume, session: &GeoSession) -> Value {
     let settings = session.settings();
     let report = session.report();

@@ -64,8 +64,8 @@ impl AdminService {
         .await
     }
 
-    /// Removes the mark that allows the deletion of a Kubernetes volume's (claim's) directory.
-    /// Fails unless the removal reaches every replica.
+    /// Removes the on-disk flag that permits deleting the directory of `quota` together with its
+    /// Kubernetes volume (claim). Fails unless the removal reaches every replica.
     pub(super) async fn unmark_claim(&self, volume: &Volume, quota: &Quota) -> Result<(), Refusal> {
         let root = Node::new(quota.root());
         self.check_replicas_follow(volume, quota).await?;
@@ -106,9 +106,9 @@ impl AdminService {
         )
     }
 
-    /// Checks that the deletion of a Kubernetes volume's directory may proceed in the volume
-    /// `name`. Fails if a brick may know of a cancellation of the deletion that the primaries or
-    /// the registry lack, as after a split-brain or a rollback of the registry.
+    /// Checks that the directory of a Kubernetes volume may be deleted from the Mortar volume
+    /// `name`. Fails if the deletion may have been cancelled on some brick without the knowledge of
+    /// the primaries or the registry, as after a split-brain or a registry rollback.
     async fn check_bricks_agree(&self, name: &str, replicas: Replicas) -> Result<(), Refusal> {
         let (view, volume) = (self.registry.view(), self.volume(name)?);
         let states = Vec::from_iter(self.brick_states(&view, name).await.into_values());

@@ -93,9 +93,10 @@ impl AdminService {
         outcome.inspect_err(|why| log_failure(volume, format_args!("the quota job {job:?}"), why))
     }
 
-    /// Waits for one polling interval, and then updates the quotas of the volume `name` from their
-    /// directories. This notices removed directories, so that monitoring reports their limits as
-    /// not enforced. Also forgets removed quotas whose id no object has any more.
+    /// Waits for one polling interval, then refreshes the quotas of the volume `name` from the
+    /// state of their directories. This detects removed directories, so that monitoring reports
+    /// their limits as not enforced. Also drops the registry entries of removed quotas once no
+    /// object is tagged with their id.
     async fn patrol(&self, name: &str) -> Result<(), Refusal> {
         let count = self.volume(name)?.quotas.map_or(0, |it| it.projects.len());
         tokio::time::sleep(PATROL_INTERVAL + PATROL_INTERVAL_PER_QUOTA * count as u32).await;
@@ -103,9 +104,9 @@ impl AdminService {
         self.drop_unused_tags(name).await
     }
 
-    /// Drops the registry's records of removed nested quotas, once no brick counts an object that
-    /// is tagged with their id. A scan alone cannot tell that: it misses open files without a name,
-    /// and those whose last link is in another tree.
+    /// Drops the registry entries of removed nested quotas in the volume `name`, once no brick
+    /// counts an object that is tagged with their id. A directory scan cannot establish that: it
+    /// misses unlinked open files, and files whose last link is in another tree.
     async fn drop_unused_tags(&self, name: &str) -> Result<(), Refusal> {
         let volume = self.volume(name)?;
         let Some(quotas) = volume.quotas.as_ref().filter(|it| !it.heirs.is_empty()) else {
@@ -138,8 +139,8 @@ impl AdminService {
         Ok(())
     }
 
-    /// Removes the quotas nested in quota `id`, that of a Kubernetes volume, whose directories were
-    /// deleted with that volume.
+    /// Removes the quotas whose directories were deleted together with a Kubernetes volume. `id` is
+    /// that Kubernetes volume's own quota, in which they are nested.
     async fn drop_missing_inner_quotas(&self, name: &str, id: u32) -> Result<(), Refusal> {
         let quotas = self.volume(name)?.quotas.unwrap_or_default();
         let mut inner = self
@@ -207,7 +208,8 @@ impl AdminService {
             tracing::info!(
                 volume = name,
                 path,
-                "kept the directory of a deleted claim, because it was renamed or detached"
+                "did not remove the directory of a deleted claim (Kubernetes volume): the \
+                 directory was renamed or detached from the claim, so its files are kept"
             );
         }
         let active = Quota {

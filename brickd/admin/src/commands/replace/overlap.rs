@@ -159,7 +159,8 @@ impl AdminService {
         self.remove_extra_brick(volume, set, set.replaced).await
     }
 
-    /// Removes the brick `id`, which returns `set` to its number of replicas.
+    /// Removes the surplus brick `id` from `set` at the end of a `replace-brick`, which restores
+    /// the set's replica count. Returns the message for the administrator.
     async fn remove_extra_brick(
         &self,
         volume: &Volume,
@@ -239,7 +240,11 @@ impl AdminService {
                         }
                     };
                     if let Err(refusal) = finished {
-                        tracing::debug!(volume = volume.name, %refusal, "cannot remove a replaced brick; will retry");
+                        tracing::debug!(
+                            volume = volume.name, %refusal,
+                            "replace-brick: cannot remove a replaced brick from its replica set; \
+                             will retry"
+                        );
                     }
                 }
             }

@@ -28,7 +28,7 @@ const DESCRIPTION_BYTES_MAX: usize = 1024;
 /// Part of the refusal for a lack of space.
 pub(super) const IS_FULL: &str = "is full";
 
-/// Checks the name of a snapshot or a schedule.
+/// Validates the name of a snapshot or a snapshot schedule. The error states the naming rule.
 pub fn check_name(name: &str) -> Result<(), Refusal> {
     let is_plain = |it: char| it.is_ascii_alphanumeric() || "-_.@".contains(it);
     match (1..=NAME_BYTES_MAX).contains(&name.len())

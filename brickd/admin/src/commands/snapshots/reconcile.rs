@@ -19,8 +19,8 @@ use mortar_proto::registry::{Snapshot, Snapshots, View, Volume};
 use super::{Replies, order};
 use crate::commands::{AdminService, Refusal};
 
-/// Returns the folder in a replica set's `list` that stores `snapshot`, or `None` if it is missing
-/// or deleted.
+/// Returns the snapshot directory that stores `snapshot`, from a replica set's `list` of such
+/// directories. Returns `None` if the directory is missing or deleted.
 fn folder_of<'a>(list: &'a FolderList, snapshot: &Snapshot) -> Option<&'a Folder> {
     // The deletion of an alias leaves the folder alone.
     let snapshot =
@@ -33,8 +33,8 @@ fn folder_of<'a>(list: &'a FolderList, snapshot: &Snapshot) -> Option<&'a Folder
         .filter(|it| [0, snapshot.id].contains(&it.id()) && it.state() != FolderDead)
 }
 
-/// Returns the commands that bring a replica set, whose snapshot folders are `list`, in line with
-/// the registry's `volume`. `volume` must have been read after that list.
+/// Returns the snapshot commands that make a replica set match the registry's `volume`. `list` has
+/// the set's snapshot directories, and must have been read before `volume`.
 fn orders_for(list: &FolderList, volume: &Volume) -> Vec<SnapshotOrder> {
     let all = volume.all_snapshots();
     let mut orders = Vec::new();
@@ -78,9 +78,9 @@ fn orders_for(list: &FolderList, volume: &Volume) -> Vec<SnapshotOrder> {
     orders
 }
 
-/// Returns the volume's list of snapshots, corrected by what the replica sets report in `replies`.
-/// `volume` must have been read before those. `abandoned` has the ids of pending snapshots on which
-/// nobody is working any more.
+/// Returns the snapshot list of `volume`, corrected by what the replica sets report in `replies`.
+/// `volume` must have been read before the replies. `abandoned` has the ids of unfinished snapshots
+/// that no task is creating any more.
 fn corrected(view: &View, volume: &Volume, replies: &Replies, abandoned: &[u64]) -> Vec<Snapshot> {
     let lists = Vec::from_iter(replies.iter().flat_map(|it| &it.1));
     let mut all = volume.all_snapshots().to_vec();

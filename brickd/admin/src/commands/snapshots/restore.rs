@@ -291,7 +291,7 @@ impl AdminService {
     }
 
     /// Starts the job that copies a snapshot into the empty Kubernetes volume (claim) at the path
-    /// of `request`, unless that has been done or begun.
+    /// in `request`. Does nothing if that copy is already running or complete.
     pub(super) async fn begin_claim(
         &self,
         name: &str,

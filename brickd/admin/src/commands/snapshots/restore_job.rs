@@ -70,7 +70,8 @@ struct Attempt<'a> {
     failed: Option<(FsError, String)>,
 }
 
-/// Returns the message for the administrator about a job in `volume` that has failed with `error`.
+/// Returns the message for the administrator about a restore or clone job in `volume` that has
+/// failed with `error`.
 pub fn explain(volume: &str, error: FsError) -> Refusal {
     Refusal(match error {
         FsError::NoSpace => "a disk is full: delete old snapshots, or make room on it".to_owned(),
@@ -150,8 +151,8 @@ impl AdminService {
         self.all_peers_have(LEVEL_TAKEOVERS)
     }
 
-    /// Returns whether jobs continue after unreadable files. They do once all peers can record an
-    /// incomplete result.
+    /// Returns whether a copy job continues or fails when it finds an unreadable file. Jobs
+    /// continue only if the release of every peer can record an incomplete result.
     pub(in crate::commands) fn on_damage(&self) -> OnDamage {
         match self.all_peers_have(LEVEL_DIGESTS) {
             true => OnDamage::Continue,
@@ -163,8 +164,9 @@ impl AdminService {
         self.registry.view().level >= level || self.registry.min_peer_level() >= level
     }
 
-    /// Sends the snapshot command `action`, for the job that owns `fence`, to all replica sets, and
-    /// returns their replies. Fails if any set fails.
+    /// Sends the snapshot command `action` to all replica sets, and returns their replies. `fence`,
+    /// which blocks mounts during a job, identifies the job that sends the command. Fails if any
+    /// set fails.
     pub(in crate::commands) async fn order_for(
         &self,
         volume: &Volume,
@@ -243,8 +245,9 @@ impl Attempt<'_> {
         Ok(())
     }
 
-    /// Returns the reason with which the job aborts itself if this attempt's failure persists, or
-    /// `None` if it must keep retrying.
+    /// Returns the reason with which the restore or clone job aborts itself if this attempt's
+    /// failure persists. Returns `None` if the attempt has not failed, or the job must keep
+    /// retrying.
     fn obstacle(&self) -> Option<String> {
         let (error, path) = self.failed.as_ref()?;
         // Nobody watches the job that fills a Kubernetes volume, and Kubernetes begins it again.
@@ -265,7 +268,7 @@ impl Attempt<'_> {
         })
     }
 
-    /// Aborts the job, with `refusal` as the reason that users see.
+    /// Aborts the restore or clone job, with `refusal` as the reason that users see.
     async fn give_up(&mut self, refusal: String) -> Result<(), Refusal> {
         // A job that is checking has no fence, and has changed nothing.
         let next = if self.job.state() == RestoreChecking {
@@ -312,7 +315,8 @@ impl Attempt<'_> {
             .collect())
     }
 
-    /// Does the work of the job's current state, and moves the job to the next one.
+    /// Runs the current phase of the restore or clone job, such as checking or copying, and moves
+    /// the job to its next phase.
     async fn advance(&mut self) -> Result<(), Refusal> {
         let all = Vec::from_iter(
             self.order(SnapshotList)
@@ -556,9 +560,9 @@ impl Attempt<'_> {
         .await
     }
 
-    /// Returns the message with which an in-place restore aborts if a split-brain conflict has
-    /// arisen between its check and the raising of its fence. The fence now prevents resolving that
-    /// conflict.
+    /// Returns the abort message for an in-place restore that finds a new split-brain conflict. The
+    /// conflict arose after the restore's check but before the restore blocked mounts, and that
+    /// block now prevents resolving it.
     async fn late_conflict(&mut self) -> Result<Option<String>, Refusal> {
         let safety = self.job.safety_name();
         let has_begun = self
@@ -622,8 +626,8 @@ impl Attempt<'_> {
             && !mortar_sys::is_planted("keep-failed-clone")
     }
 
-    /// Ends a failed clone job by deleting its volume. The job's fence stays raised, so no mount
-    /// can use the volume in between.
+    /// Ends a failed clone job by deleting the volume that it was filling. Mounts stay blocked
+    /// throughout, so none can use the volume before the deletion.
     async fn discard_clone(&self) -> Result<(), Refusal> {
         let admin = self.admin;
         let name = &self.volume.name;
@@ -704,8 +708,8 @@ impl Attempt<'_> {
         Ok(())
     }
 
-    /// Updates the quotas after the job: marks a Kubernetes volume as filled, or gives restored
-    /// directories their former quotas back.
+    /// Updates the quotas after a restore job: records that a new Kubernetes volume has received
+    /// its data, or reinstates the former quotas of restored directories.
     async fn update_quotas(&self) -> Result<(), Refusal> {
         let admin = self.admin;
         let name = &self.volume.name;

@@ -26,7 +26,8 @@ fn name_at(schedule: &Schedule, volume: &str, secs: i64) -> String {
     with_timestamp(&format!("Scheduled-{}-{volume}", schedule.name), secs)
 }
 
-/// Returns the latest time of `cron` that has passed, if it is within the last day.
+/// Returns the most recent time that matches the schedule `cron`, in seconds since 1970. Returns
+/// `None` if there was none within the last day.
 fn last_due(cron: &Cron) -> Option<i64> {
     let minute = now_secs() / 60;
     let is_due = |secs: &i64| {
@@ -45,7 +46,7 @@ pub(super) fn owed(schedule: &Schedule) -> Option<i64> {
 }
 
 impl AdminService {
-    /// Validates a `new` schedule, and returns it as it is stored.
+    /// Validates the snapshot schedule `new` for the volume `name`, and returns the form to store.
     pub(super) async fn check_schedule(
         &self,
         name: &str,
@@ -152,8 +153,8 @@ impl AdminService {
         outcome
     }
 
-    /// Deletes the snapshots of `schedule`, except for the `keep` newest. Only those count that cover the same
-    /// directory as its snapshot for the time `due`.
+    /// Deletes the snapshots that `schedule` has taken, except for the `keep` newest. Considers
+    /// only snapshots of the same directory as the one taken for the scheduled time `due`.
     async fn expire(
         &self,
         name: &str,

@@ -162,8 +162,9 @@ impl Provisioner {
         .map_err(Refused::retry)
     }
 
-    /// Returns the gRPC status for a `refused` command. The status is final if `is_unchanged` holds
-    /// for the current definition of the volume `name`. Otherwise it makes Kubernetes retry.
+    /// Converts the pool's rejection of a command, `refused`, to a gRPC status for Kubernetes. The
+    /// status is final if `is_unchanged` confirms, from the current definition of the volume
+    /// `name`, that the command had no effect. Otherwise the status makes Kubernetes retry.
     pub(super) async fn judge(
         &self,
         secret: &Secret,

@@ -277,8 +277,9 @@ impl<'a> Filling<'a> {
         }
     }
 
-    /// Deletes the new Kubernetes volume `quota`, which was empty when its copy began, and the
-    /// copy's temporary snapshot. Kubernetes has no id by which it could do so.
+    /// Deletes a new Kubernetes volume, identified by its `quota`, that was empty when the copy
+    /// into it began. Also deletes the copy's temporary snapshot. Kubernetes cannot delete the
+    /// volume itself, because it has not received its id.
     async fn discard(&self, volume: &Volume, quota: &Quota) -> Result<(), Status> {
         // If this call is interrupted, the claim tells the next one what to do. So it goes last.
         self.remove_transient(volume)

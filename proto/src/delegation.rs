@@ -30,7 +30,7 @@ impl Object {
 }
 
 impl Time {
-    /// Converts nanoseconds since 1970.
+    /// Creates a timestamp from `ns` nanoseconds since the Unix epoch.
     pub fn from_ns(ns: i128) -> Time {
         Time {
             secs: ns.div_euclid(NS_PER_SEC) as i64,
@@ -45,7 +45,7 @@ impl Time {
 }
 
 impl SetTime {
-    /// Sets a timestamp to `time`.
+    /// Returns a timestamp update that sets the explicit `time`.
     pub fn at(time: Time) -> SetTime {
         SetTime {
             when: Some(set_time::When::At(time)),

@@ -15,7 +15,7 @@ impl Volume {
     }
 
     /// Returns whether the volume has, or has had, several replica sets. Its bricks may then hold
-    /// pointers.
+    /// directory entries for objects in other sets.
     pub fn is_distributed(&self) -> bool {
         self.sets.len() > 1 || !self.retired_sets.is_empty()
     }

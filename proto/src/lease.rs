@@ -92,7 +92,7 @@ impl LeaseKey {
         }
     }
 
-    /// Returns the key that `recall` names.
+    /// Returns the lease key that `recall` names.
     pub fn of(recall: &Recall) -> Self {
         LeaseKey {
             scope: recall.scope,
@@ -100,7 +100,8 @@ impl LeaseKey {
         }
     }
 
-    /// Returns what the key covers.
+    /// Returns which kind of cached state this lease key covers, such as an object or a directory
+    /// listing.
     pub fn kind(self) -> KeyKind {
         let fixed = [
             KeyKind::All,
@@ -115,7 +116,7 @@ impl LeaseKey {
             .unwrap_or(KeyKind::Name)
     }
 
-    /// Returns whether a recall of this key also recalls `other`.
+    /// Returns whether a recall of this lease key also recalls `other`.
     pub fn covers(self, other: LeaseKey) -> bool {
         self == other
             || self == Self::ALL

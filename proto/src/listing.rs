@@ -18,7 +18,7 @@ impl ReadDir {
         }
     }
 
-    /// Also asks for the attributes of each entry.
+    /// Returns this readdir request, changed to ask for the attributes of each entry too.
     pub fn with_attributes(self) -> Self {
         ReadDir { plus: true, ..self }
     }

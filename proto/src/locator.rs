@@ -151,7 +151,8 @@ impl Search {
         }
     }
 
-    /// Returns the next set to ask, or `None` after the last pass.
+    /// Returns the next replica set to ask for the object, or `None` once the search has finished
+    /// its last pass over the sets.
     fn next(&mut self) -> Option<(SetIndex, IfDown)> {
         if self.queue.is_empty() && self.passes_left > 0 {
             self.passes_left -= 1;
@@ -162,7 +163,7 @@ impl Search {
         self.queue.pop_front()
     }
 
-    /// Asks `destination` next, even if it has been asked before.
+    /// Makes the search ask the replica set `destination` next, even if it has been asked before.
     fn follow(&mut self, destination: SetIndex) {
         match self.hints_left.checked_sub(1) {
             Some(left) => {

@@ -28,7 +28,8 @@ impl Resource {
     /// Both resources.
     pub const ALL: [Resource; 2] = [Resource::Bytes, Resource::Objects];
 
-    /// Returns the name in messages, JSON and metrics.
+    /// Returns the name of this quota resource, `bytes` or `objects`, as used in messages, JSON and
+    /// metrics.
     pub fn name(self) -> &'static str {
         match self {
             Resource::Bytes => "bytes",
@@ -55,7 +56,7 @@ impl Usage {
         }
     }
 
-    /// Returns the charge for an object with these attributes.
+    /// Returns the quota usage of an object with these attributes.
     pub fn of_object(mode: u32, size: u64) -> Self {
         match mode & libc::S_IFMT {
             libc::S_IFDIR => Usage::DIRECTORY,
@@ -72,12 +73,12 @@ impl Usage {
         }
     }
 
-    /// Returns the saturating sum.
+    /// Returns the sum of two quota usages, saturating on overflow.
     pub fn plus(self, other: Usage) -> Usage {
         self.combine(other, u64::saturating_add)
     }
 
-    /// Returns the saturating difference.
+    /// Returns this quota usage minus `other`, saturating at zero.
     pub fn minus(self, other: Usage) -> Usage {
         self.combine(other, u64::saturating_sub)
     }
@@ -92,24 +93,24 @@ impl Usage {
 }
 
 impl UsageTable {
-    /// Returns the usage of one project.
+    /// Returns the usage charged to the quota id `project`.
     pub fn of(&self, project: ProjectId) -> Usage {
         self.projects.get(&project.0).copied().unwrap_or_default()
     }
 
-    /// Returns the usage of several projects.
+    /// Returns the total usage charged to the quota ids `projects`.
     pub fn sum(&self, projects: &[ProjectId]) -> Usage {
         projects
             .iter()
             .fold(Usage::default(), |sum, it| sum.plus(self.of(*it)))
     }
 
-    /// Adds to the usage of `project`.
+    /// Adds `usage` to the amount charged to the quota id `project`.
     pub fn add(&mut self, project: ProjectId, usage: Usage) {
         self.set(project, self.of(project).plus(usage));
     }
 
-    /// Subtracts from the usage of `project`.
+    /// Subtracts `usage` from the amount charged to the quota id `project`.
     pub fn subtract(&mut self, project: ProjectId, usage: Usage) {
         self.set(project, self.of(project).minus(usage));
     }
@@ -160,14 +161,14 @@ impl Quota {
         self.rescans = self.rescans.wrapping_add(1);
     }
 
-    /// Returns whether `path` is above, at or below the recorded path.
+    /// Returns whether `path` is above, at or below the recorded path of this quota's directory.
     pub fn overlaps(&self, path: &str) -> bool {
         Path::new(path).starts_with(&self.path) || Path::new(&self.path).starts_with(path)
     }
 }
 
 impl Limit {
-    /// Returns the usage above which an alert is due.
+    /// Returns the soft quota limit: the usage above which an alert is raised.
     pub fn soft(self) -> u64 {
         (u128::from(self.hard) * u128::from(self.soft_percent.min(100)) / 100) as u64
     }
@@ -180,14 +181,15 @@ impl Quotas {
         self.projects.get(self.heirs.get(&tag).unwrap_or(&tag))
     }
 
-    /// Returns the quotas in which an object with this tag counts, innermost first.
+    /// Returns the quotas in which an object that stores the quota id `tag` counts, innermost
+    /// first.
     pub fn chain(&self, tag: u32) -> impl Iterator<Item = &Quota> {
         // An edited backup could hold a cycle.
         std::iter::successors(self.of_tag(tag), |it| self.projects.get(&it.parent))
             .take(self.projects.len())
     }
 
-    /// Returns whether an object with this tag counts in the quota `id`.
+    /// Returns whether an object that stores the quota id `tag` counts in the quota `id`.
     pub fn covers(&self, id: u32, tag: u32) -> bool {
         self.chain(tag).any(|it| it.id == id)
     }
@@ -203,7 +205,8 @@ impl Quotas {
         object.project != id && !self.projects.get(&object.project).is_some_and(keeps)
     }
 
-    /// Converts usage by tag to the usage of each quota, including the quotas within it.
+    /// Converts `by_tag`, the usage per quota id stored in objects, to the total usage of each
+    /// quota, including the quotas nested in it.
     pub fn roll_up(&self, by_tag: &UsageTable) -> UsageTable {
         let mut sums = UsageTable {
             is_counting: by_tag.is_counting,

@@ -11,7 +11,8 @@ impl Relocations {
             || volume.sets.iter().any(|set| self.has_drained(set))
     }
 
-    /// Returns whether this is the report that the current drain has emptied `set`.
+    /// Returns whether this report says that the current removal of the replica set `set` has
+    /// migrated all its data away.
     pub fn has_drained(&self, set: &ReplicaSet) -> bool {
         self.is_done && set.drain != 0 && self.run_id == set.drain
     }

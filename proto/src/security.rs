@@ -10,7 +10,8 @@ use crate::registry::{Client, Right, Security, View};
 pub const ALL_VOLUMES: &str = "all";
 
 impl Security {
-    /// Returns the part that authenticates the peers, which clients and joining peers get.
+    /// Returns the part of the security settings that authenticates the peers. Clients and joining
+    /// peers get this part.
     pub fn public_part(&self) -> Security {
         Security {
             version: self.version,
@@ -47,12 +48,14 @@ impl Client {
             .collect()
     }
 
-    /// Returns the project to which the client is confined in `volume`, or [`ProjectId::NONE`].
+    /// Returns the id of the quota directory (project) to which the client is confined in `volume`,
+    /// or [`ProjectId::NONE`].
     pub fn confinement(&self, volume: &str) -> ProjectId {
         ProjectId(self.projects.get(volume).copied().unwrap_or_default())
     }
 
-    /// Returns the client's right on `volume`. An entry for the volume overrides that for all.
+    /// Returns the client's access right on `volume`. A right granted for that volume overrides one
+    /// granted for all volumes.
     pub fn right_on(&self, volume: &str) -> Right {
         let right = self.rights.get(volume).or(self.rights.get(ALL_VOLUMES));
         right
@@ -65,7 +68,7 @@ impl Right {
     /// All rights, lowest first.
     pub const ALL: [Right; 4] = [Right::None, Right::ReadOnly, Right::ReadWrite, Right::Admin];
 
-    /// Returns the name on the command line.
+    /// Returns the command-line name of this access right, such as `read-only`.
     pub fn name(self) -> &'static str {
         match self {
             Right::None => "none",

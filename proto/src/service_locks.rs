@@ -65,8 +65,9 @@ impl ServiceLockFencing {
 }
 
 impl ServiceLockRef {
-    /// Returns the name of an xattr that a mount has while it may still get mapped pages of this service lock's
-    /// service. Before Linux 6.16, a process can exit before their writeback has ended.
+    /// Returns the name of the xattr that a mount reports while it may still receive dirty
+    /// memory-mapped pages from the service that holds this lock. Before Linux 6.16, a process can
+    /// exit before their writeback has ended.
     pub fn to_xattr(self) -> String {
         format!("{XATTR_PREFIX}{}", self.to_title())
     }
@@ -120,17 +121,18 @@ impl ServiceLockPass {
         now_ms < self.valid_until_ms.load(Ordering::SeqCst)
     }
 
-    /// Makes this pass and its clones valid until at least `until_ms`.
+    /// Makes this pass (proof that a service lock is held) and its clones valid until at least
+    /// `until_ms`.
     pub fn extend(&self, until_ms: u64) {
         self.valid_until_ms.fetch_max(until_ms, Ordering::SeqCst);
     }
 
-    /// Makes this pass and its clones invalid.
+    /// Makes this pass (proof that a service lock is held) and its clones invalid.
     pub fn revoke(&self) {
         self.valid_until_ms.store(0, Ordering::SeqCst);
     }
 
-    /// Returns whether a clone of this pass exists.
+    /// Returns whether a clone of this pass (proof that a service lock is held) exists.
     pub fn is_in_use(&self) -> bool {
         Arc::strong_count(&self.valid_until_ms) > 1
     }

@@ -144,12 +144,13 @@ impl Volume {
 }
 
 impl SnapshotSettings {
-    /// Returns the pool's `snap-max-hard-limit`.
+    /// Returns the pool-wide maximum number of snapshots per volume (`snap-max-hard-limit`).
     pub fn pool_limit(self) -> u32 {
         or_default(self.hard_limit, PER_SCOPE_MAX)
     }
 
-    /// Returns `snap-max-soft-limit`.
+    /// Returns the soft limit on the number of snapshots (`snap-max-soft-limit`), as a percentage
+    /// of the hard limit.
     pub fn percent(self) -> u32 {
         or_default(self.soft_percent, DEFAULT_SOFT_PERCENT)
     }

@@ -10,7 +10,8 @@ use super::Distributor;
 use super::core::{operation, other_sets};
 
 impl Distributor {
-    /// Delays the delegation of `directory`, which has just migrated here, until its cached names have expired.
+    /// Keeps `directory`, which has just migrated here, from being delegated to a client for local
+    /// changes until other clients' cached entries of it have expired.
     pub(crate) fn expect_cached_names(&self, directory: mortar_common::Gfid) {
         self.replica.leases().expect_cached_names(directory);
     }

@@ -68,7 +68,8 @@ pub fn other_sets<'a>(
     })
 }
 
-/// Calls `query` with the planner's inputs for an internal operation that holds the keys `held`.
+/// Calls `query` with a planning context, its view of this replica set's state, and returns the
+/// result. `held` are the locks that the caller holds.
 pub fn inspect<T>(set: &Distributor, held: &Keys, query: impl FnOnce(&Context<'_>) -> T) -> T {
     let layout = set.layout();
     let (op, request) = (Op::default(), Request::default());
@@ -140,15 +141,15 @@ fn ensure_link_dir(set: &Distributor, link: &[u8]) -> Result<(), PlanError> {
     })
 }
 
-/// Returns the key, or the object lock, that excludes every other use of `object`.
+/// Returns the exclusive lock on `object`, for use as a conflict key or as an object lock.
 pub fn key_of(object: Gfid) -> Keys {
     let mut keys = Keys::none();
     keys.add(Key::Object(object), Mode::Change);
     keys
 }
 
-/// Replicates an internal step under its conflict keys, unless `is_needed` is false once they are
-/// held.
+/// Replicates `step`, a change that no client has requested, under the locks that it needs. Skips
+/// it if `is_needed` returns `false` once they are held.
 fn order_if(
     set: &Distributor,
     step: Step,
@@ -194,9 +195,9 @@ fn has_migrated(result: &data::Result) -> bool {
     result.errno != 0 && result.objects.first().is_some_and(|it| it.elsewhere)
 }
 
-/// Lists all entries of a local `directory`, in the hash order of the directory `order_of`. A
-/// pointer directory has the order of the directory that it belongs to. Returns the entries read so
-/// far if the directory is removed meanwhile.
+/// Lists all entries of the local `directory`, sorted by the name hash of the directory `order_of`.
+/// For a hidden directory of cross-set entries, `order_of` is the visible directory that they
+/// belong to. Returns the entries read so far if the directory is removed meanwhile.
 pub fn list_entries(
     set: &Distributor,
     directory: Gfid,
@@ -211,7 +212,8 @@ pub fn list_entries(
     Ok(entries)
 }
 
-/// Calls `each` with every entry of the local directory that `page` names, until it is removed.
+/// Calls `each` with every entry of the local directory that the readdir request `page` names.
+/// Stops early if the directory is removed.
 fn each_entry(
     set: &Distributor,
     page: ReadDir,

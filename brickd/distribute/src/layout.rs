@@ -126,7 +126,8 @@ impl CurrentLayout {
         Ok(state.ok_or(VERSION_MISSING)?.newest_create_us)
     }
 
-    /// Waits for a layout that `is_wanted`, and returns whether it has arrived.
+    /// Waits until the volume has a layout for which `is_wanted` returns `true`. Returns `false` on
+    /// a timeout.
     pub fn wait_for(&self, is_wanted: impl Fn(&Layout) -> bool) -> bool {
         self.wait_until(LAYOUT_TIMEOUT, |state| {
             state.layout.as_deref().is_some_and(&is_wanted)

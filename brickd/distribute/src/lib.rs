@@ -137,7 +137,8 @@ impl Distributor {
         }
     }
 
-    /// Adopts the generations that the registry has for the volume's `sets`.
+    /// Stores the generation numbers that the registry has for the volume's replica `sets`. A lower
+    /// number on a brick reveals a restore from a backup.
     pub fn set_generations(&self, sets: &[ReplicaSet]) {
         let own = sets
             .iter()
@@ -147,7 +148,8 @@ impl Distributor {
             .adopt(own.map_or(0, |it| it.generation), highest.unwrap_or(0));
     }
 
-    /// Returns whether this replica set was restored, and has yet to catch up with the other sets.
+    /// Returns whether this replica set was restored from a backup, and has yet to catch up with
+    /// the other sets.
     pub fn is_behind(&self) -> bool {
         generation::is_behind(self)
     }

@@ -31,7 +31,8 @@ impl Distributor {
         self.layout.get()
     }
 
-    /// Returns the pool level: see `LEVEL` in `proto/src/wire.rs`.
+    /// Returns the pool level: the feature level of the cluster, like GlusterFS's op-version. See
+    /// `LEVEL` in `proto/src/wire.rs`.
     pub(crate) fn pool_level(&self) -> u32 {
         self.replica.min_peer_level()
     }
@@ -56,7 +57,8 @@ impl Distributor {
         self.replica.is_standalone()
     }
 
-    /// Returns the monotonic time of the session state. It bounds waits, and never decides an outcome.
+    /// Returns the current time of the monotonic clock that the session table uses. It serves only
+    /// for timeouts; correctness never depends on it.
     pub(crate) fn now(&self) -> Duration {
         mortar_sys::since_boot()
     }
@@ -76,12 +78,14 @@ impl Distributor {
         access(&mut self.replica.lock_session_state())
     }
 
-    /// Returns the tracker of writes, which tracks exactly the objects that are being copied.
+    /// Returns the tracker that records writes to the objects being migrated, so that the changes
+    /// are copied too.
     pub(crate) fn writes(&self) -> &WriteTracker {
         self.replica.write_tracker()
     }
 
-    /// Calls `plan` with the planner's inputs for an internal operation that holds the keys `held`.
+    /// Calls `plan` with a planning context for an operation that no client has requested, and
+    /// returns the result. `held` are the locks that the caller holds.
     pub(crate) fn with_planner<T>(
         &self,
         held: &Keys,
@@ -100,12 +104,13 @@ impl Distributor {
         self.replica.attempt_change(operation, others, self)
     }
 
-    /// Acquires conflict keys.
+    /// Acquires `keys`, the locks on objects and names that order conflicting changes.
     pub(crate) fn lock_keys(&self, keys: Keys) -> KeyGuard<'_> {
         self.replica.lock_keys(keys)
     }
 
-    /// Acquires object locks. Unlike conflict keys, they may be held while another set is asked.
+    /// Acquires the locks on `objects`. Unlike conflict keys (the locks that order changes), these
+    /// may be held during a request to another replica set.
     pub(crate) fn lock_objects(&self, objects: Keys) -> KeyGuard<'_> {
         self.object_locks.acquire(objects)
     }
@@ -185,14 +190,16 @@ impl Distributor {
         if let Err(refusal) = self.ports.move_root(to) {
             tracing::debug!(
                 refusal,
-                "the registry has not recorded the migration of the root directory"
+                "the registry has not recorded the migration of the root directory to another \
+                 replica set, so the migration cannot complete yet"
             );
         }
         self.layout
             .wait_for(|it| it.home_of(Gfid::ROOT) != self.index())
     }
 
-    /// Has the registry record this set's `generation`, and returns whether it has.
+    /// Asks the registry to record this replica set's `generation` number, which reveals a restore
+    /// from a backup. Returns whether it was recorded.
     pub(crate) fn raise_generation(&self, generation: u64) -> bool {
         self.ports.raise_generation(generation).is_ok()
     }
@@ -203,7 +210,7 @@ impl Distributor {
         self.replica.snapshots().catalog()
     }
 
-    /// Returns the files that the snapshots have of the object `owner`.
+    /// Returns the files in which snapshots have saved earlier states of the object `owner`.
     pub(crate) fn history_of(
         &self,
         owner: Gfid,
@@ -213,7 +220,8 @@ impl Distributor {
             .read_history(None, ProjectId::NONE, |it| it.files_of(owner))
     }
 
-    /// Chooses the directory for the file `name`, which has migrated here.
+    /// Returns the directory in which to store `name`, a file saved for a snapshot that has
+    /// migrated to this replica set.
     pub(crate) fn place_in_history(
         &self,
         name: HistoryName,

@@ -135,8 +135,8 @@ impl Distributor {
         }
     }
 
-    /// Returns what decides the placement of new entries of `object`, if it is a client-visible
-    /// directory of this set.
+    /// Returns the inputs for choosing the replica set of new objects in the directory `object`.
+    /// Returns `None` unless it is a client-visible directory of this set.
     fn placement_inputs(&self, layout: &Layout, object: &Object) -> Option<ParentInfo> {
         let is_dir = object.is_dir() && !object.elsewhere;
         let gfid = object.gfid.filter(|_| is_dir)?;

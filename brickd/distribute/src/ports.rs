@@ -18,7 +18,8 @@ pub trait VolumePorts: Send + Sync {
     fn move_root(&self, to: SetIndex) -> Result<(), String>;
     /// Records in the registry that regular files may migrate.
     fn allow_file_moves(&self) -> Result<(), String>;
-    /// Records in the registry that this set's bricks store at least `generation`.
+    /// Records in the registry that this set's bricks store a generation number of at least
+    /// `generation`, so that a lower number reveals a restore from a backup.
     fn raise_generation(&self, generation: u64) -> Result<(), String>;
     /// Records in the registry that the volume has a client below `LEVEL_MIGRATIONS`.
     fn admit_old_clients(&self) -> Result<(), String>;

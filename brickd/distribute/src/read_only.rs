@@ -29,9 +29,10 @@ impl Distributor {
         )
     }
 
-    /// Returns whether `operation` fails with EROFS. Other replica sets and split-brain merges
-    /// complete changes that began earlier, and a retransmission gets its first outcome. One that may
-    /// have changed another set already is completed, because EROFS must mean "no effect".
+    /// Returns whether `operation` must fail with EROFS because the volume is read-only. Requests
+    /// of other replica sets and of split-brain merges are exempt, because they complete earlier
+    /// changes. A retransmission gets its first outcome. An operation that may already have changed
+    /// another set is completed, because EROFS must mean "no effect".
     pub(super) fn is_write_protected(&self, operation: &Operation<'_>) -> bool {
         let request = operation.request;
         self.is_read_only.load(Ordering::SeqCst)

@@ -92,7 +92,8 @@ enum Round {
 }
 
 impl Round {
-    /// Returns the pause after a round that took `total_ms`, of which `scan_ms` was its tree walk.
+    /// Returns the pause in milliseconds after a rebalance pass that took `total_ms`, of which
+    /// `scan_ms` was its tree walk.
     fn pause_ms(self, scan_ms: u64, total_ms: u64) -> u64 {
         let wasted_ms = match self {
             Round::Moved => return 0,
@@ -122,8 +123,9 @@ impl Distributor {
         self.rebalancer.progress.lock().clone()
     }
 
-    /// Spawns a round in the background if this replica is primary, a round is due, and none is running.
-    /// After a round that found no work or had to wait, the next round starts only after a pause.
+    /// Spawns a rebalance pass (round) in the background if this replica is primary, a pass is due,
+    /// and none is running. After a pass that found no work or had to wait, the next starts only
+    /// after a pause.
     pub(crate) fn spawn_rebalance_round(&self) {
         let state = &self.rebalancer;
         let is_paused = now_ms() < state.paused_until_ms.load(Ordering::Relaxed);
@@ -147,7 +149,8 @@ impl Distributor {
         });
     }
 
-    /// Runs a round of a rebalance or a drain, and begins the pause after it.
+    /// Runs one pass that migrates objects to rebalance or to empty this replica set, then starts
+    /// the pause before the next pass.
     fn run_commanded_round(&self, settings: Rebalance) {
         let state = &self.rebalancer;
         let mut progress = state.progress.lock();
@@ -165,7 +168,7 @@ impl Distributor {
         }
     }
 
-    /// Returns the current settings for the running round, or `None` if it must end.
+    /// Returns the current settings for the running rebalance pass, or `None` if the pass must end.
     fn round_settings(&self) -> Option<Rebalance> {
         let purpose = (*self.rebalancer.running.lock())?;
         let settings = match purpose {
@@ -196,7 +199,8 @@ impl Distributor {
         is_reclaiming.then_some("waiting for clients to reclaim their open files after a failover")
     }
 
-    /// Runs one round and returns the pause before the next, in milliseconds.
+    /// Runs one rebalance pass, which selects and migrates objects, and returns the pause before
+    /// the next, in milliseconds.
     fn run_rebalance_round(&self, settings: Rebalance) -> u64 {
         let began_ms = now_ms();
         let elapsed_ms = || now_ms().saturating_sub(began_ms);
@@ -360,7 +364,8 @@ impl Distributor {
         }
     }
 
-    /// Reports that the rebalance is complete, unless a migration has yet to be settled.
+    /// Reports that the rebalance is complete, unless a migration has yet to be finished or
+    /// aborted.
     fn finish_rebalance(&self, what: &str) -> Result<Round, BrickError> {
         if migration::list_records(self)?
             .iter()
@@ -404,8 +409,8 @@ impl Distributor {
         Round::Blocked
     }
 
-    /// Queries the disk usage of the replica sets that are not being emptied. Ends the round if one
-    /// does not reply.
+    /// Queries the disk usage of the replica sets that are not being emptied. If one does not
+    /// reply, returns an error that ends the current rebalance pass.
     fn sizes_of_sets(&self, layout: &Layout) -> Result<Vec<(SetIndex, StatFs)>, Round> {
         let sets = layout.sets().filter(|set| layout.accepts_objects(*set));
         let sizes: Result<_, SetIndex> = sets

@@ -95,7 +95,10 @@ impl Distributor {
                 ServiceLockStanding::Held(pass) => passes.push(pass),
                 ServiceLockStanding::Foreign => {}
                 ServiceLockStanding::Ended => {
-                    tracing::debug!("refusing a change: its service lock has ended");
+                    tracing::debug!(
+                        "refusing a change with EIO: it comes from a process run \
+                        under 'mortar lock' whose service lock has ended"
+                    );
                     return Ok(Executed::unconfirmed(plan::error_reply(FsError::Io)));
                 }
                 ServiceLockStanding::Unknown(why) => {
@@ -151,7 +154,8 @@ impl Distributor {
         self.execute_once(operation, output)
     }
 
-    /// Waits until this primary knows which objects it serves. The caller must hold no conflict key.
+    /// Delays `operation` until this primary knows which objects it serves. The caller must hold
+    /// none of the locks that order changes (conflict keys).
     pub(super) fn admit(&self, operation: &Operation<'_>) -> Result<(), NotServed> {
         if self.layout.get().is_some_and(|it| it.has_migrated()) {
             migration::load_table(self)?;
@@ -212,8 +216,8 @@ impl Distributor {
         Ok(Executed::unconfirmed(result))
     }
 
-    /// Returns a path of `gfid` within the brick. That is its handle, unless a short search finds a
-    /// name that is valid UTF-8.
+    /// Returns a path of `gfid` within the brick. That is a named path if a short search finds one
+    /// that is valid UTF-8, and otherwise the path by which the brick addresses the gfid.
     fn brick_path(&self, gfid: Gfid) -> String {
         let mut found = self.store().find_paths(&[gfid], PATHINFO_ENTRIES_MAX);
         let path = found.remove(&gfid);

@@ -55,7 +55,8 @@ pub struct Reclaimer {
     trimmer: trimming::Trimmer,
 }
 
-/// Returns the share of the disk's reserve that taking `snapshot` may use.
+/// Returns the share of the disk's reserve (space withheld from ordinary writes) that taking
+/// `snapshot` may use.
 fn reserve_for(snapshot: &Snapshot) -> ReserveUse {
     match snapshot.round {
         Some(_) if mortar_sys::is_planted("no-reserve-for-rounds") => ReserveUse::Removal,
@@ -331,14 +332,15 @@ impl Distributor {
             .for_each(|it| self.save_link_count(it));
     }
 
-    /// Saves the link count of `file` for the newest snapshot, if it has several links. The
-    /// deferred unlink saves it too, but that may come after the next snapshot.
+    /// Saves the link count of `file` for the newest snapshot, if it has several links. The later
+    /// background unlink of the file saves it too, but may run only after the next snapshot.
     pub(crate) fn save_link_count(&self, file: Gfid) {
         if self.knows_snapshots()
             && self.store().object(file).is_ok_and(|it| it.nlink > 1)
             && let Err(failure) = self.save_header(file, ReserveUse::Removal)
         {
-            tracing::debug!(%file, ?failure, "cannot save a link count for a snapshot now");
+            tracing::debug!(%file, ?failure, "cannot save a file's link count for the newest \
+                snapshot now; it is saved when the file's pending unlink runs");
         }
     }
 
@@ -350,9 +352,9 @@ impl Distributor {
         })
     }
 
-    /// Returns whether background work may change saved snapshot data: the replica set is neither
-    /// standalone nor behind. Otherwise the work would make a side of a split-brain count as
-    /// changed.
+    /// Returns whether background work may change saved snapshot data. It may not while the replica
+    /// set runs without a quorum or is behind, because that side of a split-brain would then count
+    /// as changed.
     fn may_change_history(&self) -> bool {
         !self.is_standalone() && !self.is_behind()
     }
@@ -383,7 +385,11 @@ impl Distributor {
                 }
                 this.in_background(|this| {
                     if let Err(failure) = this.reclaim() {
-                        tracing::debug!(?failure, "cannot free a deleted snapshot now; will retry");
+                        tracing::debug!(
+                            ?failure,
+                            "cannot free the disk space of a deleted \
+                            snapshot now; will retry"
+                        );
                         this.reclaimer
                             .paused_until_ms
                             .store(now_ms() + RETRY_MS, Ordering::Relaxed);
@@ -400,7 +406,11 @@ impl Distributor {
         if now_ms() >= self.reclaimer.measure_at_ms.load(Ordering::Relaxed)
             && let Err(failure) = self.measure()
         {
-            tracing::debug!(?failure, "cannot measure the snapshots now; will retry");
+            tracing::debug!(
+                ?failure,
+                "cannot measure the disk space that snapshots use; will \
+                retry"
+            );
         }
         let (dead, mut outcome) = (
             Vec::from_iter(self.replica.snapshots().catalog()?.dead()),

@@ -107,7 +107,8 @@ impl Tree {
         }
     }
 
-    /// Returns a tree whose changes pass `fence`, which keeps other writers out while a job runs.
+    /// Returns a handle on the volume's tree whose changes are allowed through `fence`, which keeps
+    /// other writers out while a job runs.
     pub fn behind(self, fence: &data::JobFence) -> Self {
         Tree {
             token: Some(fence.token()),
@@ -277,7 +278,8 @@ impl Tree {
         })
     }
 
-    /// Makes the mounts send what they have buffered or logged for `set`, and buffer nothing for some seconds.
+    /// Makes all mounts flush their buffered writes and directory changes to the replica set `set`,
+    /// and stop buffering for some seconds.
     pub fn drain_mounts(&self, set: SetIndex) -> Result<(), FsError> {
         self.call_set(set, &Op::Delegate(data::Delegate::default()))
             .map(drop)

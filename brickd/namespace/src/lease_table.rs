@@ -94,8 +94,8 @@ struct Holder {
 }
 
 impl Holder {
-    /// Returns whether the session has reported all its opens and flushed its buffered writes since
-    /// its last lease ended.
+    /// Returns whether this client session has reported all its open files and flushed its buffered
+    /// writes since its last lease ended.
     fn is_idle(&self) -> bool {
         self.lease_ms < self.settled_ms
     }
@@ -192,9 +192,10 @@ impl LeaseTable {
         self.changes.now()
     }
 
-    /// Records that `session` had no unregistered open and no buffered write at some moment after
-    /// `since_ms`. Both need a running lease, so it owes nothing for leases that ended before. An idle
-    /// client thus need not fetch its recalls until it next uses its cache.
+    /// Records that `session` had no unreported open file and no buffered write at some moment
+    /// after `since_ms`. Either requires a valid lease, so the session has nothing to report or
+    /// flush for leases that ended earlier. An idle client thus need not fetch its lease recalls
+    /// until it next uses its cache.
     pub fn record_settled(&mut self, session: SessionId, since_ms: u64) {
         if let Some(index) = self.indexes.get(&session) {
             let holder = &mut self.holders[*index];
@@ -270,8 +271,9 @@ impl LeaseTable {
             .for_each(|it| self.changes.end(it.0, author, now_ms));
     }
 
-    /// Returns the time until which a change of `keys` by `session` must wait, unless holders reach
-    /// `stage` sooner. The time may have passed. Returns `None` if all have reached it.
+    /// Returns the time until which a change by `session` must wait for the recall of the leases on
+    /// `keys`, unless their holders acknowledge the recall up to `stage` sooner. The time may have
+    /// passed. Returns `None` if all holders have done so.
     pub fn wait_until(
         &self,
         keys: &[BrokenKey],
@@ -292,7 +294,8 @@ impl LeaseTable {
         awaited.map(|it| it.lease_ms).chain(unknown).max()
     }
 
-    /// Returns whether a session has not yet reported whether it has `file` open.
+    /// Returns whether any client session has yet to report whether it has opened `file` from its
+    /// cache.
     pub fn is_unsettled(&self, file: Gfid) -> bool {
         let mut awaited = self
             .holders
@@ -302,7 +305,8 @@ impl LeaseTable {
         awaited.any(|it| LeaseKey::of(&it.recall).covers(LeaseKey::object(file)))
     }
 
-    /// Returns whether a session other than `session` may open `file` without a request.
+    /// Returns whether a session other than `session` may open `file` from its cache, without a
+    /// request to the server.
     pub fn is_held_by_other(&self, file: Gfid, session: Option<SessionId>) -> bool {
         let holders = self.keys.get(&LeaseKey::object(file));
         holders.is_some_and(|it| {
@@ -311,20 +315,21 @@ impl LeaseTable {
         })
     }
 
-    /// Returns whether `session` has recalls to acknowledge.
+    /// Returns whether `session` has lease recalls to acknowledge.
     pub fn has_recalls(&self, session: SessionId) -> bool {
         let holder = self.indexes.get(&session).map(|it| &self.holders[*it]);
         holder.is_some_and(|it| it.awaited(RecallStage::Settled).next().is_some())
     }
 
-    /// Returns the sessions that have got recalls since the last call.
+    /// Returns the sessions for which lease recalls have been queued since the last call, so that
+    /// they can be notified.
     pub fn take_notifications(&mut self) -> Vec<SessionId> {
         self.to_notify.sort_unstable();
         self.to_notify.dedup();
         std::mem::take(&mut self.to_notify)
     }
 
-    /// Recalls every key.
+    /// Recalls all leases of all client sessions.
     pub fn revoke_all(&mut self) {
         self.keys = HashMap::default();
         for index in 0..self.holders.len() {
@@ -334,7 +339,8 @@ impl LeaseTable {
         }
     }
 
-    /// Frees the records of old changes. Must be called periodically.
+    /// Frees the lease table's records of when objects last changed, if those changes are old. Must
+    /// be called periodically.
     pub fn forget_old_changes(&mut self, now_ms: u64) {
         self.changes.forget_old(now_ms);
         self.cached_names.forget_old(now_ms);

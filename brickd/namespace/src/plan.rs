@@ -299,7 +299,8 @@ impl Planned {
         }
     }
 
-    /// Returns whether the operation succeeds with its steps, and involves no other replica set.
+    /// Returns whether the planned operation succeeds once its steps are applied, and involves no
+    /// other replica set.
     pub fn is_self_contained(&self) -> bool {
         matches!(
             (&self.work, &self.reply),
@@ -310,7 +311,7 @@ impl Planned {
             && self.remote_objects.is_empty()
     }
 
-    /// Returns all steps, in sequence.
+    /// Returns all steps that the replicas must apply for this operation, in order.
     pub fn steps(&self) -> impl Iterator<Item = &Step> {
         self.step().into_iter().chain(&self.next_steps)
     }
@@ -348,7 +349,8 @@ impl Planned {
         Planned::new(Work::Disk(step), touched)
     }
 
-    /// Plans `steps` in sequence. The last one decides the operation.
+    /// Returns a plan that applies `steps` in order. The operation takes effect with the last step.
+    /// `touched` lists the objects whose attributes go into the reply.
     fn of_steps(steps: Vec<Step>, touched: Vec<Gfid>) -> Box<Self> {
         let mut steps = steps.into_iter();
         let mut planned = Planned::new(steps.next().map_or(Work::Nothing, Work::Disk), touched);
@@ -535,7 +537,8 @@ fn check_keys(planned: Box<Planned>, context: &Context<'_>) -> Plan {
     more_keys(&needed, context).unwrap_or_else(|| planned.into())
 }
 
-/// Returns the plan that requests the keys `needed`, or `None` if the operation holds them.
+/// Returns a plan that tells the caller to acquire the locks `needed` and plan again, or `None` if
+/// the operation already holds them.
 fn more_keys(needed: &Keys, context: &Context<'_>) -> Option<Plan> {
     let held = context.held_keys;
     (!held.covers(needed)).then(|| Plan::MoreKeys(held.clone().union(needed)))

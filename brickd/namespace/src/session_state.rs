@@ -370,7 +370,8 @@ impl SessionTable {
         self.opens.count(session) < OPENS_PER_SESSION_MAX
     }
 
-    /// Returns whether the grace period of a new primary is running.
+    /// Returns the state of the grace period in which sessions report their open files to a new
+    /// primary: whether it is running.
     pub fn reclaim(&self) -> Reclaim {
         self.reclaim
     }
@@ -386,7 +387,8 @@ impl SessionTable {
         self.orphans.extend(orphans);
     }
 
-    /// Returns the number of orphans, including the deferred unlinks.
+    /// Returns the number of orphans (unlinked objects not yet freed), including removed entries
+    /// whose object in another replica set is still to be unlinked.
     pub fn orphan_count(&self) -> usize {
         self.orphans.len()
     }
@@ -423,12 +425,14 @@ impl SessionTable {
         self.unlinks.pending_unlinks(object, now_ms)
     }
 
-    /// Returns whether the deferred unlink of the link `name` of `object` is pending.
+    /// Returns whether the link `name` of the local `object` is still to be unlinked, after another
+    /// replica set has removed its directory entry.
     pub fn has_pending_unlink(&self, object: Gfid, name: &[u8]) -> bool {
         self.unlinks.has_pending_unlink(object, name)
     }
 
-    /// Returns the deferred unlinks that are pending for `object`.
+    /// Returns the pending unlinks of the local `object`: its links whose directory entry another
+    /// replica set has already removed.
     pub fn pending_unlinks_of(&self, object: Gfid) -> Vec<PendingUnlink> {
         self.unlinks.of(object)
     }
@@ -439,7 +443,8 @@ impl SessionTable {
         self.unlinks.overdue(now_ms)
     }
 
-    /// Records that the directory entry of `unlink` was not back at `now_ms`.
+    /// Records that a check at `now_ms` found the removed directory entry of the pending `unlink`
+    /// still absent from its replica set.
     pub fn record_check_of(&mut self, unlink: &PendingUnlink, now_ms: u64) {
         self.unlinks.record_check(unlink, now_ms);
     }
@@ -486,7 +491,8 @@ impl SessionTable {
         self.unsynced.contains(pointer)
     }
 
-    /// Records that these `pointers` and their objects are durable.
+    /// Records that these `pointers` (directory entries whose objects are in another replica set)
+    /// and their objects are durable.
     pub fn mark_synced(&mut self, pointers: impl IntoIterator<Item = Gfid>) {
         pointers.into_iter().for_each(|it| self.unsynced.forget(it));
     }
@@ -502,7 +508,8 @@ impl SessionTable {
         self.unsynced.record_sync_of(set);
     }
 
-    /// Forgets the new pointers that a periodic sync has covered by `now_ms`. Must precede [`Self::apply`].
+    /// Stops tracking the new cross-set directory entries that a periodic sync has made durable by
+    /// `now_ms`. Must be called before [`Self::apply`].
     pub fn expire_unsynced_pointers(&mut self, now_ms: u64) {
         self.unsynced.expire(now_ms);
     }
@@ -541,7 +548,7 @@ impl SessionTable {
         freed.chain(self.unlinks.unlinking(now_ms))
     }
 
-    /// Returns the orphans that a session has not released.
+    /// Returns the orphans (unlinked objects not yet freed) that a session still has open.
     pub fn open_orphans(&self) -> impl Iterator<Item = Gfid> {
         self.orphans
             .iter()
@@ -549,7 +556,7 @@ impl SessionTable {
             .filter(|it| self.opens.is_open(*it))
     }
 
-    /// Returns the orphans that no session has open.
+    /// Returns the orphans (unlinked objects not yet freed) that no session has open.
     pub fn closed_orphans(&self) -> impl Iterator<Item = Gfid> {
         let orphans = self.orphans.iter().copied();
         orphans.filter(|it| !self.opens.is_open(*it))

@@ -32,12 +32,12 @@ pub struct DirtyPointers {
 }
 
 impl DirtyPointers {
-    /// Returns the number of changes.
+    /// Returns the number of recorded changes that the migration has yet to copy.
     pub fn count(&self) -> usize {
         self.names.len() + self.changed.len()
     }
 
-    /// Returns whether changes were dropped because of the size limit.
+    /// Returns whether this record of changes is incomplete, because it has reached its size limit.
     pub fn is_partial(&self) -> bool {
         self.count() >= POINTER_CHANGES_MAX
     }
@@ -122,7 +122,8 @@ impl WriteTracker {
         true
     }
 
-    /// Starts recording the changes to the pointers of the tracked `directory`.
+    /// Starts recording changes to those entries of the migrating `directory` whose objects are in
+    /// other replica sets (pointers).
     pub fn track_pointers(&self, directory: Gfid) {
         let (mut tracked, dir) = (self.lock(), pointer_dir_of(directory));
         tracked.pointer_dirs.insert(dir, DirtyPointers::default());
@@ -179,7 +180,8 @@ impl WriteTracker {
         dirty.map(std::mem::take).unwrap_or_default()
     }
 
-    /// Returns the changes to the pointers of `directory` since they were last taken, and clears them.
+    /// Returns and clears the recorded changes to those entries of the migrating `directory` whose
+    /// objects are in other replica sets (pointers).
     pub fn take_pointers(&self, directory: Gfid) -> DirtyPointers {
         let mut tracked = self.lock();
         let dirty = tracked.pointer_dirs.get_mut(&pointer_dir_of(directory));

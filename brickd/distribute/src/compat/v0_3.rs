@@ -7,7 +7,8 @@
 use mortar_common::placement::SetIndex;
 use mortar_proto::data::{UsageReport, UsageTable, result};
 
-/// Returns the report of replica set `set`, which has replied only with its `stored` usage.
+/// Builds the quota usage report of replica set `set`, which runs an older release and has replied
+/// only with its `stored` usage.
 pub fn report_from_stored_usage(set: SetIndex, stored: UsageTable) -> UsageReport {
     UsageReport {
         set: set.0,
@@ -16,7 +17,8 @@ pub fn report_from_stored_usage(set: SetIndex, stored: UsageTable) -> UsageRepor
     }
 }
 
-/// Returns the reply to a peer that has not asked for the whole `report`.
+/// Returns the quota usage reply for an older peer, which gets only the stored usage instead of the
+/// whole `report`.
 pub fn stored_usage_reply(report: UsageReport) -> result::Ok {
     result::Ok::Usage(report.stored.unwrap_or_default())
 }

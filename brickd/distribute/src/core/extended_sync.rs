@@ -169,7 +169,8 @@ fn sync_forgotten(
     Ok(Ok(()))
 }
 
-/// Sends the operation `sync` to the set `to`, and returns its errno.
+/// Sends the fsync operation `sync` to the replica set `to`, and returns the errno if it fails
+/// there.
 fn request_sync(
     set: &Distributor,
     to: SetIndex,

@@ -61,13 +61,15 @@ impl MayBeEmpty for State {
 }
 
 impl Generation {
-    /// Adopts the registry's generation of this set, and the `highest` of any set.
+    /// Stores the generation number that the registry has `registered` for this replica set, and
+    /// the `highest` of any set. A lower number on the brick reveals a restore from a backup.
     pub fn adopt(&self, registered: u64, highest: u64) {
         let mut state = self.lock();
         (state.registered, state.highest) = (registered, highest);
     }
 
-    /// Returns the registry's generation of this set.
+    /// Returns the generation number that the registry has for this replica set. A lower number on
+    /// the brick reveals a restore from a backup.
     pub(super) fn registered(&self) -> u64 {
         self.lock().registered
     }
@@ -141,7 +143,8 @@ pub fn admit(set: &Distributor, op: &Op) -> Result<(), NotServed> {
     .without_effect())
 }
 
-/// Returns whether recovery must reconcile the set, or raise its generation.
+/// Returns whether this replica set needs a recovery pass: to reconcile it with the other sets
+/// after a restore from a backup, or to raise the generation number that reveals such a restore.
 pub(super) fn needs_recovery(set: &Distributor) -> bool {
     // A registry that was restored from a backup has lost the generation.
     let is_unregistered = || stored(set).is_ok_and(|it| it > set.generation.registered());
@@ -184,7 +187,8 @@ pub(super) fn raise(set: &Distributor) -> Result<(), SkipReason> {
     outcome
 }
 
-/// Reads the generation from the local brick.
+/// Reads the replica set's generation number, which reveals a restore from a backup, from the local
+/// brick.
 pub(super) fn stored(set: &Distributor) -> Result<u64, BrickError> {
     match set.store().get_xattr(Gfid::POINTERS, XATTR) {
         Ok(text) => Ok(String::from_utf8_lossy(&text).parse().unwrap_or(0)),
@@ -193,7 +197,8 @@ pub(super) fn stored(set: &Distributor) -> Result<u64, BrickError> {
     }
 }
 
-/// Durably stores `generation` on the bricks, unless `epoch` has ended.
+/// Durably stores the replica set's `generation` number, which reveals a restore from a backup, on
+/// its bricks. Fails if `epoch` has ended.
 pub(super) fn store(set: &Distributor, generation: u64, epoch: u64) -> Result<(), SkipReason> {
     let step = Step::Setxattr(SetXattrStep {
         gfid: Some(Gfid::POINTERS),

@@ -52,8 +52,8 @@ impl Invalidation {
     }
 }
 
-/// Notifies the home sets of the remote files whose entries `planned` has removed or renamed for
-/// session `by`. Adds the files' new attributes to the planned reply.
+/// Notifies the other replica sets that store the files whose directory entries `planned` has
+/// removed or renamed for session `by`. Adds the files' new attributes to the planned reply.
 pub(super) fn send(set: &Distributor, planned: &mut Planned, by: Option<SessionId>) {
     if planned.removed_pointers.is_empty() && planned.renamed.is_empty() {
         return;
@@ -124,8 +124,9 @@ fn renamed_pointers(set: &Distributor, op: &Op, recorded: &Recorded) -> BTreeSet
     pointers
 }
 
-/// Sends one invalidation. Follows a migrated file to its new set, for up to the dentry TTL.
-/// Returns the reply, or `None` if the home set may not have been notified.
+/// Sends `invalidation`, the notice that a directory entry was removed or renamed, to the replica
+/// set that stores the file. Follows a migrated file to its new set, for up to the dentry TTL.
+/// Returns the reply, or `None` if that set may not have been notified.
 fn notify_home(
     set: &Distributor,
     mut invalidation: Invalidation,
@@ -157,7 +158,8 @@ fn notify_home(
     None
 }
 
-/// Returns a deleted pointer to `file` whose target is still to be unlinked.
+/// Returns a removed local directory entry of `file`, if the file's own replica set has yet to
+/// unlink it.
 fn deleted_pointer_to(set: &Distributor, file: Gfid) -> Option<Pointer> {
     let deleted = set.sessions(|sessions| sessions.deferred_unlinks());
     let candidates = deleted.into_iter().filter(|id| id.hi == file.pointer(0).hi);

@@ -113,7 +113,10 @@ pub enum SkipReason {
     #[error("{0}")]
     Transient(FsError),
     /// No directory entry leads to one of the object's links.
-    #[error("an object has lost a directory entry, and must be quarantined first")]
+    #[error(
+        "cannot migrate an object that has lost a directory entry: it must be quarantined \
+        first (moved to /.mortar-quarantine-SET, like lost+found)"
+    )]
     Unreferenced,
     /// The file is damaged or in conflict.
     #[error("a file is damaged or in conflict: see 'mortar volume heal VOLUME info'")]
@@ -306,7 +309,8 @@ impl Run<'_> {
         }
     }
 
-    /// Orders the steps that `plan` returns, unless the epoch has changed.
+    /// Replicates the steps that `plan` returns, under the locks `keys`. Fails if the replica set's
+    /// epoch has changed since the migration began.
     fn order(
         &self,
         keys: Keys,

@@ -122,7 +122,8 @@ pub(super) fn complete_rename(set: &Distributor, object: Gfid) -> Result<(), Not
     completed
 }
 
-/// Attempts an operation repeatedly, supplying what it needs from other sets, until it has a result.
+/// Plans and applies `operation`, and returns its result. Whenever the plan needs something from
+/// another replica set, fetches that and plans again.
 fn resolve_and_apply(
     set: &Distributor,
     layout: Option<&Layout>,
@@ -263,8 +264,9 @@ fn resolve_and_apply(
     }
 }
 
-/// Acquires the object locks of `operation`. The rmdir of another set does not wait for them: its sender holds
-/// locks too, and a cutover may be queued for both.
+/// Acquires the object locks of `operation`. An rmdir sent by another replica set does not wait for
+/// them, to avoid a deadlock: the sender holds locks too, and a migration may be waiting for the
+/// locks in both sets.
 fn lock_objects_for<'a>(
     set: &'a Distributor,
     operation: &Operation<'_>,
@@ -276,7 +278,8 @@ fn lock_objects_for<'a>(
     }
 }
 
-/// Makes the pointer `id` durable, if it exists.
+/// Makes the pointer `id` (a directory entry for an object in another replica set) durable, if it
+/// exists.
 pub(super) fn sync_pointer(set: &Distributor, id: Gfid) -> Result<(), NotServed> {
     // A full fsync of a symlink would flush the whole disk.
     let fsync = Step::Fsync(FsyncStep {
@@ -287,7 +290,8 @@ pub(super) fn sync_pointer(set: &Distributor, id: Gfid) -> Result<(), NotServed>
     order_if(set, fsync, || set.store().object(id).is_ok())
 }
 
-/// Returns whether `op`, which needed `replies`, is part of a rename or link between sets.
+/// Returns whether `op` is part of a rename or link between replica sets. `replies` lists the
+/// requests that it has sent to other sets.
 fn is_handover(op: &Op, replies: &[(RemoteRequest, RemoteResult)]) -> bool {
     let is_sent = replies.iter().any(|(request, _)| match request {
         RemoteRequest::Link { .. } | RemoteRequest::Rename(..) | RemoteRequest::Unlink(_) => true,
@@ -314,7 +318,9 @@ fn locks_for(op: &Op, request: &RemoteRequest) -> Keys {
     objects
 }
 
-/// Does what must follow the applied steps of `planned` before the client gets its reply.
+/// Completes `operation` after the steps of `planned` are applied, before the client gets its
+/// reply. Runs any further fsyncs that it needs, and notifies other replica sets of removed or
+/// renamed directory entries.
 fn finish(
     set: &Distributor,
     layout: Option<&Layout>,
@@ -501,7 +507,8 @@ fn may_have_detached(set: &Distributor, rename: &Rename) -> bool {
     rename.gfid.is_none_or(is_local) && rename.from_parent.is_some_and(has_pointer)
 }
 
-/// Returns whether `op` is part of an exchange, which leaves pointers to collapse even if it fails.
+/// Returns whether `op` is part of a `RENAME_EXCHANGE` between replica sets. Even a failed exchange
+/// leaves cross-set entries that must be converted back to ordinary ones.
 fn is_exchange_between_sets(set: &Distributor, op: &Op) -> bool {
     match &op.op {
         Some(OpKind::Arrive(arrive)) => arrive.how() == RenameMode::RenameExchange,

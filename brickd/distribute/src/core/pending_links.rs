@@ -46,7 +46,8 @@ impl PendingLinks {
         })
     }
 
-    /// Returns whether a running operation may still give the pointer `id` a name.
+    /// Returns whether a running link of an unnamed (`O_TMPFILE`) file may still create the
+    /// cross-set directory entry with the gfid `id`.
     pub(super) fn contains(&self, id: Gfid) -> bool {
         self.0.lock().contains(&id)
     }

@@ -80,8 +80,9 @@ impl PointerTarget {
     }
 }
 
-/// Returns the names of the local objects that have content but no pointer. Also restores quarantined
-/// objects whose pointer has reappeared.
+/// Returns the on-brick names of the non-empty local objects whose directory entry, in another
+/// replica set, is missing. Also moves objects back from the quarantine (`lost+found`) if their
+/// entry has reappeared.
 ///
 /// # Errors
 /// Any error from the brick.
@@ -119,8 +120,8 @@ pub fn scan(set: &Distributor, layout: &Layout) -> Result<(BTreeSet<Bytes>, Cove
     Ok((suspects, coverage))
 }
 
-/// Returns the quarantine directories that this set stores. One may have migrated from another set, or
-/// be quarantined itself.
+/// Returns the quarantine directories (like `lost+found`) that this replica set stores. One may
+/// have migrated from another set, or be quarantined itself.
 pub(crate) fn quarantine_dirs(set: &Distributor) -> Result<Vec<Gfid>, BrickError> {
     let link_dirs = [LinkDir::Top, LinkDir::for_entry_of(Gfid::ROOT)];
     let mut parents = BTreeSet::from(link_dirs.map(LinkDir::gfid));

@@ -51,7 +51,8 @@ struct Reconciler<'a> {
     changed: u64,
 }
 
-/// Reconciles a set that is behind. Fails if it must be repeated.
+/// Reconciles a replica set that was restored from a backup with the up-to-date sets. An error
+/// means that the caller must try again.
 pub(super) fn run(set: &Distributor) -> Result<(), SkipReason> {
     let (epoch, target) = (set.epoch(), set.generation.registered());
     let layout = set
@@ -161,7 +162,7 @@ impl Reconciler<'_> {
         Ok(owned)
     }
 
-    /// Orders the steps that `plan` returns, unless another primary may have served meanwhile.
+    /// Replicates the steps that `plan` returns, unless another primary may have served meanwhile.
     fn order_planned(
         &self,
         plan: impl Fn(&Context<'_>) -> Result<Vec<Step>, PlanError>,

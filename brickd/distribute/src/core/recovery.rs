@@ -61,13 +61,16 @@ pub fn begin_if_due(set: &Distributor, kind: IntentKind) -> bool {
     set.recovery.begin(kind, set.now())
 }
 
-/// Settles all intents of `kind`, and schedules another pass if any remains.
+/// Finishes or aborts all interrupted cross-set operations of `kind`, and schedules another
+/// recovery pass if any remains.
 pub fn recover(set: &Distributor, kind: IntentKind) {
     let unsettled = settle_all(set, kind).unwrap_or_else(|not_served| {
         let reason = not_served.reason;
         debug!(
             ?kind,
-            reason, "cannot recover cross-set operations; will retry"
+            reason,
+            "cannot finish the interrupted operations that span two replica sets; will \
+                retry"
         );
         1
     });
@@ -77,7 +80,8 @@ pub fn recover(set: &Distributor, kind: IntentKind) {
     set.recovery.end(kind);
 }
 
-/// Runs one pass over the intents of `kind`. Returns the number that remain.
+/// Runs one recovery pass over the interrupted cross-set operations of `kind`. Returns how many
+/// remain unfinished.
 fn settle_all(set: &Distributor, kind: IntentKind) -> Result<usize, NotServed> {
     migration::load_table(set)?;
     let began = set.now();
@@ -152,15 +156,20 @@ fn settle(set: &Distributor, intents: Vec<Intent>) -> Result<usize, NotServed> {
     Ok(unsettled)
 }
 
-/// Postpones an intent whose recovery has failed, so that it does not hold up the others. Fails only
-/// if this replica is no longer primary.
+/// Returns `progress`, the outcome of recovering one interrupted operation, but turns a failure
+/// into "postponed" so that other operations are not held up. Fails only if this replica is no
+/// longer primary.
 fn or_postponed(
     set: &Distributor,
     progress: Result<Progress, NotServed>,
 ) -> Result<Progress, NotServed> {
     match progress {
         Err(NotServed { reason, .. }) if set.is_primary() => {
-            debug!(reason, "cannot settle a cross-set operation; will retry");
+            debug!(
+                reason,
+                "cannot finish or abort an interrupted operation that spans two \
+                replica sets; will retry"
+            );
             Ok(Progress::Postponed)
         }
         other => other,

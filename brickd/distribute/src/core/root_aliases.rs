@@ -83,7 +83,8 @@ pub fn update(set: &Distributor, root: &[DirEntry]) -> Result<(), PlanError> {
     Ok(())
 }
 
-/// Removes the aliases that `keeps` rejects, given their name and gfid.
+/// Removes this brick's root aliases (symlinks to the objects of the volume's root directory that
+/// it stores), except those for whose name and gfid `keeps` returns `true`.
 pub(super) fn remove_except(
     set: &Distributor,
     keeps: impl Fn(&Bytes, Gfid) -> bool,

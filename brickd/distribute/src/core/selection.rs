@@ -49,7 +49,7 @@ impl Amount {
         }
     }
 
-    /// Adds `other`.
+    /// Adds the bytes and inodes of `other` to this amount.
     pub fn add(&mut self, other: Amount) {
         self.bytes = self.bytes.saturating_add(other.bytes);
         self.objects = self.objects.saturating_add(other.objects);
@@ -157,7 +157,7 @@ pub struct Selection {
 }
 
 impl Selection {
-    /// Returns whether nothing is to migrate.
+    /// Returns whether no object has been selected for migration.
     pub fn is_empty(&self) -> bool {
         self.files.is_empty() && self.directories.is_empty()
     }
@@ -169,7 +169,8 @@ enum Visit {
     Leave(Unit),
 }
 
-/// Walks the local set. Returns `None` once `is_wanted` is false.
+/// Walks this replica set's tree and returns the candidates for migration that suit `goal`. Returns
+/// `None` if `is_wanted` becomes false, which cancels the walk.
 ///
 /// # Errors
 /// Any error from the brick.
@@ -241,7 +242,8 @@ fn continue_survey(
     Ok(Some(survey))
 }
 
-/// Returns whether the local set holds nothing that the volume needs: no object and no intent.
+/// Returns whether this replica set holds nothing that the volume needs: no object, and no record
+/// of an unfinished cross-set operation.
 ///
 /// # Errors
 /// Any error from the brick.
@@ -476,7 +478,8 @@ struct Selector {
 }
 
 impl Selector {
-    /// Assigns a single file, if a target wants its bytes.
+    /// Selects `file` for migration on its own, if a target replica set should still receive that
+    /// many bytes.
     fn offer_file(&mut self, file: File) {
         let accompanies = file.size <= SMALL_FILE_BYTES
             && file.links == 1
@@ -598,7 +601,8 @@ impl Selector {
     }
 }
 
-/// Adds `unit` to the last batch for the set `to` if it fits, and otherwise to a new one.
+/// Adds `unit`, of the size `amount`, to the last migration batch for the replica set `to` if it
+/// fits, and otherwise to a new one.
 fn append(batches: &mut Vec<Work>, to: SetIndex, unit: Unit, amount: Amount) {
     let last = batches.iter_mut().rev().find(|it| it.to == to);
     if let Some(last) = last {

@@ -12,8 +12,9 @@ use super::op;
 use super::operation::execute_internal;
 use crate::Distributor;
 
-/// Removes the versions directory if it is an entry of `directory`, which is about to migrate. Fails
-/// if it is not empty, so a drain waits until every conflict is resolved.
+/// Removes `.split-brain`, the directory of conflicting file versions, if it is an entry of
+/// `directory`, which is about to migrate. Fails if it is not empty, so emptying a replica set
+/// waits until every conflict is resolved.
 pub(super) fn remove_from(set: &Distributor, directory: Gfid) -> Result<(), SkipReason> {
     let store = set.store();
     // It may be in any directory, because older releases let users move it out of the root.

@@ -40,7 +40,8 @@ struct DirectoryStats {
 }
 
 impl DirectoryTable {
-    /// Returns the local entries of `directory`. An unknown directory counts as empty.
+    /// Returns the count of those entries of `directory` whose objects this replica set stores. An
+    /// unknown directory counts as empty.
     pub fn entries(&self, directory: Gfid) -> LocalEntries {
         self.get(directory).map(|it| it.entries).unwrap_or_default()
     }

@@ -24,7 +24,8 @@ enum Resource {
 }
 
 impl Resource {
-    /// Returns the amounts that are in use and available.
+    /// Returns how much of this resource (bytes or inodes) is in use on `disk`, and how much is
+    /// available.
     fn of(self, disk: &StatFs) -> (f64, f64) {
         let bytes = |blocks: u64| blocks.saturating_mul(disk.block_size) as f64;
         match self {
@@ -44,7 +45,8 @@ impl Resource {
         used + available
     }
 
-    /// Returns the surplus that is too small to be worth a rebalance.
+    /// Returns the amount of this resource (bytes or inodes) by which a replica set may exceed its
+    /// fair share without being worth a rebalance.
     fn negligible(self) -> f64 {
         match self {
             Resource::Bytes => f64::from(16 << 20),
@@ -81,7 +83,8 @@ impl Resource {
     }
 }
 
-/// Divides `amount` among the sets whose surplus is negative, in proportion to it.
+/// Divides `amount` among the replica sets that are below their fair share of usage (a negative
+/// entry in `surpluses`), in proportion to their deficit.
 fn divide(amount: f64, surpluses: &[f64]) -> Vec<u64> {
     let deficits = surpluses.iter().map(|surplus| (-surplus).max(0.0));
     let all = deficits.clone().sum::<f64>().max(1.0);
@@ -112,7 +115,8 @@ fn gap_bytes(from: &StatFs, to: &StatFs) -> u64 {
     ((fill(from) - fill(to)).max(0.0) * capacity(from).min(capacity(to))).round() as u64
 }
 
-/// Returns how a set should divide its `content` among the remaining sets `sizes`.
+/// Returns how much of its `content` a replica set that is being emptied should migrate to each
+/// remaining set, given their disk usage in `sizes`.
 pub fn of_drain(content: Amount, sizes: &[(SetIndex, StatFs)]) -> Demand {
     let bytes = divide(
         content.bytes as f64,

@@ -167,14 +167,15 @@ impl Spill {
         self.state.lock().settings
     }
 
-    /// Returns the settings of a round, if one is due.
+    /// Returns the settings for migrating files out of this nearly full replica set, or `None` if
+    /// no such pass is due.
     pub fn due_round(&self) -> Option<Rebalance> {
         let state = self.state.lock();
         let is_due = state.is_round_wanted && now_ms() >= state.paused_until_ms;
         state.settings.filter(|_| is_due)
     }
 
-    /// Returns whether writes are waiting for a migration.
+    /// Returns whether writes are waiting for a migration to free space in this replica set.
     pub fn are_writers_waiting(&self) -> bool {
         self.state.lock().are_writers_waiting(now_ms())
     }
@@ -299,7 +300,8 @@ impl Distributor {
         state.lock().end_round(outlook, took_ms, now_ms);
     }
 
-    /// Chooses the files of a round, and makes sure that clients will look for them in other sets.
+    /// Chooses the files to migrate out of this nearly full replica set in one pass, and ensures
+    /// that clients will look for them in other sets.
     fn select_spill(
         &self,
         settings: Rebalance,

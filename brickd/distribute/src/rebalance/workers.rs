@@ -53,7 +53,8 @@ impl Distributor {
                         workers.run(&files)
                     })
                 {
-                    debug!(%error, "rebalance: cannot spawn a worker thread");
+                    debug!(%error, "rebalance: cannot spawn a worker thread; continuing with \
+                        fewer threads");
                 }
             }
             workers.run(&files);
@@ -77,8 +78,9 @@ impl Workers<'_> {
         }
     }
 
-    /// Migrates `units`, one by one if they fail together. Fails to end the round: the rebalance has
-    /// stopped, a replica is out of sync, the brick has failed, or another set is full or unavailable.
+    /// Migrates `units` to the replica set `to`, and retries them one by one if the batch fails. An
+    /// error ends the current pass: the rebalance has stopped, a replica is out of sync, the brick
+    /// has failed, or another set is full or unavailable.
     fn migrate(
         &self,
         units: &[Unit],

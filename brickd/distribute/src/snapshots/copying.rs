@@ -83,8 +83,9 @@ impl Distributor {
         is_sound.then_some(()).ok_or(FsError::Io.into())
     }
 
-    /// Waits a limited time for the unlinks that are deferred now. Otherwise the new `snapshot`
-    /// would keep files that it does not show. Geo-replication also renames a file by a link and an
+    /// Waits a limited time for the currently pending unlinks of files whose directory entry
+    /// another replica set has removed. Otherwise the new `snapshot` would keep files that it does
+    /// not show. Such unlinks also arise when geo-replication renames a file by a link and an
     /// unlink.
     pub(super) fn finish_unlinks(&self, snapshot: &Snapshot) {
         let until_ms = match snapshot.round.is_some_and(|it| it.is_copy) {
@@ -101,9 +102,9 @@ impl Distributor {
         }
     }
 
-    /// Returns this replica set's snapshot folders with their change counters, and the objects
-    /// whose saved files are migrating. A saved file that enters or leaves a migration record
-    /// meanwhile is seen there, or changes a counter.
+    /// Returns this replica set's snapshot directories with their change counters, and the objects
+    /// whose saved snapshot files are migrating. A saved file whose migration starts or ends during
+    /// the call is either among the latter, or changes a counter.
     pub(super) fn folders_with_counters(&self) -> Result<FolderList, HistoryFailure> {
         let mut list = FolderList {
             migrating: self.migrating_history()?,

@@ -39,7 +39,11 @@ impl Distributor {
                 && queue.retry()
                 && let Err(failure) = this.trim_all_folders(queue)
             {
-                tracing::debug!(?failure, "cannot list the kept files now; will retry");
+                tracing::debug!(
+                    ?failure,
+                    "cannot list the deleted files that snapshots keep, \
+                    to free their unneeded blocks; will retry"
+                );
                 queue.search_again();
             }
             this.trim_waiting(queue);
@@ -68,7 +72,8 @@ impl Distributor {
     fn trim_waiting(&self, queue: &TrimQueue) {
         while let Some(name) = queue.take() {
             if let Err(failure) = self.trim(name) {
-                tracing::debug!(?failure, file = %name.owner, "cannot trim a kept file now; will retry");
+                tracing::debug!(?failure, file = %name.owner, "cannot free the unneeded blocks \
+                    of a deleted file that a snapshot keeps; will retry");
                 queue.postpone(name);
             }
         }

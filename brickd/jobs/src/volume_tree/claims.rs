@@ -28,8 +28,8 @@ const ENTRIES_PER_CHECK: usize = 32;
 pub const CLAIM_XATTR: Bytes = Bytes::from_static(b"trusted.mortar-claim");
 
 impl Tree {
-    /// Marks the directory `root` as one that may be deleted with its Kubernetes claim. The scan of its new
-    /// quota makes the mark durable.
+    /// Marks the directory `root` as deletable together with its Kubernetes PersistentVolumeClaim.
+    /// The mark becomes durable when the directory's new quota is scanned.
     pub fn mark_claim(&self, root: Node) -> Result<(), FsError> {
         let mark = SetXattr {
             gfid: Some(root.gfid),
@@ -53,7 +53,8 @@ impl Tree {
         })
     }
 
-    /// Removes the mark, if any, of a directory that no longer belongs to a claim.
+    /// Removes the mark that allows automatic deletion, if present, from the directory `root`,
+    /// which no longer belongs to a Kubernetes PersistentVolumeClaim.
     pub fn drop_stale_mark(&self, root: Node) -> Result<(), FsError> {
         match self.project_if_marked(root)? {
             Some(_) => self.unmark_claim(root),
@@ -84,8 +85,9 @@ impl Tree {
         Ok(is_own)
     }
 
-    /// Deletes the directory of the Kubernetes claim `quota` with all its files. A directory that was renamed
-    /// or has lost its mark stays, and its path is returned.
+    /// Deletes the directory of `quota`, which backs a Kubernetes PersistentVolumeClaim, with all
+    /// its files. If the directory was renamed or is no longer marked as deletable, keeps it and
+    /// returns its path.
     ///
     /// `update_view` must bring this host's registry state up to date. Fails with EINTR if the deletion has
     /// been cancelled.
@@ -152,7 +154,8 @@ impl Tree {
         }
     }
 
-    /// Returns whether `directory` has a quota, other than a limit on a part of the claim `own`.
+    /// Returns whether `directory` has a quota, other than a limit on a part of the Kubernetes
+    /// volume whose quota is `own`.
     fn has_other_quota(&self, directory: Node, own: &Quota) -> Result<bool, FsError> {
         self.with_quotas(|quotas| {
             let mut others = quotas

@@ -69,7 +69,8 @@ impl Findings {
             return;
         }
         tracing::warn!(%gfid, path,
-            "a job has not copied a file or directory, because it is damaged in the snapshot");
+            "a restore, clone or geo-replication job has not copied a file or directory, \
+             because it is damaged in the source snapshot");
         if self.seen.len() < COUNTED_MAX {
             self.seen.insert(gfid);
         }

@@ -54,7 +54,8 @@ impl Place {
 }
 
 impl Tree {
-    /// Walks the trees at `places`, until the first error.
+    /// Walks the directory trees at `places` and removes the selected objects. Stops at the first
+    /// error.
     ///
     /// `examine` returns the fate of an entry with its object, or `None` to pass over it. `remove` is then
     /// called for each object whose fate is [`Fate::Remove`]. A directory may still have entries then.

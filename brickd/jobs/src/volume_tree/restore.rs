@@ -184,8 +184,8 @@ impl Walk {
         !self.is_in_place() || self.target.with_volume(follows_safety) == Ok(true)
     }
 
-    /// Returns whether the job may change `object`. An in-place restore may change only the quotas
-    /// that it has saved in a snapshot first.
+    /// Returns whether the job may change `object`. An in-place restore may change only objects in
+    /// the quota directories of which it has first taken a snapshot.
     fn owns(&self, object: &Object) -> bool {
         !self.is_in_place()
             || self.job.projects.is_empty()

@@ -65,7 +65,8 @@ pub(super) fn read_of(node: Node, what: What, sums: Vec<u8>) -> GeoRead {
     }
 }
 
-/// Returns the result in `answer`, and records in `node` where it has come from.
+/// Returns the result in `answer`, the reply to a snapshot read, and records in `node` which
+/// replica set has sent it.
 pub(super) fn result_of(answer: &mut GeoAnswer, node: &mut Node) -> Result<data::Result, FsError> {
     node.home = SetIndex::from_home(answer.home).or(node.home);
     answer.result.take().ok_or(FsError::Io)?.checked()
@@ -128,7 +129,7 @@ fn search(tree: &Tree, folder: FolderId, request: GeoRead) -> Result<GeoAnswer, 
 }
 
 impl SnapshotTree {
-    /// Returns the files of `snapshot`, which belongs to the volume of `tree`.
+    /// Returns a read-only view of the files in `snapshot`, which belongs to the volume of `tree`.
     pub fn new(tree: Tree, snapshot: &Snapshot) -> Self {
         let folder = snapshot.folder();
         Self::through(
@@ -142,7 +143,8 @@ impl SnapshotTree {
         )
     }
 
-    /// Returns the files of `snapshot`, whose reads `reader` executes, for example at another site.
+    /// Returns a read-only view of the files in `snapshot`. `reader` executes its reads, for
+    /// example at another site.
     pub fn through(reader: Arc<Reader>, snapshot: &Snapshot) -> Self {
         SnapshotTree {
             reader,
@@ -272,7 +274,8 @@ impl SnapshotTree {
             .map_err(|_| FsError::Io)
     }
 
-    /// Fails if `directory` cannot be listed. The first page verifies all of it.
+    /// Fails if `directory` cannot be listed. Reading the first page suffices, because that
+    /// verifies the whole listing.
     pub(super) fn check_listing(&self, mut directory: Node) -> Result<(), FsError> {
         self.ask(&mut directory, What::List(0)).map(drop)
     }

@@ -9,7 +9,8 @@ use mortar_proto::lease::LeaseKey;
 /// A key to recall, and why.
 pub type BrokenKey = (LeaseKey, RecallCause);
 
-/// Returns the keys that must be recalled before `steps` are applied.
+/// Returns the lease keys (cached objects, names and listings) that must be recalled from clients
+/// before `steps` are applied.
 pub fn broken_by<'a>(steps: impl IntoIterator<Item = &'a Step>) -> Vec<BrokenKey> {
     let mut keys = Vec::new();
     steps.into_iter().for_each(|step| add_keys(step, &mut keys));
@@ -19,7 +20,8 @@ pub fn broken_by<'a>(steps: impl IntoIterator<Item = &'a Step>) -> Vec<BrokenKey
     keys
 }
 
-/// Returns the keys that must be recalled before `objects` leave this replica set.
+/// Returns the lease keys (cached objects, names and listings) that must be recalled from clients
+/// before `objects` migrate out of this replica set.
 pub fn broken_by_migration(objects: &[Gfid]) -> Vec<BrokenKey> {
     let keys = objects.iter().flat_map(|it| {
         [

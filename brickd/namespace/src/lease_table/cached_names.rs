@@ -32,7 +32,8 @@ impl CachedNames {
 }
 
 impl LeaseTable {
-    /// Records that a mount without leases may use names of `directory` until `until_ms`.
+    /// Records that a mount without leases may use its cached directory entries of `directory`
+    /// until `until_ms`.
     pub fn record_cached_names(&mut self, directory: Gfid, until_ms: u64) {
         let names = &mut self.cached_names;
         match names.until_ms.len() < DIRECTORIES_MAX {

@@ -75,8 +75,8 @@ impl Changes {
         recent.running += 1;
     }
 
-    /// Records an instantaneous change of `key` by the server, so that no read that began earlier
-    /// is granted a lease on it.
+    /// Records an instantaneous change to the state that the lease key `key` covers, by the server,
+    /// so that no read that began earlier is granted a lease on it.
     pub fn touch(&mut self, key: LeaseKey) {
         self.begin(key, self.swept_ms);
         self.end(key, Author::Server, self.swept_ms);

@@ -61,7 +61,8 @@ impl LeaseTable {
         }
     }
 
-    /// Returns since when a recall of a write lease of `session` is unanswered.
+    /// Returns the time since which `session` has left a write lease recall unanswered, or `None`
+    /// if there is no such recall.
     pub fn flush_awaited_since(&self, session: SessionId) -> Option<u64> {
         Some(self.holder(session)?.owed.flush?.since_ms)
     }
@@ -90,7 +91,8 @@ impl SessionTable {
         }
     }
 
-    /// Forgets the recalls that `session` has answered. Must precede a grant, which may be for the same directory.
+    /// Forgets the recalls of directory delegations that `session` has answered. Must be called
+    /// before a new delegation is granted, which may be for the same directory.
     pub fn forget_returned(&mut self, session: SessionId) {
         if let Some(owed) = self.leases.owed_by(session) {
             owed.returns
@@ -98,7 +100,9 @@ impl SessionTable {
         }
     }
 
-    /// Returns for how long `session` has neither returned a recalled delegation nor sent a part of its log.
+    /// Returns for how long `session` has neither returned a recalled directory delegation (the
+    /// right to change a directory locally) nor sent any of the changes that it has logged under
+    /// one.
     pub fn log_stall_ms(&self, session: SessionId, now_ms: u64) -> u64 {
         let Some(Holder { owed, .. }) = self.leases.holder(session) else {
             return 0;

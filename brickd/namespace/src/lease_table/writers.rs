@@ -138,7 +138,7 @@ impl LeaseTable {
         }
     }
 
-    /// Returns the table's logical time.
+    /// Returns the lease table's logical time, a counter that orders reads and changes.
     pub fn stamp(&self) -> Stamp {
         self.changes.now()
     }

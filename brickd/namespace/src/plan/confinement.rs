@@ -10,7 +10,8 @@ use mortar_proto::data::op::Op;
 use super::{Context, PlanError, is_internal};
 
 impl Context<'_> {
-    /// Fails with EACCES if `op` names an object outside the caller's project.
+    /// Fails with EACCES if `op` names an object outside the quota directory (project) to which the
+    /// calling client is confined.
     pub(super) fn check_confinement(&self, op: &Op) -> Result<(), PlanError> {
         if self.confined_to == ProjectId::NONE {
             return Ok(());

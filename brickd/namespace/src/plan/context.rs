@@ -123,8 +123,9 @@ impl Context<'_> {
             .ok_or(PlanError::Refused(FsError::Invalid))
     }
 
-    /// Returns the attributes of `gfid`. Fails with ESTALE if it is absent, and like
-    /// [`Context::check_not_migrating`].
+    /// Returns the attributes of the object `gfid`. Fails with ESTALE if it does not exist here,
+    /// has migrated away or is a migration's unfinished copy, and with `PlanError::Frozen` during
+    /// its migration's cutover.
     pub(super) fn object(&self, gfid: Gfid) -> Result<Object, PlanError> {
         // A read holds no keys, so a copy may be created or activated meanwhile.
         self.check_not_migrating(gfid)?;

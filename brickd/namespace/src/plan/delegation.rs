@@ -50,9 +50,9 @@ fn holds_more_than(limit: usize, context: &Context<'_>) -> bool {
     context.session_is(|table, it| table.delegations.count(it) > limit)
 }
 
-/// Validates and plans `op`, a change that a mount has made under a directory delegation and sends
-/// only now. The application has already seen it succeed, so it may use as much of the disk's
-/// reserved space as a cross-set directory entry may.
+/// Validates and plans `op`, a change that a mount has made locally while the directory was
+/// delegated to it, and sends only now. The application has already seen it succeed, so it may use
+/// part of the free space that the disk holds in reserve.
 ///
 /// # Errors
 /// Those of [`plan`], and EIO if the delegation has ended: another mount may have used the

@@ -90,7 +90,8 @@ pub fn growth_of(
 }
 
 impl Planned {
-    /// Records that the step makes `file` at least `size` bytes long.
+    /// Records that the planned change makes `file` at least `size` bytes long, for quota
+    /// accounting.
     pub(super) fn extending(mut self: Box<Self>, file: &Object, size: u64) -> Box<Self> {
         let growth = Usage::of_file(size).minus(Usage::of_file(file.size));
         self.extension = (growth.bytes > 0).then_some((ProjectId(file.project), growth));
@@ -117,7 +118,7 @@ impl Context<'_> {
             .map(|it| it.parent)
     }
 
-    /// Returns the project of `object`, or 0 if it has no quota.
+    /// Returns the id of the quota (project) that `object` counts towards, or 0 if it has no quota.
     pub(super) fn live_project(&self, object: &Object) -> u32 {
         self.quota(object.project).map_or(0, |it| it.id)
     }
@@ -131,8 +132,8 @@ impl Context<'_> {
         self.quotas.is_some() && self.split == SplitBrainWork::None
     }
 
-    /// Fails with EXDEV if the rename leaves or enters a project. A quota's own directory may move
-    /// within its parent quota.
+    /// Fails with EXDEV if the rename leaves or enters a project (a directory tree with a quota). A
+    /// quota's own directory may move within its parent quota.
     pub(super) fn check_rename_project(&self, op: &Rename) -> Result<(), PlanError> {
         if !self.enforces_quotas() {
             return Ok(());
@@ -259,8 +260,8 @@ impl Context<'_> {
         }
     }
 
-    /// Fails with EXDEV unless the file is in the project of `directory`. `local` is the file, if this
-    /// set stores it.
+    /// Fails with EXDEV unless the file that `op` hard-links is in the same quota (project) as the
+    /// destination `directory`. `local` holds the file's attributes if this replica set stores it.
     pub(super) fn check_link_project(
         &self,
         op: &Link,

@@ -125,7 +125,8 @@ fn plan_cross_set(op: &Rename, context: &Context<'_>) -> Result<Option<Plan>, Pl
     }
 }
 
-/// Fails with ESTALE if a directory move lacks a lock against cycles.
+/// Fails with ESTALE if the rename `op` moves a directory without holding a lock that keeps
+/// concurrent renames from creating a directory cycle.
 fn check_move_locks(op: &Rename, parent: Gfid, context: &Context<'_>) -> Result<(), FsError> {
     if op.skips_root_lock
         && context

@@ -26,7 +26,8 @@ pub(super) struct End<'a> {
     pub dentry: &'a Dentry,
 }
 
-/// Plans exchanging `from` and `to`. Returns `None` if neither is a pointer.
+/// Plans a `RENAME_EXCHANGE` of the directory entries `from` and `to`. Returns `None` if neither is
+/// a pointer (an entry whose object is in another replica set).
 pub(super) fn exchange(
     op: &Rename,
     from: &End<'_>,

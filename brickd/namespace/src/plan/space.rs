@@ -34,8 +34,9 @@ pub enum ReserveUse {
 }
 
 impl ReserveUse {
-    /// Returns how much of the disk's reserve this kind of work must leave free, in quarters of
-    /// [`HALF_OF_QUARTER`]. The lower the number, the more of the reserve the work may use.
+    /// Returns how much of the disk's reserve (free space withheld from ordinary writes) this kind
+    /// of work must leave free, in quarters of [`HALF_OF_QUARTER`]. The lower the number, the more
+    /// of the reserve the work may use.
     fn quarters_left(self) -> u64 {
         match self {
             ReserveUse::Pointer | ReserveUse::Removal => 4,
@@ -91,7 +92,8 @@ impl Space {
 }
 
 impl Context<'_> {
-    /// Returns the space that `work` may take on every in-sync replica, including its part of the reserve.
+    /// Returns the free space that this kind of `work` may use on every in-sync replica, including
+    /// its share of the space that is withheld from ordinary writes.
     ///
     /// # Errors
     /// The failure to measure the local disk.
@@ -114,7 +116,7 @@ impl Context<'_> {
     }
 
     /// Checks that every in-sync replica has the `needed` space, counting the part of the disk's
-    /// reserve that this kind of `work` may use.
+    /// reserve (space withheld from ordinary writes) that this kind of `work` may use.
     ///
     /// # Errors
     /// ENOSPC, or the failure to measure the local disk.
@@ -131,9 +133,10 @@ impl Context<'_> {
 
     /// Estimates the disk space that a write of `len` bytes at `offset` in `object` takes.
     ///
-    /// On a copy-on-write disk, an overwrite counts in full. On a full volume it counts as 0 if its
-    /// blocks are not shared on this brick. Another replica may share them, so this exemption ends
-    /// before the disk's reserve is at risk.
+    /// On a copy-on-write disk, an overwrite counts in full. If it exceeds the free space, it
+    /// counts as 0 provided that its blocks are not shared on this brick and some of the space
+    /// reserved for overwrites is left. The latter is required because another replica may share
+    /// the blocks.
     pub(super) fn bytes_for_write(
         &self,
         object: &Object,

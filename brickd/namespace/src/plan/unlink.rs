@@ -50,8 +50,9 @@ fn check_removable(
 }
 
 /// Plans unlinking one entry of a local object. With its last link the object is freed, or orphaned
-/// if it is still open. A copy that a merge has staged is always freed: applications must not keep
-/// writing to a file that nobody sees, and a later merge must not take it for complete.
+/// if it is still open. A temporary copy made by a split-brain merge is freed even if open.
+/// Otherwise applications could keep writing to an invisible file, and a later merge could mistake
+/// it for a complete copy.
 pub(super) fn unlink_local(
     parent: Gfid,
     name: &Bytes,

@@ -20,7 +20,8 @@ pub(super) struct Whiteout {
 }
 
 impl Whiteout {
-    /// Validates the whiteout that `op` leaves in `parent`. Returns `None` if it leaves none.
+    /// Validates and returns the whiteout (`RENAME_WHITEOUT`) that the rename `op` leaves at its
+    /// old name in `parent`. Returns `None` if it leaves none.
     pub fn of(op: &Rename, parent: Gfid, context: &Context<'_>) -> Result<Option<Self>, PlanError> {
         match op.how() {
             RenameMode::RenameWhiteout | RenameMode::RenameWhiteoutNoreplace => {}
@@ -65,7 +66,8 @@ impl Whiteout {
 }
 
 impl Planned {
-    /// Charges the disk space of `whiteout`, if there is one.
+    /// Adds the disk space of `whiteout`, if there is one, to the space that this planned rename
+    /// uses.
     pub(super) fn using_space_of(self: Box<Self>, whiteout: Option<&Whiteout>) -> Box<Self> {
         match whiteout {
             Some(_) => self

@@ -65,7 +65,8 @@ pub(super) struct DeferredUnlinks {
 }
 
 impl DeferredUnlinks {
-    /// Ends the deferred unlink that `change` performs or cancels, if any.
+    /// Removes from this table the pending unlink that `change` performs or cancels, if any. An
+    /// unlink is pending once another replica set has removed the link's directory entry.
     pub fn apply(&mut self, change: &Change) {
         let Some(step) = &change.step else { return };
         if let Step::Settled(step) = step
@@ -115,13 +116,15 @@ impl DeferredUnlinks {
         pending.insert(name.to_vec(), announcement);
     }
 
-    /// Returns the pending unlinks of `object`.
+    /// Returns the pending unlinks of the local `object`: its links whose directory entry another
+    /// replica set has already removed.
     pub fn of(&self, object: Gfid) -> Vec<PendingUnlink> {
         let names = self.pending_unlinks.get(&object).into_iter().flatten();
         Vec::from_iter(names.map(|(name, it)| it.of(object, name)))
     }
 
-    /// Returns the oldest [`CHECKS_MAX`] pending unlinks whose check is due.
+    /// Returns up to [`CHECKS_MAX`] of the oldest pending unlinks for which it is time to check
+    /// whether the removed directory entry, in another replica set, has reappeared.
     pub fn overdue(&self, now_ms: u64) -> Vec<PendingUnlink> {
         let overdue = self.pending_unlinks.iter().flat_map(|(object, names)| {
             let due = names.iter().filter(|it| it.1.next_check_ms <= now_ms);

@@ -21,22 +21,24 @@ impl Delegations {
         self.holders.get(&directory).copied()
     }
 
-    /// Returns the sessions that have a delegation.
+    /// Returns the sessions that have a directory delegation: the right to change a directory
+    /// locally and send the changes later.
     pub fn sessions(&self) -> impl Iterator<Item = SessionId> {
         self.by_session.keys().copied()
     }
 
-    /// Returns the directories of `session`.
+    /// Returns the directories that are delegated to `session`, which may change them locally.
     pub fn of(&self, session: SessionId) -> impl Iterator<Item = Gfid> {
         self.by_session.get(&session).into_iter().flatten().copied()
     }
 
-    /// Returns how many directories `session` has.
+    /// Returns how many directories are delegated to `session`, which may change them locally.
     pub fn count(&self, session: SessionId) -> usize {
         self.by_session.get(&session).map_or(0, HashSet::len)
     }
 
-    /// Returns how many delegations have ended.
+    /// Returns how many directory delegations (a client's right to change a directory locally) have
+    /// ended.
     pub fn ended(&self) -> u64 {
         self.ended
     }

@@ -33,7 +33,7 @@ impl SessionTable {
         })
     }
 
-    /// Returns the bound sessions.
+    /// Returns the sessions that are bound to a client's key, which alone may use them.
     pub fn owners(&self) -> Vec<(SessionId, Fingerprint)> {
         let bound = self.sessions.iter().filter_map(|(id, it)| match it.owner {
             Owner::Key(key) => Some((id, key)),

@@ -22,17 +22,26 @@ const BROKEN_LOCKS_MAX: usize = 1_024;
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages describe them")]
 pub enum Need {
-    #[error("another client needs one of its locks")]
+    #[error("another client needs a file lock that the unresponsive client holds")]
     Lock,
-    #[error("a directory that is delegated to it is needed")]
+    #[error(
+        "a directory is needed that the unresponsive client has the exclusive right to \
+        change (a delegation)"
+    )]
     Delegation,
-    #[error("its unlinked files take space that is needed")]
+    #[error("the unresponsive client keeps unlinked files open, and their disk space is needed")]
     Space,
-    #[error("one of its open files must leave a brick that is being removed")]
+    #[error(
+        "a file that the unresponsive client has open must migrate off a brick that is \
+        being removed"
+    )]
     Drain,
-    #[error("the session table is full")]
+    #[error("the session table is full, so an unresponsive client's session must make room")]
     Table,
-    #[error("it has exceeded client.silence-timeout, or has been replaced or revoked")]
+    #[error(
+        "the client has been unresponsive for longer than client.silence-timeout, or its \
+        session has been replaced or revoked"
+    )]
     Expiry,
 }
 

@@ -56,7 +56,8 @@ pub(super) struct UnsyncedPointers {
 }
 
 impl UnsyncedPointers {
-    /// Returns an empty table that is about to get all pointers of another replica.
+    /// Returns an empty table of unsynced cross-set directory entries, ready to import those of
+    /// another replica.
     pub fn for_import() -> Self {
         UnsyncedPointers {
             coverage: Coverage::Complete,
@@ -73,7 +74,7 @@ impl UnsyncedPointers {
         }
     }
 
-    /// Records that `set` has made all its changes durable.
+    /// Records that the other replica set `set` has made all its changes durable.
     pub fn record_sync_of(&mut self, set: SetIndex) {
         if let Coverage::Partial(gap) = &mut self.coverage {
             gap.synced.insert(set);
@@ -191,7 +192,8 @@ impl UnsyncedPointers {
         pairs.filter_map(|it| Some((it.1, &self.all.get(&it.1)?.0)))
     }
 
-    /// Returns all pointers, oldest first.
+    /// Returns all directory entries in this table, oldest first. Each links two replica sets and
+    /// may not be durable yet.
     pub fn export(&self) -> Vec<UnsyncedPointer> {
         let mut all = Vec::from_iter(self.all.values());
         all.sort_by_key(|it| it.1);

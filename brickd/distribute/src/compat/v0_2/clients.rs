@@ -10,8 +10,8 @@ use mortar_proto::wire::{LEVEL_MIGRATIONS, LEVEL_SETS};
 
 use crate::Distributor;
 
-/// Returns the reason to refuse a client of the feature level `level`, if it would miss files. Any
-/// other old client is first recorded in the registry.
+/// Returns the reason to refuse a client of the feature level `level`, if it is too old to find all
+/// files of the volume. An old client that is admitted is first recorded in the registry.
 pub fn admit_or_refuse_client(
     set: &Distributor,
     layout: &Layout,

@@ -91,7 +91,8 @@ impl<'a> Copier<'a> {
         self.deadline = Some(deadline);
     }
 
-    /// Extends the cutover for one more link, which is expected to take `time`.
+    /// Extends the time limit of the migration's cutover (the final phase, in which clients wait)
+    /// for one more link, which is expected to take `time`.
     pub fn allow_for_link(&mut self, time: Duration) {
         self.deadline = self
             .deadline
@@ -108,7 +109,8 @@ impl<'a> Copier<'a> {
         Ok(())
     }
 
-    /// Returns the timeout of the next request. Fails with EBUSY once the cutover has taken too long.
+    /// Returns the timeout of the migration's next request to the target set. Fails with EBUSY once
+    /// the cutover, during which clients wait, has taken too long.
     pub fn timeout(&self) -> Result<Duration, FsError> {
         match self.deadline {
             Some(deadline) => deadline.checked_sub(self.set.now()).ok_or(FsError::Busy),
@@ -116,8 +118,9 @@ impl<'a> Copier<'a> {
         }
     }
 
-    /// Copies `root` while it is in use, then what has changed meanwhile, until little is left. Fails
-    /// with EBUSY if applications write faster than that.
+    /// Copies the migrating object `root` to the target replica set while clients still use it,
+    /// then repeatedly copies what has changed, until little is left. Fails with EBUSY if
+    /// applications write faster than it can copy.
     pub fn precopy(&mut self, root: &Root) -> Result<(), SkipReason> {
         let (writes, gfid) = (self.set.writes(), root.gfid);
         self.copy_root(root)?;
@@ -144,7 +147,8 @@ impl<'a> Copier<'a> {
         Ok(is_small.then_some(()).ok_or(FsError::Busy)?)
     }
 
-    /// Copies what the target lacks of the frozen `root` and its children, apart from their attributes.
+    /// Copies the remaining changes of the migrating object `root` and its children to the target
+    /// replica set, while client access is blocked. Does not copy their attributes.
     pub fn complete(&mut self, root: &Root) -> Result<(), SkipReason> {
         let gfid = root.gfid;
         if !root.is_precopied {
@@ -171,7 +175,8 @@ impl<'a> Copier<'a> {
         entries.map(|(_, object)| *object)
     }
 
-    /// Fails with EAGAIN if a pointer has changed since it was copied.
+    /// Fails with EAGAIN if a pointer (a directory entry for an object in another replica set) has
+    /// changed since the migration copied it.
     pub fn check_pointers_unchanged(&self) -> Result<(), FsError> {
         for directory in self.pointers.keys() {
             if !self.take_dirty_names(*directory)?.is_empty() {
@@ -205,7 +210,8 @@ impl<'a> Copier<'a> {
         Ok(())
     }
 
-    /// Creates the copy of `gfid` as `name` in `parent`, and fills it if it is a regular file.
+    /// Creates the target replica set's copy of the migrating object `gfid`, as `name` in `parent`.
+    /// Also copies the data of a regular file.
     pub fn copy_object(&mut self, gfid: Gfid, parent: Gfid, name: Bytes) -> Result<(), SkipReason> {
         let object = self.set.store().object(gfid)?;
         let file_type = object.mode & libc::S_IFMT;
@@ -247,14 +253,16 @@ impl<'a> Copier<'a> {
         Ok(names)
     }
 
-    /// Copies the pointers of `directory` that have changed, and returns their number.
+    /// Copies the changed pointers (entries for objects in other replica sets) of the migrating
+    /// `directory` to the target set, and returns their number.
     fn copy_dirty_pointers(&mut self, directory: Gfid) -> Result<usize, SkipReason> {
         let names = self.take_dirty_names(directory)?;
         let count = names.len();
         self.copy_pointers(directory, names).map(|()| count)
     }
 
-    /// Makes the target's pointers with the given `names` in `directory` match the local ones.
+    /// Makes the entries `names` in the target set's copy of the migrating `directory` match the
+    /// local pointers (entries for objects in other replica sets).
     fn copy_pointers(&mut self, directory: Gfid, names: BTreeSet<Bytes>) -> Result<(), SkipReason> {
         let (store, shown_in) = (self.set.store(), Some(directory));
         let mut copied = self.pointers.remove(&directory).unwrap_or_default();
@@ -383,7 +391,8 @@ impl<'a> Copier<'a> {
         Ok(())
     }
 
-    /// Copies what is readable of a range, and has the target record the rest as lost.
+    /// Copies the readable parts of a damaged range of the migrating `file`. The target replica set
+    /// records the other parts as lost.
     fn copy_damaged(&mut self, file: Gfid, offset: u64, len: u32) -> Result<(), SkipReason> {
         let (gfid, end) = (Some(file), offset + u64::from(len));
         if u64::from(len) > LOST_BYTES {
@@ -428,7 +437,7 @@ impl<'a> Copier<'a> {
         }
     }
 
-    /// Sends the queued items.
+    /// Sends the migration's queued changes to the target replica set.
     pub fn flush(&mut self) -> Result<(), SkipReason> {
         if self.items.items.is_empty() {
             return Ok(());
@@ -447,7 +456,8 @@ impl<'a> Copier<'a> {
         Ok(())
     }
 
-    /// Sends a message to the target set, with the queued data.
+    /// Sends the migration message `action` to the target replica set, with the queued file data as
+    /// its payload.
     pub fn send(&self, action: Action) -> Result<(), SkipReason> {
         let (to, message) = (
             (self.record.peer, self.record.id),

@@ -57,7 +57,8 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Freezes the objects at a moment when all clients that have them open know of the migration.
+    /// Blocks requests for the migrating objects, at a moment when all clients that have them open
+    /// have been notified of the migration.
     fn freeze_announced(&mut self) -> Result<KeyGuard<'a>, SkipReason> {
         let (set, mut attempts) = (self.set, 1..FREEZE_ATTEMPTS_MAX);
         loop {
@@ -82,7 +83,8 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Makes requests for the objects wait. Their keys exclude changes that are already planned.
+    /// Blocks new requests for the migrating objects. Takes their locks, so that no change that is
+    /// already planned can still be running.
     fn freeze(&self) {
         let (mut keys, mut members) = (Keys::none(), Vec::new());
         for root in &self.roots {

@@ -19,7 +19,8 @@ use super::super::{generation, inspect, key_of, make_durable, op, sync_bricks};
 use super::{SkipReason, record, target};
 use crate::Distributor;
 
-/// Sends one message of the migration `id` to the set `to`, and returns the data of its reply.
+/// Sends one message of the migration `id` to the replica set `to`, and returns the data of its
+/// reply.
 pub fn send(
     set: &Distributor,
     (to, id): (SetIndex, Gfid),
@@ -51,7 +52,7 @@ pub fn send(
     }
 }
 
-/// Executes a `message` from another set. `payload` holds the data of its writes.
+/// Executes a migration `message` from another replica set. `payload` holds the data of its writes.
 pub fn receive(set: &Distributor, message: &Migrate, payload: Bytes) -> data::Result {
     match execute(set, message, payload) {
         Ok(bytes) => data::Result {

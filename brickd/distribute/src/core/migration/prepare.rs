@@ -103,7 +103,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Reserves `gfid` for this migration, verifies it, and returns its attributes.
+    /// Reserves the object `gfid` for this migration and starts tracking its changes. Verifies the
+    /// object, and returns its attributes.
     pub(super) fn track(&mut self, gfid: Gfid) -> Result<Object, SkipReason> {
         self.reserve(gfid)?;
         let object = self.set.store().object(gfid)?;

@@ -32,8 +32,8 @@ pub(super) fn find(set: &Distributor, id: Gfid) -> Result<Option<Record>, BrickE
     Ok(list_records(set)?.into_iter().find(|it| it.id == id))
 }
 
-/// Loads the table of migrating objects from the brick, once in each epoch. This must precede any
-/// use of the planner in a volume of several sets.
+/// Loads the table of migrating objects from the brick, once in each epoch. In a volume of several
+/// replica sets, this must be called before any operation is planned.
 ///
 /// # Errors
 /// The status that makes a client retry, if this replica cannot serve.
@@ -78,7 +78,8 @@ pub(super) fn member(object: &Object) -> Member {
     }
 }
 
-/// Returns the number that the migration `id` puts into the names of its links.
+/// Returns the number, derived from the migration `id`, that is part of the names of the hidden
+/// hard links that this migration creates.
 pub(super) fn name_tag(id: Gfid) -> u16 {
     (id.lo >> 32) as u16
 }
@@ -108,7 +109,7 @@ pub(super) fn create(set: &Distributor, record: Record) -> Result<(), SkipReason
     })?)
 }
 
-/// Returns the step that puts `record` into `phase`.
+/// Returns the step that advances the on-disk migration `record` to `phase`.
 pub(super) fn phase_step(record: Record, phase: Phase) -> Step {
     Step::Rename(RenameStep {
         from_parent: Some(Gfid::MIGRATIONS),
@@ -120,7 +121,8 @@ pub(super) fn phase_step(record: Record, phase: Phase) -> Step {
     })
 }
 
-/// Puts `record` into `phase`, and returns the result. Does not sync.
+/// Advances the on-disk migration `record` to `phase`, and returns the updated record. Does not
+/// make the change durable.
 pub(super) fn advance(
     set: &Distributor,
     record: Record,
@@ -137,7 +139,8 @@ pub(super) fn advance(
     Ok(record.in_phase(phase))
 }
 
-/// Moves the links of `record` to [`Gfid::REMOTE`], and lifts the restrictions on its objects.
+/// Moves the objects linked in the migration `record` to the hidden directory [`Gfid::REMOTE`], and
+/// lets requests use them again.
 pub(super) fn release_links(set: &Distributor, record: Record) -> Result<(), SkipReason> {
     for (name, object) in list_objects(set, record.id)? {
         let gfid = object.gfid.unwrap_or_default();
@@ -191,7 +194,7 @@ pub(super) fn destroy(set: &Distributor, record: Record) -> Result<(), SkipReaso
     remove(set, record)
 }
 
-/// Removes the empty `record`.
+/// Removes the on-disk directory of the migration `record`, which must be empty.
 pub(super) fn remove(set: &Distributor, record: Record) -> Result<(), SkipReason> {
     let name = record.to_string().into();
     remove_link(
@@ -204,8 +207,8 @@ pub(super) fn remove(set: &Distributor, record: Record) -> Result<(), SkipReason
     Ok(())
 }
 
-/// Removes the pointers of this set's stand-in for the root directory. Does nothing if the set stores
-/// the real one.
+/// Removes the cross-set entries (pointers) from this replica set's placeholder for the volume's
+/// root directory. Does nothing if this set stores the real root.
 pub(super) fn remove_root_pointers(set: &Distributor) -> Result<(), SkipReason> {
     let layout = set.layout();
     match layout.is_some_and(|it| it.home_of(Gfid::ROOT) != set.index()) {
@@ -214,7 +217,8 @@ pub(super) fn remove_root_pointers(set: &Distributor) -> Result<(), SkipReason> 
     }
 }
 
-/// Removes the pointers of `directory`, but not their targets.
+/// Removes those entries of `directory` that point to objects in other replica sets. Leaves the
+/// objects untouched.
 fn remove_pointers(set: &Distributor, directory: Gfid) -> Result<(), SkipReason> {
     let pointer_dir = pointer_dir_of(directory);
     for entry in list_entries(set, pointer_dir, directory)? {
@@ -265,8 +269,8 @@ pub fn unlink_step(parent: Gfid, name: &Bytes, gfid: Gfid, orphan: bool) -> Step
     })
 }
 
-/// Orders `step`, which removes or renames the entry `name` in `parent`. Fails unless that entry
-/// refers to `object`, because another primary may have changed it.
+/// Replicates `step`, which removes or renames the entry `name` in `parent`. Fails unless that
+/// entry refers to `object`, because another primary may have changed it.
 pub(super) fn order_entry(
     set: &Distributor,
     parent: Gfid,

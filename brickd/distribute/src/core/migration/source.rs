@@ -45,9 +45,9 @@ pub(super) fn settle(set: &Distributor, id: Gfid) -> Result<(), SkipReason> {
     }
 }
 
-/// Decides the outgoing migration `id`, which ends the freeze of its objects: a committed one is
-/// activated in the target set if possible, and any other is aborted. Returns its record, which is
-/// then in the phase `Sent` or empty, or `None` if there is no record. The caller must hold the
+/// Resolves the outgoing migration `id` and unblocks requests for its objects. If it is committed,
+/// asks the target replica set to serve the copies; otherwise aborts it. Returns its record, which
+/// is then in the phase `Sent` or empty, or `None` if there is no record. The caller must hold the
 /// record's object lock.
 pub(super) fn decide(set: &Distributor, id: Gfid) -> Result<Option<Record>, SkipReason> {
     // The local brick of a deposed primary may lack the commit.
@@ -87,15 +87,17 @@ fn activate(set: &Distributor, record: Record) -> Result<Phase, SkipReason> {
         Ok(_) if !record.moves_root || set.move_root(record.peer) => Ok(Phase::Sent),
         Ok(_) => Err(SkipReason::TargetUnavailable(FsError::TimedOut)),
         Err(SkipReason::Transient(FsError::NotFound | FsError::Stale)) => {
-            warn!(%record, "migration aborted: the target replica set has lost the copies");
+            warn!(%record, "migration aborted: the target replica set has lost the data copied \
+                to it. The objects stay in this set");
             Ok(Phase::Copying)
         }
         Err(reason) => Err(reason),
     }
 }
 
-/// Durably redirects the pointers to the objects of `record`. A pointer may be in any set, and a
-/// migration may have a second copy of it.
+/// Durably updates the directory entries (pointers) of the objects in the migration `record` with
+/// their new location. An entry may be in any replica set, and another migration may hold a second
+/// copy of it.
 fn redirect_pointers(set: &Distributor, record: Record) -> Result<(), SkipReason> {
     // The target forgets the migration, so a power loss must not repeat the activation.
     make_durable(set, Gfid::MIGRATIONS)?;
@@ -112,7 +114,8 @@ fn redirect_pointers(set: &Distributor, record: Record) -> Result<(), SkipReason
     broadcast_redirects(set, record.id, &pointers, record.peer)
 }
 
-/// Sends `pointers` to every set, as part of the migration `id` to the set `target`.
+/// Tells every replica set to update the directory entries `pointers`, whose objects the migration
+/// `id` has moved to the set `target`.
 pub(super) fn broadcast_redirects(
     set: &Distributor,
     id: Gfid,

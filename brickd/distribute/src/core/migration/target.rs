@@ -64,7 +64,8 @@ pub(super) fn begin(
     Ok(sync_bricks(set)?)
 }
 
-/// Empties this set's stand-in for the root directory, and returns the lock that reserves it.
+/// Empties this replica set's placeholder for the root directory, so that the real root can migrate
+/// here. Returns the lock that reserves the placeholder.
 fn clear_root(set: &Distributor, record: Record) -> Result<KeyGuard<'_>, SkipReason> {
     let lock = set.lock_objects(key_of(Gfid::MIGRATIONS));
     let home = set.layout().map(|it| it.home_of(Gfid::ROOT));
@@ -219,7 +220,8 @@ fn link(
     })])
 }
 
-/// Executes an ordinary operation on a copy of the migration `id`.
+/// Executes the file operation `kind` on an object that the incoming migration `id` is copying to
+/// this replica set.
 fn change_copy(
     set: &Distributor,
     id: Gfid,
@@ -259,7 +261,8 @@ pub(super) fn seal(set: &Distributor, (id, _lock): Locked<'_>) -> Result<(), Ski
     record::advance(set, staging(set, id)?, Phase::Sealed).map(drop)
 }
 
-/// Durably makes this set the home of the objects, which include `roots`. Idempotent.
+/// Durably makes this replica set serve the objects that the incoming migration `id` has copied
+/// here. `roots` are top-level objects among them. Idempotent.
 pub(super) fn activate(
     set: &Distributor,
     (id, _lock): Locked<'_>,
@@ -303,7 +306,8 @@ pub(super) fn finish(set: &Distributor, id: Gfid) -> Result<(), SkipReason> {
     }
 }
 
-/// Durably frees the copies, unless they are active.
+/// Durably deletes the objects that the incoming migration `id` has copied here, unless this
+/// replica set already serves them.
 pub(super) fn discard(set: &Distributor, (id, _lock): Locked<'_>) -> Result<(), SkipReason> {
     if let Some(mut record) = record::find(set, id)? {
         if record.phase == Phase::Sealed {
@@ -319,8 +323,8 @@ pub(super) fn discard(set: &Distributor, (id, _lock): Locked<'_>) -> Result<(), 
     Ok(make_durable(set, Gfid::MIGRATIONS)?)
 }
 
-/// Settles the incoming migration `id` if its source has stopped working on it. Returns whether its
-/// record is gone.
+/// Completes or aborts the incoming migration `id` if its source replica set has stopped working on
+/// it. Returns whether its record is gone.
 pub(super) fn settle(set: &Distributor, id: Gfid) -> Result<bool, SkipReason> {
     let lock = set.lock_objects(key_of(id));
     let Some(record) = record::find(set, id)? else {
@@ -340,7 +344,9 @@ pub(super) fn settle(set: &Distributor, id: Gfid) -> Result<bool, SkipReason> {
     }
     // One of the sets was restored from a backup, or the source was lost.
     if record.phase == Phase::Sealed && is_served_elsewhere(set, record)? {
-        debug!(%record, "a sealed migration has lost its source, and another set serves its objects");
+        debug!(%record, "an incoming migration stays unfinished: its copies are complete, but \
+            the source replica set has no record of it, and another set serves the same \
+            objects");
         return Ok(false);
     }
     let lock = set.lock_objects(key_of(id));

@@ -26,8 +26,8 @@ const PIECE_BYTES: u32 = 4 << 20;
 /// Maximum number of ancestors followed within one set.
 const DEPTH_MAX: usize = 1 << 16;
 
-/// Asks the set `other` for its state, and for those of `gfids` that it owns. [`Gfid::REMOTE`] also
-/// stands for its quarantine directories.
+/// Asks the replica set `other` for its state, and which of the objects `gfids` it owns. If `gfids`
+/// includes [`Gfid::REMOTE`], the reply also covers that set's quarantine directories.
 pub fn query(set: &Distributor, other: SetIndex, gfids: &[Gfid]) -> Result<Holdings, SkipReason> {
     let mut all = Holdings::default();
     for part in gfids
@@ -114,7 +114,8 @@ pub(super) fn has_same_data(
     Ok(true)
 }
 
-/// Answers a request of [`has_same_data`]. The result has no checksum if the piece cannot be read.
+/// Returns the checksum of the file range `piece`, for another replica set that compares its data
+/// with [`has_same_data`]. The result has no checksum if the range cannot be read.
 pub fn digest(set: &Distributor, piece: &FilePiece) -> PieceDigest {
     let (store, gfid) = (set.store(), piece.gfid.unwrap_or_default());
     let read = || -> Result<_, BrickError> {

@@ -221,7 +221,7 @@ impl Inventory {
     }
 }
 
-/// Returns the gfids after which the entries of `page` are named.
+/// Returns the gfids that are encoded in the names of the directory entries in `page`.
 fn named_in(page: &[DirEntry]) -> Vec<Gfid> {
     page.iter()
         .filter_map(|it| str::from_utf8(&it.name).ok()?.parse().ok())

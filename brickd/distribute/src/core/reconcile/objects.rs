@@ -215,8 +215,8 @@ impl Reconciler<'_> {
         })
     }
 
-    /// Updates the directory entry in `claim` to point back to this replica set, if its object had
-    /// migrated to a set that has since lost the object.
+    /// Updates `claim`, a directory entry in another replica set, to point back to this set, if its
+    /// object had migrated to a set that has since lost the object.
     fn redirect(&self, claim: &Claim) -> Result<(), SkipReason> {
         let Some(to) = claim.to_redirect else {
             return Ok(());

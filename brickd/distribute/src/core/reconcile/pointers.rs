@@ -146,8 +146,9 @@ impl Reconciler<'_> {
         Ok(())
     }
 
-    /// Removes each pointer that makes a directory its own ancestor. Old and current entries can
-    /// combine to such a cycle, which nothing would reach.
+    /// Removes each cross-set directory entry that makes a directory its own ancestor. Entries
+    /// restored from a backup can form such a cycle with current ones, and the cycle would be
+    /// unreachable from the root.
     pub(super) fn break_cycles(&mut self) -> Result<(), SkipReason> {
         let mut parents = std::mem::take(&mut self.inventory.parents);
         for directory in gfids_named_in(self.set, Gfid::POINTERS)? {

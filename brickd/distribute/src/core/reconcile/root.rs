@@ -16,17 +16,19 @@ use super::super::{list_entries, list_objects};
 use super::{Reconciler, holdings};
 use crate::Distributor;
 
-/// Returns whether the local root directory, or its stand-in, has entries of users.
+/// Returns whether the root directory on this brick, real or a placeholder, contains entries that
+/// users have created.
 pub(super) fn has_entries(set: &Distributor) -> Result<bool, BrickError> {
     let local = list_entries(set, Gfid::ROOT, Gfid::ROOT)?;
     Ok(local.iter().any(|it| !it.gfid.is_some_and(is_internal))
         || !list_entries(set, pointer_dir_of(Gfid::ROOT), Gfid::ROOT)?.is_empty())
 }
 
-/// Fails with EAGAIN until `layout` names the set that keeps the root.
+/// Determines which replica set keeps the root directory after a restore from a backup. Fails with
+/// EAGAIN until `layout` names that set.
 ///
-/// Only the root's set decides, and only while it serves nothing and its root is empty. So no entry is
-/// given up.
+/// Only the set to which the root is assigned may reassign it, and only while that set serves no
+/// requests and its root is empty. So no entry is lost.
 pub(super) fn settle(set: &Distributor, layout: &Layout) -> Result<(), SkipReason> {
     let home = layout.home_of(Gfid::ROOT);
     let must_wait = match (home == set.index(), has_entries(set)?) {
@@ -66,8 +68,9 @@ fn hand_back(set: &Distributor, layout: &Layout) -> Result<bool, SkipReason> {
 }
 
 impl Reconciler<'_> {
-    /// Removes the versions directory from a stand-in for the root, where no client or command reaches
-    /// it. Its entries become links without a pointer, which the quarantine collects.
+    /// Removes `.split-brain` from this replica set's placeholder for the root directory, where no
+    /// client or command can reach it. The objects in it lose their directory entries, and are
+    /// later moved to the quarantine (`lost+found`).
     pub(super) fn dissolve_versions_dir(&self) -> Result<(), SkipReason> {
         let found = if_exists(
             self.set

@@ -101,7 +101,7 @@ enum RemoteChange {
 }
 
 impl Intent {
-    /// Lists this set's intents of `kind`.
+    /// Lists this replica set's intents (records of unfinished cross-set operations) of `kind`.
     pub(super) fn list(set: &Distributor, kind: IntentKind) -> Result<Vec<Intent>, NotServed> {
         let named_in = |directory, intent: fn(Gfid) -> Intent| {
             Ok(gfids_named_in(set, directory)?.map(intent).collect())
@@ -206,7 +206,7 @@ impl Notice {
         }
     }
 
-    /// Returns the operation to send.
+    /// Returns the operation that delivers this notice to the other replica set.
     pub(super) fn op(&self) -> Op {
         op(match &self.change {
             RemoteChange::Unlink(_, pointer) => OpKind::Unlink(Unlink {
@@ -249,7 +249,8 @@ impl Notice {
         }
     }
 
-    /// Removes the intent if the other set's durable `result` allows it.
+    /// Removes the record of the unfinished operation that caused this notice, if the other replica
+    /// set's durable `result` shows that it is no longer needed.
     pub(super) fn conclude(
         &self,
         set: &Distributor,
@@ -292,7 +293,7 @@ impl Notice {
     }
 }
 
-/// Returns the gfids after which the entries of an internal `directory` are named.
+/// Returns the gfids that are encoded in the entry names of the hidden `directory`.
 pub fn gfids_named_in(
     set: &Distributor,
     directory: Gfid,
@@ -344,7 +345,8 @@ fn needless_pointers(set: &Distributor) -> Result<Vec<Intent>, BrickError> {
     Ok(found)
 }
 
-/// Turns the pointer `name` to the local `object` into an ordinary entry of `directory`.
+/// Converts `name` in `directory` from a pointer (a symlink that locates an object in any replica
+/// set) into an ordinary directory entry for `object`, which this set stores.
 fn collapse(
     set: &Distributor,
     (directory, name): (Gfid, &Bytes),

@@ -51,20 +51,22 @@ struct Passes {
 }
 
 impl Schedule {
-    /// Requests a pass over every kind, because the previous primary may have left any intent.
+    /// Requests recovery passes over all kinds of unfinished cross-set operation. Called on a new
+    /// primary, because the previous one may have left any of them.
     pub fn on_takeover(&self) {
         for kind in IntentKind::ALL {
             self.request(kind);
         }
     }
 
-    /// Requests a pass over the intents of `kind`. Does not wait for it.
+    /// Requests a recovery pass over the unfinished cross-set operations of `kind`. Does not wait
+    /// for it.
     pub fn request(&self, kind: IntentKind) {
         self.of(kind).is_requested.store(true, Ordering::Release);
     }
 
-    /// Marks a pass as running if one is requested and none is running. Returns whether it did. Only
-    /// one thread may call this.
+    /// Marks a recovery pass over the unfinished operations of `kind` as running if one is
+    /// requested and none is running. Returns whether it did. Only one thread may call this.
     pub(super) fn begin(&self, kind: IntentKind, now: Duration) -> bool {
         let passes = self.of(kind);
         let begins = !passes.is_running.load(Ordering::Acquire)
@@ -74,7 +76,8 @@ impl Schedule {
         begins
     }
 
-    /// Keeps the next pass over `kind` from beginning before `until`.
+    /// Delays the next recovery pass over the unfinished operations of `kind` until the time
+    /// `until`.
     pub(super) fn pause(&self, kind: IntentKind, until: Duration) {
         let paused_until_ms = &self.of(kind).paused_until_ms;
         paused_until_ms.store(until.as_millis() as u64, Ordering::Release);

@@ -21,8 +21,9 @@ enum Method {
 }
 
 impl Walk {
-    /// Moves the files of the finished staging copy into the directory at the job's path, and the
-    /// replaced files into a new directory beside it. Idempotent.
+    /// Ends a restore by moving the restored files from the staging directory into the target
+    /// directory. The files that they replace move into a new directory beside the target.
+    /// Idempotent.
     pub fn end_by_takeover(&mut self) -> Result<(), FsError> {
         self.end(Method::Takeover)
     }

@@ -46,8 +46,9 @@ impl Walk {
         self.departed()?.map_or(Ok(()), |_| Err(FsError::Stale))
     }
 
-    /// Forgets the path being restored. If a user has moved a directory on it away, with any
-    /// restored files, this first fills that directory's staging copy again.
+    /// Stops tracking the directories on the path being restored. If a user has moved one of them
+    /// away, together with restored files, first copies those files from the snapshot into its
+    /// staging directory again.
     pub(super) fn leave_route(&mut self) -> Result<(), FsError> {
         let copy = self.departed()?.and_then(|it| it.copy.clone());
         self.route.clear();

@@ -89,7 +89,7 @@ impl Walk {
         Tree::transient_name(self.job.id).into()
     }
 
-    /// Returns the last component of the job's path.
+    /// Returns the last component of the path that the job restores.
     pub(super) fn top_name(&self) -> Result<Bytes, FsError> {
         let name = components(&self.job.path).last().ok_or(FsError::Invalid)?;
         Ok(name.to_owned().into())
@@ -101,7 +101,8 @@ impl Walk {
         Ok(with_suffix(&self.top_name()?, &self.job.safety_name()))
     }
 
-    /// Returns the directory that is at the job's path now, or `None` if there is no directory.
+    /// Returns the directory that is now at the path that the job restores, or `None` if there is
+    /// no directory.
     pub(super) fn live_top(&self) -> Result<Option<Node>, FsError> {
         self.live_directory(node_of(&self.job.parent)?, &self.top_name()?)
     }

@@ -97,9 +97,9 @@ impl Pass<'_> {
         .and(Err(FsError::Again))
     }
 
-    /// Adds the entries `names`, each a directory, a name and an existing object. It links files,
-    /// and moves each directory once that forms no cycle. The highest one in the source's tree can
-    /// always move.
+    /// Creates the entries `names` in the target; each is a parent directory, a name and an
+    /// existing object. Files are hard-linked. A directory is moved as soon as that forms no cycle,
+    /// which is always true for the one that is highest in the source's tree.
     fn attach_all(&self, names: Vec<(Node, Bytes, Gfid)>) -> Result<(), FsError> {
         let directories = Mutex::new(Vec::new());
         Tasks::run(names.chunks(super::CHANGED_BATCH).collect(), |batch, _| {
@@ -146,8 +146,8 @@ impl Pass<'_> {
     }
 
     /// Asks all replica sets to quarantine their nameless objects, and fails with EAGAIN so that
-    /// the round is retried. An interrupted mkdir has left a directory without a name, and the
-    /// quarantine gives it one.
+    /// the geo-replication transfer is retried. An interrupted mkdir has left a directory without a
+    /// name, and the quarantine gives it one.
     fn await_rescue(&self) -> Result<(), FsError> {
         self.target.layout()?.sets().try_for_each(|it| {
             self.target

@@ -58,8 +58,8 @@ fn cause_of(error: FsError, header: &HealObjectStep, limits: Limits) -> Option<S
 
 impl Pass<'_> {
     /// Records the object `header` for the status report, if `error` means that the secondary
-    /// cannot store it. Returns the error with which the round fails, which is ENOSPC only if the
-    /// secondary is full.
+    /// cannot store it. Returns the error with which the geo-replication transfer fails, which is
+    /// ENOSPC only if the secondary is full.
     pub(super) fn blame(&self, error: FsError, header: &HealObjectStep, place: Place) -> FsError {
         let limits = self.target.with_volume(|it| it.limits).ok().flatten();
         let Some(cause) = cause_of(error, header, limits.unwrap_or_default()) else {
@@ -92,8 +92,8 @@ impl Pass<'_> {
 }
 
 impl Round {
-    /// Returns a message with the cause of the round's `error` and its remedy, or `None` unless one
-    /// particular file has caused it.
+    /// Returns a message with the cause of the geo-replication transfer's `error` and its remedy,
+    /// or `None` unless one particular file has caused it.
     pub(super) fn explain(&self, error: FsError) -> Option<String> {
         let misfit = self.progress.misfit.lock().take();
         if let Some(Misfit { place, cause }) = misfit {

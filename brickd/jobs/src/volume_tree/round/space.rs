@@ -28,7 +28,7 @@ pub(super) type Budgets = BTreeMap<SetIndex, Budget>;
 
 impl Pass<'_> {
     /// Charges `bytes` to the replica set `home`. Fails with ENOSPC if that would leave too little
-    /// space to undo the round. An undo itself is not limited.
+    /// space to undo the geo-replication transfer. An undo itself is not limited.
     pub(super) fn spend(&self, home: u32, bytes: u64) -> Result<(), FsError> {
         let Some(set) = SetIndex::from_home(home).filter(|_| self.round.purpose == Purpose::Follow)
         else {
@@ -56,8 +56,8 @@ impl Pass<'_> {
         take(budget)
     }
 
-    /// Records that the round is about to free `bytes` in the replica set `home`, and reserves that
-    /// space for an undo.
+    /// Records that the geo-replication transfer is about to free `bytes` in the replica set
+    /// `home`, and reserves that space for an undo.
     pub(super) fn owe(&self, home: u32, bytes: u64) {
         if let Some(set) = SetIndex::from_home(home) {
             let mut all = self.budgets.lock();

@@ -40,8 +40,8 @@ pub(super) struct Spared {
     unfilled: Vec<Node>,
 }
 
-/// Returns the objects that the next geo-replication round must compare in full, according to the
-/// `damage` report of the last one.
+/// Returns the objects that the next geo-replication transfer must compare in full, according to
+/// the `damage` report of the last one.
 pub fn suspects_of(damage: &Damage) -> Suspects {
     let objects = damage.objects.iter().map(|it| (&it.gfid, it.offset));
     let directories = damage.directories.iter().map(|it| (it, None));
@@ -52,13 +52,13 @@ pub fn suspects_of(damage: &Damage) -> Suspects {
 
 impl Pass<'_> {
     /// Passes on `read`, the result of a read from a snapshot, but turns EIO into `Ok(None)` if the
-    /// round is to continue after damage.
+    /// geo-replication transfer is to continue after damage.
     pub(super) fn catch<T>(&self, read: Result<T, FsError>) -> Result<Option<T>, FsError> {
         self.round.on_damage.catch(read)
     }
 
     /// Records that the attributes or the listing of the source's object `gfid` are unreadable.
-    /// Fails with EIO if the round must stop at damage.
+    /// Fails with EIO if the geo-replication transfer must stop at damage.
     pub(super) fn skip(&self, gfid: Gfid, path: &str) -> Result<(), FsError> {
         self.catch::<()>(Err(FsError::Io))?;
         let findings = &mut self.spared.lock().findings;
@@ -78,7 +78,7 @@ impl Pass<'_> {
         Ok(())
     }
 
-    /// Makes the next geo-replication round compare all entries of `directory`.
+    /// Makes the next geo-replication transfer compare all entries of `directory`.
     pub(super) fn compare_again(&self, directory: Gfid) {
         let directories = &mut self.spared.lock().directories;
         if directories.len() <= LISTED_MAX {
@@ -87,15 +87,16 @@ impl Pass<'_> {
     }
 
     /// Returns the path of `pair` if the object is new in the target, and otherwise an empty
-    /// string. The round may remove a new object again, so its path cannot be searched for later.
+    /// string. The geo-replication transfer may remove a new object again, so its path cannot be
+    /// searched for later.
     fn path_if_new(&self, pair: &Pair) -> String {
         let entry = pair.entry.as_ref();
         entry.map_or_else(String::new, |it| self.target.describe_entry(it.0, &it.1))
     }
 
     /// Probes the source's file `pair` before the target's is modified. Returns the offset of an
-    /// unreadable block, or `None` if it finds none. It reads only the last round's damaged block
-    /// or, in an undo, the changed blocks.
+    /// unreadable block, or `None` if it finds none. It reads only the block that the last
+    /// geo-replication transfer found damaged or, in an undo, the changed blocks.
     pub(super) fn find_damage(&self, pair: &Pair) -> Result<Option<u64>, FsError> {
         let mut from = pair.from;
         let size = pair.wanted().size;
@@ -212,16 +213,17 @@ impl Pass<'_> {
         self.target.attach(&earlier, *parent, name)
     }
 
-    /// Removes the entry `name` of an `object` that this round has created. The last pass then sets
-    /// the times of `parent`.
+    /// Removes the entry `name` in `parent` of an `object` that this geo-replication transfer has
+    /// created. The transfer's last pass then sets the times of `parent`.
     fn remove_own(&self, parent: Node, name: &Bytes, object: &Object) -> Result<(), FsError> {
         Site::ReplicatedEntry.record(Node::of(object).gfid);
         self.later.lock().touched.push(parent);
         unless_removed(self.target.remove(parent, name, object))
     }
 
-    /// Reverts what the round has written to files that are damaged in the source. Also removes the
-    /// new directories whose listing was unreadable, because they would wrongly look empty.
+    /// Reverts what the geo-replication transfer has written to files that are damaged in the
+    /// source. Also removes the new directories whose listing was unreadable, because they would
+    /// wrongly look empty.
     pub(super) fn finish_sparing(&self) -> Result<(), FsError> {
         let (overwritten, unfilled) = {
             let spared = &mut *self.spared.lock();
@@ -283,8 +285,8 @@ impl Pass<'_> {
         }
     }
 
-    /// Returns the report of the objects that the round could not bring up to date, or `None` if
-    /// there are none.
+    /// Returns the report of the objects that the geo-replication transfer could not bring up to
+    /// date, or `None` if there are none.
     pub(super) fn damage(&self) -> Option<Damage> {
         let (mut damage, directories) = {
             let spared = self.spared.lock();

@@ -49,8 +49,10 @@ impl Context<'_> {
         self.pointer_in(Gfid::FORWARDING, object.to_string().as_bytes())
     }
 
-    /// Fails with the prerequisite that aborts the migration of `object`, if it has a forwarding
-    /// record. A later deletion of the object would look like the cutover of that migration.
+    /// Checks that `object` has no forwarding record, which names the replica set to which it is
+    /// migrating. If it has one, returns a `Prerequisite` error, which makes the caller abort that
+    /// migration first. Otherwise a later deletion of the object would look like a completed
+    /// migration.
     pub(in crate::plan) fn abort_forwarding_first(&self, object: Gfid) -> Result<(), PlanError> {
         let Some(record) = self.forwarding_record(object)? else {
             return Ok(());

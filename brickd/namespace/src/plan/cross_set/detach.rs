@@ -15,7 +15,8 @@ use crate::plan::context::{S_IFMT, gfid_of, lookup};
 use crate::plan::rename::is_in_subtree;
 use crate::plan::{Context, PlanError};
 
-/// Returns the step that moves the link of `object` to another directory, unseen by clients.
+/// Returns the step that renames `object` from the entry `from` to the entry `to`, each a directory
+/// and a name. Clients do not see this internal rename.
 pub fn unseen_rename(object: &Object, from: (Gfid, &Bytes), to: (Gfid, &Bytes)) -> Step {
     Step::Rename(RenameStep {
         from_parent: Some(from.0),

@@ -24,7 +24,7 @@ use crate::plan::{Context, PlanError, Planned, PlannedReply};
 impl Context<'_> {
     /// Returns the entry `name` in `parent` as a pointer (a symlink that locates an object in any
     /// replica set). For an ordinary entry, returns a `Prerequisite` error, which makes the caller
-    /// convert it and plan again. Fails with EAGAIN if the pointer has a second name.
+    /// convert it and plan again. Fails with EAGAIN if that symlink has a second hard link.
     pub(in crate::plan) fn detached(
         &self,
         parent: Gfid,

@@ -60,7 +60,8 @@ impl Context<'_> {
         self.ensure_internal_dir(Gfid::POINTERS, name.to_owned().into(), dir)
     }
 
-    /// Checks that [`Gfid::POINTERS`] exists.
+    /// Checks that [`Gfid::POINTERS`] exists: the hidden directory under which a brick stores
+    /// directory entries for objects in other replica sets.
     ///
     /// # Errors
     /// A `Prerequisite` that creates it, or any error from the brick.

@@ -65,13 +65,14 @@ struct Table {
 }
 
 impl Migrations {
-    /// Returns whether the records have been loaded in `epoch`.
+    /// Returns whether this table of running migrations has been loaded from the brick in `epoch`.
     pub fn is_loaded(&self, epoch: u64) -> bool {
         self.lock().epoch == Some(epoch)
     }
 
-    /// Replaces the table with the `records` on the brick, unless another thread has done so in
-    /// `epoch`. Claimed migrations keep their objects.
+    /// Replaces this table of running migrations with the `records` read from the brick, unless
+    /// another thread has done so in `epoch`. A migration that a thread currently controls keeps
+    /// its objects.
     pub fn load(&self, epoch: u64, records: Vec<(Record, Vec<Member>)>) {
         self.change(|table| {
             if table.epoch.replace(epoch) == Some(epoch) {
@@ -86,17 +87,20 @@ impl Migrations {
         });
     }
 
-    /// Records the phase of `record`, and adds `members` to it.
+    /// Stores the phase of the migration `record` in this table, and adds the objects `members` to
+    /// that migration.
     pub fn enter(&self, record: Record, members: &[Member]) {
         self.change(|table| table.enter(record, members));
     }
 
-    /// Lifts the restrictions on one object.
+    /// Removes the object `gfid` from the table of migrating objects, so that requests for it are
+    /// no longer blocked or refused.
     pub fn release(&self, gfid: Gfid) {
         self.change(|table| table.members.remove(&gfid));
     }
 
-    /// Forgets the migration `id`, and lifts the restrictions on its objects.
+    /// Removes the migration `id` from the table, so that requests for its objects are no longer
+    /// blocked or refused.
     pub fn forget(&self, id: Gfid) {
         self.ended.fetch_add(1, Ordering::Relaxed);
         self.change(|table| {
@@ -151,12 +155,14 @@ impl Migrations {
         self.lock().claimed.insert(id)
     }
 
-    /// Ends a successful [`Migrations::claim`].
+    /// Gives up the exclusive control of the outgoing migration `id` that [`Migrations::claim`] has
+    /// granted.
     pub fn unclaim(&self, id: Gfid) {
         self.lock().claimed.remove(&id);
     }
 
-    /// Records that the incoming migration `id` begins.
+    /// Records that the incoming migration `id` begins, so that its copies have lost no writes so
+    /// far.
     pub fn mark_intact(&self, id: Gfid) {
         self.lock().intact.insert(id, 0);
     }
@@ -181,8 +187,9 @@ impl Migrations {
         self.lock().intact.contains_key(&id)
     }
 
-    /// Records what `layout` says about the replica set `this`. A request keeps the layout with which
-    /// it began, whereas these facts are current under its conflict keys.
+    /// Stores what `layout` says about the replica set `this`, such as whether it is being emptied.
+    /// A request keeps the layout with which it began, so it reads these facts here, where they are
+    /// current while it holds its locks.
     pub fn adopt_layout(&self, layout: Option<&Layout>, this: SetIndex) {
         let is_draining = layout.is_some_and(|it| it.is_draining(this));
         let lacks_root =
@@ -260,8 +267,9 @@ fn is_frozen(phase: Phase) -> bool {
 }
 
 impl Context<'_> {
-    /// Fails with ESTALE if `gfid` is a copy or has migrated, and with [`PlanError::Frozen`] during
-    /// its cutover.
+    /// Checks that requests may use the local object `gfid`. Fails with ESTALE if it is an incoming
+    /// migration's copy or has migrated away, and with [`PlanError::Frozen`] while it is being
+    /// switched to its new replica set (cutover).
     pub fn check_not_migrating(&self, gfid: Gfid) -> Result<(), PlanError> {
         let Some(others) = &self.others else {
             return Ok(());
@@ -276,8 +284,8 @@ impl Context<'_> {
         }
     }
 
-    /// Returns whether the opens of `file` are being handed over, so that both sets must accept a
-    /// mount that reopens it.
+    /// Returns whether a migration is transferring the open state of `file` to another replica set,
+    /// so that both sets must accept a mount that reopens the file.
     pub(in crate::plan) fn is_handed_over(&self, file: Gfid) -> bool {
         let record = self.others.and_then(|it| it.migrations.record_of(file));
         record.is_some_and(|record| match record.phase {

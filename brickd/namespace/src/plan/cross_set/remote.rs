@@ -214,7 +214,8 @@ pub fn is_inter_set_op(op: &Op) -> bool {
     )
 }
 
-/// Returns whether `op` addresses an internal object.
+/// Returns whether `op` addresses an object that Mortar keeps for its own bookkeeping and hides
+/// from clients.
 pub fn addresses_internal_object(op: &Op) -> bool {
     let Some(op) = &op.op else { return false };
     let named = match op {
@@ -414,10 +415,11 @@ impl Context<'_> {
         Ok(Planned::disk(Step::Create(step), vec![parent]))
     }
 
-    /// Returns the step that creates a pointer, without changing its directory's times.
+    /// Returns the step that creates `name` in `parent` as a pointer (a symlink that locates an
+    /// object in another replica set), without changing the directory's times.
     ///
     /// # Errors
-    /// A `Prerequisite` if the pointer directory is missing.
+    /// A `Prerequisite` if the hidden directory for such symlinks is missing.
     pub fn pointer_step(
         &self,
         (parent, name): (Gfid, &Bytes),

@@ -60,7 +60,8 @@ pub enum RemoteRequest {
 }
 
 impl RemoteRequest {
-    /// Returns the request for the attributes of the target of `pointer`.
+    /// Returns the request for the attributes of the object, in another replica set, to which the
+    /// directory entry `pointer` refers.
     pub fn stat(pointer: &Pointer) -> Self {
         let name = Bytes::copy_from_slice(&pointer.remote_name);
         RemoteRequest::Stat(RemoteObject::of(pointer), name)

@@ -52,7 +52,8 @@ pub struct Decision {
 }
 
 impl Decision {
-    /// Parses the name of an entry in [`Gfid::DECISIONS`].
+    /// Parses the identity of a decision (whether this replica set has accepted a rename from
+    /// another set) from the name of its entry in [`Gfid::DECISIONS`].
     pub fn from_name(name: &[u8]) -> Option<Self> {
         let (intent, source) = str::from_utf8(name).ok()?.split_once('.')?;
         Some(Decision {
@@ -156,9 +157,10 @@ impl Context<'_> {
         self.ensure_pointers_subdir("decisions", Gfid::DECISIONS)
     }
 
-    /// Returns whether this replica set stores the pointer (cross-set directory entry) `id`. If the
-    /// pointer serves as the recorded decision on an earlier rename, fails instead: with EAGAIN
-    /// while that rename is unfinished, and afterwards with a `Prerequisite` that removes it.
+    /// Returns whether this replica set stores the cross-set directory entry `id`. Fails instead if
+    /// that entry also records the outcome of an earlier rename. The error is EAGAIN while that
+    /// rename is unfinished, and afterwards a `Prerequisite` that makes the caller remove the
+    /// entry.
     pub(in crate::plan) fn has_pointer(&self, id: Gfid) -> Result<bool, PlanError> {
         if self.store.object(id).is_err() {
             return Ok(false);

@@ -169,8 +169,9 @@ impl Arrival<'_> {
         }
     }
 
-    /// Plans moving the prepared link to the new name. The plan is empty if that name already links to
-    /// the object.
+    /// Plans the final step of a rename from another replica set: moves the link that was prepared
+    /// for the object to the destination name. The plan is empty if that name already links to the
+    /// object.
     fn commit(&self) -> Result<Plan, PlanError> {
         // The leftover intent of a rename out of this set would move the new entry away again.
         self.context.check_no_pending_rename(self.object)?;

@@ -108,7 +108,8 @@ impl RenameIntent {
         self.rename.gfid.unwrap_or_default()
     }
 
-    /// Returns the gfid of the pointer that the destination set creates, unless it reuses the old one.
+    /// Returns the gfid of the directory entry (pointer) that the destination replica set creates
+    /// for this rename, if it does not reuse the old entry.
     pub fn new_pointer(&self) -> Gfid {
         self.object().pointer(self.nonce())
     }
@@ -180,7 +181,8 @@ impl Context<'_> {
         Ok(Some(intent))
     }
 
-    /// Returns the object with which `object` is being exchanged, if its rename intent says so.
+    /// Returns the other object of an unfinished `RENAME_EXCHANGE` of `object` between replica
+    /// sets, or `None` if no such exchange is recorded.
     ///
     /// # Errors
     /// Any error from the brick.

@@ -74,7 +74,8 @@ pub(in crate::plan) fn move_pointer(
     Ok(planned.using_space_of(whiteout).into())
 }
 
-/// Fails with EXDEV for an exchange or a whiteout rename of a pointer, until all peers support them.
+/// Fails with EXDEV for an exchange or a whiteout rename of a pointer (an entry whose object is in
+/// another replica set), until all peers support them.
 pub(in crate::plan) fn check_mode_supported(
     how: RenameMode,
     context: &Context<'_>,
@@ -191,8 +192,9 @@ fn remove_old_name(
 /// Plans a rename whose source file or directory is stored in another replica set, and whose
 /// existing destination is stored in this set. `at` is the source's directory entry.
 ///
-/// The destination is first detached or, if it is a directory, removed. One step then moves the
-/// pointer, so a crash cannot leave it with two names.
+/// A destination directory is first removed; any other destination is first turned into a symlink
+/// that locates its object. One step then moves the source's entry, so a crash cannot leave it with
+/// two names.
 fn replace_local(
     op: &Rename,
     at: &PointerEntry,
@@ -230,8 +232,9 @@ fn replace_local(
     Ok(planned)
 }
 
-/// Replaces a local file with the pointer `at` while a peer is too old to detach files. Links the
-/// pointer behind the file, unlinks the file, and then removes the pointer's old name.
+/// Plans a rename of `at`, an entry for an object in another replica set, over a local file, while
+/// a peer is too old to do that in one step. Links `at` under the new name, where the file hides
+/// it, then unlinks the file, and then removes the old name.
 fn replace_without_detaching(
     op: &Rename,
     at: &PointerEntry,

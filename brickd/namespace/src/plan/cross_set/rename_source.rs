@@ -206,7 +206,8 @@ fn resume_rename(intent: &RenameIntent, context: &Context<'_>) -> Result<Plan, P
     Ok(planned.into())
 }
 
-/// Puts `error` into the reply cache before the steps of `planned`, so that no failover turns it into a success.
+/// Extends `planned` with a first step that stores `error` in the reply cache, so that a retry
+/// after a failover cannot report success.
 fn record_failure_first(planned: &mut Planned, error: FsError) {
     planned.next_steps = Vec::from_iter(planned.steps().cloned());
     planned.work = Work::Disk(Step::Settled(SettledStep {

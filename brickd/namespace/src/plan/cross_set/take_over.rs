@@ -10,9 +10,9 @@ use crate::plan::context::S_IFMT;
 use crate::plan::{Context, PlanError, Planned};
 use crate::session_state::SessionStatus;
 
-/// Plans setting the metadata of a copy that already has its data, and replacing all its opens and
-/// locks with those in `op`. Fails with EAGAIN if a session in `op` is unknown here, and with ENOSPC
-/// if the preallocated ranges or the xattrs do not fit.
+/// Plans setting the metadata of a migrating file's local copy, which already has its data, and
+/// replacing all its opens and locks with those in `op`. Fails with EAGAIN if a session in `op` is
+/// unknown here, and with ENOSPC if the preallocated ranges or the xattrs do not fit.
 pub(in crate::plan) fn take_over(
     op: &TakeOver,
     context: &Context<'_>,

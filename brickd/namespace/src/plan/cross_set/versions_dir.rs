@@ -20,8 +20,8 @@ pub(in crate::plan) fn check_takes_pointers(directory: Gfid) -> Result<(), FsErr
 }
 
 impl Context<'_> {
-    /// Fails with EPERM if `op` would rename the versions directory. Under another name or parent, no
-    /// merge or scrub could find it or create it again.
+    /// Fails with EPERM if `op` would rename `/.split-brain`, the directory of conflicting file
+    /// versions. Under another name or parent, no merge or scrub could find it or create it again.
     pub(in crate::plan) fn check_versions_dir_stays(&self, op: &Rename) -> Result<(), PlanError> {
         let is_versions_dir = |parent: Option<Gfid>, name: &[u8]| {
             let is_named =

@@ -14,7 +14,8 @@ use tracing::debug;
 use crate::Distributor;
 use crate::core::order_planned;
 
-/// Gives the root's pointer directory its own name. After a failure, the next primary retries.
+/// Renames the hidden directory for the root's cross-set entries to the root's gfid, if an older
+/// release has misnamed it. After a failure, the next primary retries.
 pub fn rename_root_pointer_dir(set: &Distributor) {
     let wrong = Bytes::from(Gfid::SPLIT.to_string());
     let right = Bytes::from(Gfid::ROOT.to_string());
@@ -30,6 +31,8 @@ pub fn rename_root_pointer_dir(set: &Distributor) {
         Ok(Vec::from_iter(misnamed().map(rename)))
     });
     if let Err(error) = renamed {
-        debug!(%error, "cannot rename the root's pointer directory");
+        debug!(%error, "cannot correct the name that an older release gave to a hidden \
+            directory on the brick (it holds the root directory's entries for objects in other \
+            replica sets); the next primary will retry");
     }
 }

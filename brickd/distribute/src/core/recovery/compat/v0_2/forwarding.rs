@@ -63,7 +63,8 @@ pub fn conclude(set: &Distributor, redirect: &Redirect, errno: i32) -> Result<Pr
     }
 }
 
-/// Orders the `removal` of a forwarding record, unless a rename has removed the record meanwhile.
+/// Replicates `removal`, which deletes the record of where a file has migrated, unless a rename has
+/// deleted that record meanwhile.
 fn remove_record(set: &Distributor, removal: Step) -> Result<(), NotServed> {
     let record = step_info(&removal).outcome.and_then(|outcome| outcome.gfid);
     let is_linked = || record.is_some_and(|id| set.store().object(id).is_ok_and(|it| it.nlink > 0));

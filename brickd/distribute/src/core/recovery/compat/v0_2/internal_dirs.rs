@@ -32,7 +32,8 @@ pub fn restrict_internal_dirs(set: &Distributor) {
         {
             debug!(
                 reason,
-                "cannot restrict an internal directory of the brick to mode 0700"
+                "cannot restrict one of Mortar's hidden directories on the brick to mode 0700: \
+                 it keeps its permissions until the next primary retries"
             );
         }
     }

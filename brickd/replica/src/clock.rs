@@ -17,7 +17,8 @@ fn read_clocks() -> Clocks {
 }
 
 impl Replica {
-    /// Returns the timestamp for the change that is being ordered at `position`.
+    /// Returns the timestamp for a new change. `position` is that change's epoch and sequence
+    /// number.
     pub(super) fn next_time(&self, position: Position) -> Time {
         self.change_clock.lock().next(position, read_clocks())
     }

@@ -354,7 +354,8 @@ impl Core {
         self.standalone
     }
 
-    /// Returns how this replica's current or last tenure as primary began.
+    /// Returns how this replica last became primary: how many times it has done so since it
+    /// started, and which primary it replaced.
     pub fn succession(&self) -> Succession {
         self.succession
     }

@@ -117,9 +117,9 @@ impl Replica {
             tracing::warn!(
                 brick = %self.setting().brick_dir.display(),
                 count,
-                "this brick was forced to serve before its heal had finished: files and \
-                 directories without a name were moved to its .mortar/stray; copy what you need \
-                 into the mount"
+                "this brick was forced to serve before its heal had finished, so some files and \
+                 directories had no directory entry. They were moved to .mortar/stray on the \
+                 brick; copy what you need from there into the mounted volume"
             );
         }
         Ok(())

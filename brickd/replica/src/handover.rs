@@ -11,8 +11,8 @@ use super::Replica;
 
 impl Replica {
     /// Hands the primary role to the backup `to` in the background, if all bricks have been in sync
-    /// for `stable`. Does nothing during a scrub, which would have to start over, or while a
-    /// refusal is undecided.
+    /// for `stable`. Does nothing during a scrub, which would have to start over, or while it is
+    /// undecided whether to keep a change that a disk could not store.
     pub fn hand_over(&self, to: BrickId, stable: Duration) {
         let stable_ms = stable.as_millis() as u64;
         let may_hand_over = self.lock_core().may_hand_over(to, stable_ms, now_ms());

@@ -109,14 +109,14 @@ impl Integrity<'_> {
         }
     }
 
-    /// Returns whether the brick has checksums for `range` of the file `gfid`, and so can verify it
-    /// without another replica.
+    /// Returns whether the brick has checksums for `range` of the file `gfid`, so that the range
+    /// can be verified without another replica.
     pub fn covers(self, gfid: Gfid, range: &Range<u64>) -> bool {
         let digests = self.replica.store.digests();
         digests.is_some_and(|it| it.covers(gfid, range))
     }
 
-    /// Returns whether the brick verifies all of its files.
+    /// Returns whether all files on the brick are protected by checksums.
     pub fn is_fully_covered(self) -> bool {
         let digests = self.replica.store.digests();
         digests.is_some_and(|it| it.state().coverage() == Coverage::Complete)
@@ -135,8 +135,9 @@ impl Integrity<'_> {
         Some(served.unwrap_or_else(brickd_namespace::plan::error_reply))
     }
 
-    /// Follows a change of the replica's role to `role`: notes whether it came in sync through a
-    /// heal, and has the brick verify directories only while it is in sync.
+    /// Enables the verification of directory checksums if this replica is in sync, and disables it
+    /// otherwise. Call it with the new `role` at each role change. Also records whether the replica
+    /// needed a heal to get in sync.
     pub(crate) fn adapt_verification(self, role: &Role) {
         let mut arrival = self.state.arrival.lock();
         *arrival = match (*arrival, role) {
@@ -245,7 +246,10 @@ impl Integrity<'_> {
                 self.replica.disk_failed(&failure)
             }
             Err(failure) => {
-                tracing::debug!(%failure, "cannot update the checksums of the brick now")
+                tracing::debug!(
+                    %failure,
+                    "background checksum work on the brick failed; it will be retried later"
+                )
             }
             Ok(()) => {}
         }

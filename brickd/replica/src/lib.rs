@@ -334,7 +334,8 @@ impl Replica {
         *self.limits.lock() = limits;
     }
 
-    /// Returns the lowest pool level among the other peers. See `LEVEL` in `proto/src/wire.rs`.
+    /// Returns the lowest pool level (feature level, like GlusterFS's op-version) among the other
+    /// peers. See `LEVEL` in `proto/src/wire.rs`.
     pub fn min_peer_level(&self) -> u32 {
         self.ports.min_peer_level()
     }
@@ -355,7 +356,8 @@ impl Replica {
         self.limits.lock().symlink_bytes
     }
 
-    /// Returns whether `service_lock` is still held. May wait for the registry.
+    /// Returns the status of `service_lock`, a cluster-wide lock kept in the registry: whether it
+    /// is still held. May block while the registry is queried.
     pub fn standing_of(&self, service_lock: ServiceLockRef) -> ServiceLockStanding {
         self.ports.standing_of(service_lock)
     }

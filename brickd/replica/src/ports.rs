@@ -46,7 +46,8 @@ pub trait Ports: Send + Sync {
     /// Returns the lowest pool level (like GlusterFS's op-version) among the other peers, counting
     /// an unknown level as 0. See `LEVEL` in `proto/src/wire.rs`.
     fn min_peer_level(&self) -> u32;
-    /// Returns whether `service_lock` is still held.
+    /// Returns the status of `service_lock`, a cluster-wide lock kept in the registry: whether it
+    /// is still held.
     fn standing_of(&self, service_lock: ServiceLockRef) -> ServiceLockStanding;
     /// Returns what the wall clocks of some other peers show as this call returns, or `None` if the
     /// pool has no other peer. Peers that do not reply are left out.

@@ -243,14 +243,14 @@ impl SplitBrain<'_> {
         }
     }
 
-    /// Returns whether `op` is a client's read, seek or open of a file with an unresolved
-    /// split-brain conflict. Always `false` if `work` marks the request as part of a merge or a
-    /// conflict resolution. If `op` names no file, `previous` is used: the file of the request's
-    /// preceding operation.
+    /// Returns whether `op` must be refused because it reads, seeks or opens a file with an
+    /// unresolved split-brain conflict, or one that a merge is still copying. Always `false` if
+    /// `work` marks the request as part of a merge or a conflict resolution. If `op` names no file,
+    /// it refers to `previous`, the file of the preceding operation.
     ///
-    /// Opens are included because the client's kernel could then serve reads from its page cache.
-    /// The same applies to a file that a merge has staged, whose size is refused too: the kernel
-    /// would take it for EOF.
+    /// Opens count because the client's kernel could then serve reads from its page cache. For a
+    /// file that is still being copied, size queries count too, because the kernel would take that
+    /// size for EOF.
     ///
     /// # Errors
     /// Fails on a disk error.

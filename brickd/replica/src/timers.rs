@@ -110,7 +110,8 @@ impl Replica {
         });
     }
 
-    /// Runs `work` on a shared thread. It may block.
+    /// Runs `work` in the background on a shared thread, and returns at once. `work` is allowed to
+    /// block.
     pub fn in_background(&self, work: impl FnOnce(&Arc<Replica>) + Send + 'static) {
         let replica = self
             .this

@@ -39,7 +39,8 @@ pub(crate) enum Content {
 }
 
 impl Entry {
-    /// Returns the table entry for a saved block with the content `bytes`.
+    /// Returns the block table entry for a block saved for a snapshot. The entry holds the checksum
+    /// of `bytes`, the block's content.
     pub fn of(bytes: &[u8]) -> Entry {
         Entry::Data(xxh3_64(bytes).max(3))
     }
@@ -90,7 +91,8 @@ impl Version {
         self.records.start.next_multiple_of(ENTRY_BYTES) + block * ENTRY_BYTES
     }
 
-    /// Returns the offset at which the version file stores the data of `block`.
+    /// Returns the offset of the data of block number `block` in a version file, which holds an
+    /// object's old state for a snapshot.
     pub fn data_offset(&self, block: u64) -> u64 {
         self.entry_offset(self.block_count())
             .next_multiple_of(PAGE_BYTES)
@@ -183,10 +185,11 @@ impl Reader<'_> {
 }
 
 impl History<'_> {
-    /// Plans to copy blocks from `source` into the version file of `writer`, until `bytes_max` are
-    /// reached. `entries` is that file's block table from the block `first` on; blocks that are
-    /// saved already, or for which `source` returns `None`, are skipped. Returns the first block
-    /// that was not examined.
+    /// Plans to copy blocks from `source` into the version file (an object's saved state) of
+    /// `writer`, up to `bytes_max` bytes. Returns the first block that was not examined.
+    ///
+    /// `entries` is that file's block table, starting at block `first`. Skips blocks that are
+    /// already saved, or for which `source` returns `None`.
     pub(crate) fn copy_blocks(
         &self,
         writer: &mut Writer,

@@ -64,8 +64,8 @@ impl Cache {
         all.insert(owner, since);
     }
 
-    /// Forgets that `owner` is unchanged since a snapshot. Must be called under the exclusive
-    /// conflict key of `owner`, before its old state is saved.
+    /// Drops the cached fact that the object `owner` is unchanged since a snapshot. Call it with
+    /// `owner` locked exclusively, before its old state is saved.
     pub(crate) fn mark_saved(&self, owner: Gfid) {
         self.unchanged.lock().remove(&owner);
     }

@@ -80,7 +80,7 @@ fn has_taken_part(folder: &Folder, set: u32) -> bool {
         .is_some_and(|it| it.sets.contains(&set))
 }
 
-/// Returns a folder whose snapshot is unknown, except for its `number`.
+/// Returns a catalog entry in `state` for a snapshot of which only the `number` is known.
 fn anonymous(number: u32, state: FolderState) -> Folder {
     Folder {
         snapshot: Some(Snapshot {
@@ -217,7 +217,7 @@ impl Catalog {
         Ok(steps)
     }
 
-    /// Returns the catalog in its wire form, as the replica set `set` reports it.
+    /// Returns the snapshot catalog in its wire format, labelled as that of replica set `set`.
     pub fn list(&self, set: u32) -> FolderList {
         FolderList {
             set,
@@ -263,8 +263,9 @@ impl Catalog {
             .map(|it| *it.0)
     }
 
-    /// Returns whether large snapshot folders may be divided into subdirectories. That needs a
-    /// snapshot that has raised the pool level, so that every peer can read them.
+    /// Returns whether large snapshot folders may be divided into subdirectories. True only if
+    /// taking a snapshot has raised the pool's feature level to one at which every peer can read
+    /// such subdirectories.
     pub(crate) fn may_divide(&self) -> bool {
         let mut snapshots = self.folders.values().flat_map(|it| &it.snapshot);
         snapshots.any(|it| it.divides_folders) && !mortar_sys::is_planted("flat-folders")
@@ -307,9 +308,9 @@ impl Catalog {
         number == self.highest && folder.is_some_and(|it| it.state() == FolderPending)
     }
 
-    /// Changes the state of the folder of `snapshot` from `from` to `to`. Fails with EBUSY if the
-    /// folder is in neither state, or if `to` is `FolderCut` (point in time fixed) and `snapshot`
-    /// is not the newest.
+    /// Moves `snapshot` from state `from` to state `to` in the catalog. Fails with EBUSY if it is
+    /// in neither state. Also fails with EBUSY if `to` is `FolderCut` (point in time fixed) and a
+    /// newer snapshot exists.
     pub fn advance(
         &mut self,
         snapshot: &Snapshot,
@@ -360,8 +361,9 @@ impl Catalog {
             .for_each(|it| it.1.set_state(FolderDamaged));
     }
 
-    /// Searches the snapshot folders, newest first, for a file whose kind and gfid satisfy
-    /// `is_wanted`. Files only move to older folders, so this needs no conflict keys.
+    /// Searches the snapshot folders for a saved file whose kind and gfid satisfy `is_wanted`.
+    /// Needs no locks, because it searches the newest folder first and files move only to older
+    /// folders.
     pub fn find(
         &self,
         store: &dyn Store,
@@ -419,10 +421,12 @@ impl Catalog {
         self.highest = self.highest.max(known.highest);
     }
 
-    /// Prepares the replica set `this` for objects that migrate from the set with the catalog
-    /// `source`. A snapshot that the source has deleted or lost is marked as damaged here, because
-    /// those objects may have changed unsaved since. Fails with EBUSY if a restore or a clone keeps
-    /// mounts out of either set, or if `source` is outdated.
+    /// Updates the catalog of replica set `this` before objects migrate in from the set whose
+    /// catalog is `source`. A snapshot that the source has deleted or lost is marked as damaged
+    /// here, because the objects' old state may not have been saved.
+    ///
+    /// Fails with EBUSY if `source` is outdated, or if a restore or clone bars mounts from either
+    /// set.
     pub fn admit(&mut self, source: &FolderList, this: u32) -> Result<(), FsError> {
         // An object must not leave a fence behind, or take its opens past the job's search for
         // them.

@@ -67,9 +67,9 @@ impl History<'_> {
         Ok(None)
     }
 
-    /// Fails with ENOSPC unless `range` of the file `gfid` can be saved for snapshots and freed
-    /// piece by piece. That needs room for the growth: the copy is larger than the original by its
-    /// block table, and by the holes within its blocks.
+    /// Checks that there is space to move `range` of the file `gfid` into snapshot storage piece by
+    /// piece, freeing each piece after it is copied. Fails with ENOSPC otherwise. Space is needed
+    /// because the copy adds a block table, and fills holes within blocks.
     pub fn check_movable(&self, gfid: Gfid, range: &Range<u64>) -> Result<()> {
         self.lock(gfid, Mode::Use)?;
         let size = self.live(gfid)?.ok_or(FsError::Stale)?.size;

@@ -32,15 +32,16 @@ impl CutNotes {
         *unnamed = files.into_iter().map(since).collect();
     }
 
-    /// Returns the number of the first snapshot that lacks the unlinked, open `file`, or `None` if
-    /// that was not noted.
+    /// Returns the number of the first snapshot that was taken while the open `file` was already
+    /// unlinked, and so does not contain it. Returns `None` if none is recorded.
     pub(crate) fn unnamed_since(&self, file: Gfid) -> Option<u32> {
         let since = self.unnamed.lock().get(&file).copied();
         since.filter(|_| !is_planted("keep-unnamed-files"))
     }
 
-    /// Drops the note that `file` has no name. Must be called before `file` loses a name, because
-    /// it may have been linked after the note was taken.
+    /// Drops the record that `file` was already unlinked when a snapshot was taken. Call it before
+    /// each unlink of `file`, because the file may have been linked again since, which makes the
+    /// record outdated.
     pub(crate) fn forget_unnamed(&self, file: Gfid) {
         self.unnamed.lock().remove(&file);
     }
@@ -59,7 +60,8 @@ impl CutNotes {
         files.copied().collect()
     }
 
-    /// Returns how many links of `file` the snapshot `number` must not count.
+    /// Returns how many links of `file` to subtract from its link count in snapshot `number`. Those
+    /// links were already removed, but their deletion from the brick was deferred.
     pub(crate) fn removed_links(&self, file: Gfid, number: u32) -> u32 {
         let removed = self.removed_links.lock();
         let count = removed

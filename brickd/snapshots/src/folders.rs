@@ -42,8 +42,9 @@ pub struct Place {
 }
 
 impl Place {
-    /// Returns `self`, or fails with `FolderFull` if the directory has reached its size limit. The
-    /// limit leaves room for the files that cannot be refused, and that skip this check.
+    /// Returns this location for a new saved file, or fails with `FolderFull` if its directory has
+    /// reached the size limit. The limit leaves headroom for files that must be saved regardless,
+    /// which skip this check.
     pub(crate) fn checked(self) -> Result<Place> {
         match self.full_folder {
             Some(number) => Err(HistoryError::FolderFull(number)),
@@ -52,9 +53,9 @@ impl Place {
     }
 }
 
-/// Returns the size at which a directory takes no more names: half of what the index of ext4
-/// reaches at worst. That index has two levels with 8 bytes per entry, and the blocks of its lower
-/// level may be half empty.
+/// Returns the size limit in bytes of a directory of saved files, for a file system with blocks of
+/// `block_bytes`. The limit is half the worst-case capacity of an ext4 directory index: two levels,
+/// 8 bytes per entry, and half-empty blocks in the lower level.
 const fn directory_bytes_max(block_bytes: u64) -> u64 {
     let entries = block_bytes / 8;
     entries * (entries / 2) * block_bytes / 2

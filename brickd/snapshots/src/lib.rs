@@ -59,31 +59,42 @@ pub enum HistoryError {
     #[error(transparent)]
     Plan(#[from] PlanError),
     /// The caller must also acquire these conflict keys, and call again.
-    #[error("more conflict keys are needed")]
+    #[error(
+        "the snapshot operation needs more conflict keys (request locks); acquire them and retry"
+    )]
     MoreKeys(Keys),
     /// This range of this file is unreadable. The caller must repair it or add it to
     /// [`Reader::lost`], and call again.
-    #[error("cannot read the bytes {1:?} of {0}")]
+    #[error("cannot read the byte range {1:?} of file {0}, which a snapshot needs")]
     Unreadable(Gfid, Range<u64>),
     /// These ranges of a version file fail their checksum. The caller must repair them or add the
     /// last to [`Reader::lost`], and call again.
     #[error(
-        "the bytes {2:?} of the saved state of {owner} in snapshot folder {number} fail their \
-         checksum",
+        "checksum mismatch in byte ranges {2:?} of the saved state of object {owner} in snapshot \
+         {number}",
         owner = .0.owner,
         number = .0.number
     )]
     Mismatch(HistoryName, Gfid, Vec<Range<u64>>),
     /// This version file is corrupt beyond repair, so it is unknown what it has saved. Before its
     /// object may change, the caller must [mark it as lost](History::give_up).
-    #[error("the saved state of {} in snapshot folder {} is corrupt", .0.owner, .0.number)]
+    #[error(
+        "the saved state of object {} in snapshot {} is corrupt beyond repair",
+        .0.owner,
+        .0.number
+    )]
     Corrupt(HistoryName),
     /// This version file has been marked as lost, so the snapshots that need it cannot show its
     /// object.
-    #[error("the saved state of {} in snapshot folder {} is lost", .0.owner, .0.number)]
+    #[error(
+        "the saved state of object {} in snapshot {} is lost, so the snapshot cannot show that \
+         object",
+        .0.owner,
+        .0.number
+    )]
     GivenUp(HistoryName),
     /// The snapshot folder with this number has no room for another directory entry.
-    #[error("snapshot folder {0} cannot take more files")]
+    #[error("the directory that stores the data of snapshot {0} cannot take more files")]
     FolderFull(u32),
 }
 
@@ -174,7 +185,8 @@ pub struct Unchecked {
 }
 
 impl Round {
-    /// Returns the most space that the steps can use on each replica.
+    /// Returns an upper bound on the bytes and inodes that this batch of steps needs on each
+    /// replica.
     pub fn space(&self) -> DiskSpace {
         self.steps
             .iter()
@@ -251,7 +263,8 @@ impl<'a> Reader<'a> {
 }
 
 impl History<'_> {
-    /// Fails with `MoreKeys` unless the caller holds the conflict keys `keys`.
+    /// Checks that the caller holds the conflict keys (request locks) `keys`. Fails with `MoreKeys`
+    /// otherwise, so that the caller acquires them and retries.
     pub fn require(&self, keys: Keys) -> Result<()> {
         match self.context.held_keys.covers(&keys) {
             true => Ok(()),
@@ -259,8 +272,9 @@ impl History<'_> {
         }
     }
 
-    /// Fails unless the caller holds the conflict key of `owner` in `mode`, and `owner` is not
-    /// migrating. All of its saved files are then in this replica set's snapshot folders.
+    /// Checks that the caller has locked the object `owner` in `mode`, and that the object is not
+    /// migrating; fails otherwise. On success, all files saved for that object are in this replica
+    /// set's snapshot folders.
     fn lock(&self, owner: Gfid, mode: Mode) -> Result<()> {
         let mut keys = Keys::none();
         keys.add(Key::Object(owner), mode);

@@ -42,13 +42,15 @@ fn position_of(entry: &DirEntry) -> Position {
     (entry.hash, entry.name.clone())
 }
 
-/// Returns whether snapshots include `gfid`. The directory of split-brain versions is left out.
+/// Returns whether snapshots include the object `gfid`. They exclude the directory that holds the
+/// conflict copies from a split-brain.
 pub(crate) fn is_included(gfid: Gfid) -> bool {
     !is_internal(gfid) && gfid != Gfid::SPLIT
 }
 
 impl Writer {
-    /// Plans to append the directory `entries` to the version file.
+    /// Plans to append the directory `entries` to the version file, which holds a directory's old
+    /// state for a snapshot.
     pub fn append_names(&mut self, entries: &[DirEntry]) {
         // An empty record still makes the commit mark change.
         for part in entries

@@ -37,9 +37,9 @@ struct Chain<'a> {
 }
 
 impl History<'_> {
-    /// Returns the live or removed file from which the snapshot read `request` takes unsaved
-    /// content, and the range that it reads or skips as a hole. Returns `None` if it takes nothing
-    /// from a regular file.
+    /// Returns the file and byte range that the snapshot read `request` takes from the original
+    /// file (live, or deleted and kept), rather than from saved blocks. The range includes holes
+    /// that the read skips. Returns `None` if it uses no regular file in this way.
     pub fn base_of(&self, request: &SnapshotRead) -> Result<Option<(Gfid, Range<u64>)>> {
         let owner = request.gfid.ok_or(FsError::Invalid)?;
         self.lock(owner, Mode::Use)?;
@@ -119,8 +119,9 @@ impl History<'_> {
         })
     }
 
-    /// Fails while this replica waits for a repair of the live `directory`. The names that a
-    /// snapshot has saved do not depend on that repair, but their unchanged objects do.
+    /// Fails if the current `directory` is damaged on this brick and may still be repaired. A
+    /// snapshot read must wait for that repair even if it uses saved directory entries, because the
+    /// unchanged objects that they name depend on it.
     fn check_live_names(&self, directory: Gfid) -> Result<()> {
         let digests = self.context.store.digests();
         match digests.map(|it| it.check_directory(directory)) {
@@ -268,8 +269,9 @@ impl Chain<'_> {
             .flat_map(|it| self.versions_from(it.name.number))
     }
 
-    /// Returns the object that supplies all unsaved parts: the live one, or else its removed inode
-    /// that a snapshot folder keeps. Returns `None` if neither exists.
+    /// Returns the object from which a snapshot read takes everything that has not changed since
+    /// the snapshot: the live object or, if that was deleted, its inode kept in a snapshot folder.
+    /// Returns `None` if neither exists.
     fn base(&self) -> Result<Option<Object>> {
         let kept = self.history.catalog.numbers(self.number..).map(|number| {
             self.history.file(HistoryName {
@@ -315,9 +317,9 @@ impl Chain<'_> {
         })
     }
 
-    /// Returns the entries of this directory that have changed since the snapshot, with the page's
-    /// `end` flag set. If there are too many, or any entry could have changed, returns an empty
-    /// page without that flag.
+    /// Returns one page with the entries of this directory that have changed since the snapshot.
+    /// The page's `end` flag is set if the list is complete. If there are too many changes, or they
+    /// are unknown, the page is empty and the flag is clear.
     fn changed_names(&self) -> Result<ReadDirPage> {
         let mut entries = Vec::new();
         for version in self.versions() {

@@ -39,8 +39,9 @@ pub enum Part {
 }
 
 impl Part {
-    /// Returns the share of the disk's reserve that saving this part may use by default, or `None`
-    /// if it must fit into the ordinary free space.
+    /// Returns the share of the disk's reserved space (kept back from ordinary writes) that may be
+    /// used by default to save this part of an object for a snapshot. Returns `None` for file data,
+    /// which must fit in the ordinary free space.
     pub fn reserve(&self) -> Option<ReserveUse> {
         match self {
             Part::Bytes(_) | Part::Freed(_) => None,
@@ -229,8 +230,8 @@ impl History<'_> {
     }
 
     /// Plans the next batch of steps that save `part` of the object `gfid` for the snapshots.
-    /// `reserve` is the share of the disk's reserve that they may use. `cursor` is 0, or the last
-    /// [`Round::next`].
+    /// `reserve` says how much they may use of the disk space that is kept back from ordinary
+    /// writes. `cursor` is 0 at first, then [`Round::next`] of the previous batch.
     pub fn save(
         &self,
         gfid: Gfid,

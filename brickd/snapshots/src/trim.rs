@@ -121,10 +121,10 @@ impl History<'_> {
         Ok(round)
     }
 
-    /// Plans to save the attributes of the removed file `kept`, stored as `name`, in a version
-    /// file. Plans nothing unless `kept` has preallocated blocks worth freeing. The newest snapshot
-    /// shows the file as it is, and freeing the blocks would change the file's times and drop its
-    /// capabilities.
+    /// Plans to save the attributes of `kept`, a deleted file that is kept for snapshots as `name`,
+    /// before its preallocated blocks are freed. Freeing them changes the file's times and drops
+    /// its capabilities, which the newest snapshot must still show. Plans nothing if no such blocks
+    /// are worth freeing.
     fn save_attributes(&self, name: HistoryName, kept: &Kept) -> Result<Round> {
         let mut is_worthwhile = false;
         for range in &kept.preallocated {
@@ -232,10 +232,10 @@ impl History<'_> {
         Ok(round)
     }
 
-    /// Returns the offset up to which some snapshot reads `block` from the removed file `kept`
-    /// itself, and not from a saved copy. `entries` has the block's table entry in each version
-    /// file. Those on which the result relies are added to `unchecked`, unless a checksum verifies
-    /// them.
+    /// Returns the offset up to which snapshots still need `block` of the deleted file `kept`,
+    /// because they have no saved copy of it. `entries` holds the block's table entry from each of
+    /// the file's saved versions. Entries that the result relies on and that no checksum verifies
+    /// are added to `unchecked`.
     fn shown_end(
         &self,
         kept: &Kept,

@@ -39,8 +39,9 @@ impl State {
 }
 
 impl TrimQueue {
-    /// Queues `name` if it is a removed file that is kept for snapshots, and its attributes `file`
-    /// show more than one allocated page.
+    /// Queues `name` for trimming (freeing the blocks that no snapshot shows), if it is a deleted
+    /// file kept for snapshots. Skips it unless its attributes `file` show more than one allocated
+    /// page.
     pub fn add(&self, name: HistoryName, file: &Object) {
         if name.kind == FileKind::Kept && file.blocks * 512 > PAGE_BYTES {
             let mut state = self.0.lock();
@@ -59,7 +60,8 @@ impl TrimQueue {
         next
     }
 
-    /// Sets aside `name`, whose trim has failed, until [`TrimQueue::retry`].
+    /// Sets aside the saved file `name` until [`TrimQueue::retry`], because freeing its unneeded
+    /// blocks has failed.
     pub fn postpone(&self, name: HistoryName) {
         let mut state = self.0.lock();
         if state.has_room() {
@@ -81,7 +83,8 @@ impl TrimQueue {
         self.0.lock().is_complete = false;
     }
 
-    /// Returns whether a file is waiting, or being trimmed.
+    /// Returns whether a deleted file is queued to have its unneeded blocks freed, or is being
+    /// processed now.
     pub fn is_busy(&self) -> bool {
         let state = self.0.lock();
         state.is_running || !state.waiting.is_empty()

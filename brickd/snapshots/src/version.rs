@@ -87,8 +87,8 @@ fn mark_of(word: u64) -> Vec<u8> {
 }
 
 impl Reader<'_> {
-    /// Opens the version file of the object `owner` in the snapshot folder `number`. Returns `None`
-    /// if there is none, or if it was never committed.
+    /// Opens the version file that holds the old state of the object `owner` for snapshot `number`.
+    /// Returns `None` if there is none, or if it was never completely written (committed).
     pub(crate) fn version(&self, owner: Gfid, number: u32) -> Result<Option<Version>> {
         let name = HistoryName {
             owner,
@@ -98,8 +98,9 @@ impl Reader<'_> {
         self.file(name)?.map_or(Ok(None), |it| self.open(name, it))
     }
 
-    /// Returns the error for an invalid `range` in the commit mark or the records of a version
-    /// file: `Corrupt` if a repair has failed already, and otherwise `Mismatch`.
+    /// Returns the error for invalid metadata at `range` of the version file `name`, which holds an
+    /// object's old state. The error is `Corrupt` if a repair has already failed, and otherwise
+    /// `Mismatch`, which asks for a repair.
     fn invalid(&self, name: HistoryName, file: Gfid, range: Range<u64>) -> HistoryError {
         match self.lost.contains(&(file, range.clone())) {
             true => HistoryError::Corrupt(name),
@@ -107,8 +108,9 @@ impl Reader<'_> {
         }
     }
 
-    /// Reads the commit mark and the header of the version file `name`. Returns `None` if it was
-    /// never committed.
+    /// Opens the version file `name`, which holds an object's old state for a snapshot, and reads
+    /// its header. Returns `None` if the file lacks the commit mark that shows it to be completely
+    /// written.
     pub(crate) fn open(&self, name: HistoryName, file: Object) -> Result<Option<Version>> {
         let gfid = file.gfid.unwrap_or_default();
         let corrupt = || self.invalid(name, gfid, 0..HEAD_BYTES);
@@ -208,8 +210,8 @@ impl Reader<'_> {
 }
 
 impl History<'_> {
-    /// Returns a writer that adds to `version`. Fails with `MoreKeys` unless the caller holds that
-    /// file's conflict keys.
+    /// Returns a writer that adds to `version`, an object's existing saved state. Fails with
+    /// `MoreKeys` unless the caller holds the conflict keys (request locks) of its file.
     pub(crate) fn extend(&self, version: Version) -> Result<Writer> {
         let mut keys = Keys::for_entry(version.name.folder(), version.name.entry().as_bytes());
         keys.add(Key::Object(version.gfid), Mode::Change);
@@ -253,9 +255,9 @@ impl History<'_> {
         Ok(round)
     }
 
-    /// Returns a writer that creates the version file of `owner` in the snapshot folder `number`,
-    /// which must have no committed one. `object` has the attributes to save: those of the owner,
-    /// or of its removed inode.
+    /// Returns a writer that creates the version file (saved state) of the object `owner` for
+    /// snapshot `number`. No committed version file may exist yet. `object` holds the attributes to
+    /// save, from the live object or its deleted inode.
     pub(crate) fn begin(&self, owner: Gfid, object: Object, number: u32) -> Result<Writer> {
         let name = HistoryName {
             owner,
@@ -353,10 +355,10 @@ impl Writer {
         }
     }
 
-    /// Returns the steps that durably write the content of the version file, and then its commit
-    /// marks. The last mark is written and synced in one step, because the next change trusts any
-    /// mark that it sees. The final change of the mode (the seal) needs no sync: a version is valid
-    /// without it.
+    /// Returns the steps that durably write the version file (an object's saved state), and then
+    /// the commit marks that declare it complete. The last mark is written and synced in one step,
+    /// because later changes trust any mark that they see. A final chmod flags the file as
+    /// finished; it needs no sync, because the file is valid without it.
     pub fn commit(mut self) -> Round {
         let Version {
             records,

@@ -116,8 +116,8 @@ impl FollowerState {
         self.lock().is_joining = false;
     }
 
-    /// Returns the number of the first change that this replica has failed to apply since it came
-    /// in sync.
+    /// Returns the number of the first replicated change that this replica has failed to apply
+    /// since it joined the in-sync set, or `None` if there was no failure.
     pub(crate) fn first_failed(&self) -> Option<u64> {
         self.lock().failed.as_ref().map(|it| it.number)
     }
@@ -552,10 +552,11 @@ impl Follower<'_> {
         next
     }
 
-    /// Keeps this replica from staying in sync after it failed to apply a change, even if the
-    /// primary never gets `ack`, the report of that failure. A backup remembers its first failure.
-    /// The replica leaves the epoch at once if it is joining, or is a backup and the change came
-    /// from an earlier primary.
+    /// Ensures that this replica leaves the in-sync set after it failed to apply a change, even if
+    /// the primary never gets the failure report `ack`.
+    ///
+    /// A backup remembers its first failure. The replica leaves at once if it is still joining, or
+    /// if it is a backup and the change came from an earlier primary.
     fn record_failure(self, ack: &Ack) {
         // The join ends after the role has changed.
         let is_joining = self.state.lock().is_joining;

@@ -6,9 +6,9 @@ use crate::Replica;
 use crate::primary::streams::OutgoingStream;
 
 impl Replica {
-    /// Returns the brick id and host boot id of this replica, and of each in-sync backup whose boot
-    /// id is known. Clients use them to detect lost writes: a new boot id means that the host
-    /// rebooted and may have lost unsynced data. So may a brick whose file system has a new mount id.
+    /// Returns the page cache identities (brick id and host boot id) of this replica, and of each
+    /// in-sync backup whose boot id is known. Clients compare them over time: after a reboot or a
+    /// remount of a brick's file system, unsynced writes may be lost.
     pub fn page_caches(&self) -> Vec<PageCache> {
         self.page_caches_of(self.streams.lock().values())
     }

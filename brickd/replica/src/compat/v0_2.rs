@@ -21,8 +21,9 @@ pub(crate) fn page_cache_in_state(core: &Core, brick: BrickId, incarnation: Inca
         .map_or(0, |state| state.page_cache)
 }
 
-/// Returns the length of the shortest write that may repair a bad block at the pool level `level`.
-/// A write of a partial block reads that block first, and an old brick treats the EIO as fatal.
+/// Returns the minimum length of a write that repairs a bad disk block. That is a whole block if
+/// `level`, the pool's feature level, admits old releases, and otherwise 0. A partial write reads
+/// the block first, and an old release treats the resulting EIO as fatal.
 pub(crate) fn repair_bytes_min(level: u32) -> u64 {
     match level >= LEVEL_INTEGRITY {
         true => 0,

@@ -3,8 +3,8 @@
 
 use mortar_proto::data::KeepAlive;
 
-/// Returns whether the client that resumes its session with `alive` can lose a lock only together
-/// with that session.
+/// Returns whether the keepalive `alive` comes from an older client, which cannot handle the loss
+/// of a single file lock. Such a client can lose a lock only together with its whole session.
 pub(crate) fn loses_locks_only_with_session(alive: &KeepAlive) -> bool {
     alive.fenced.is_none()
 }

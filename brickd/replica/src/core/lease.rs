@@ -33,8 +33,9 @@ impl Core {
         }
     }
 
-    /// Returns whether this primary may be cut off from its clients: a backup has missed a heartbeat,
-    /// or a handover is undecided. This is known long before the read lease ends.
+    /// Returns whether this replica is a primary that may be unreachable for its clients. True if a
+    /// backup has missed a heartbeat, or a proposed transfer of the primary role is undecided. Both
+    /// show long before the primary's read lease expires.
     pub fn may_be_cut_off(&self, now_ms: u64) -> bool {
         let is_late = |link: &Link| now_ms >= link.heard_ms + 2 * self.timing.heartbeat_ms;
         self.role == Role::Primary

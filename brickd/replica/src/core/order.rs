@@ -124,9 +124,12 @@ impl Core {
         out
     }
 
-    /// Records that the in-sync replica `from`, which may be this primary, could not store change
-    /// `number` and applied nothing. This counts as the ack of `from`. If this primary applies the
-    /// change and `split` allows no undo, the change completes only once `from` is evicted.
+    /// Records that the disk of the in-sync replica `from`, which may be this primary, could not
+    /// store change `number`, and returns the commands to execute. The report counts as an ack.
+    ///
+    /// `split` says what happens if other replicas do apply the change: it is undone, or `from` is
+    /// evicted. In the latter case, a change that this primary applies completes only after the
+    /// eviction.
     pub fn on_declined(
         &mut self,
         from: BrickId,
@@ -148,7 +151,8 @@ impl Core {
         }
     }
 
-    /// Returns whether this primary has ordered change `number`, and still waits for an answer to it.
+    /// Returns whether this primary has issued change `number`, and still waits for a replica to
+    /// acknowledge it.
     pub fn is_in_flight(&self, number: u64) -> bool {
         self.pending.contains_key(&number)
     }

@@ -36,16 +36,16 @@ impl Core {
         (next.primary == self.me.0).then(|| RestoreMark::entry(next, first_missing))
     }
 
-    /// Returns the marker to add to the proposal of `next` when the administrator has chosen this
-    /// original brick over a restored backup that took its place. Returns `None` unless this brick
-    /// has changes that the replica set lost in that restore.
+    /// Returns the record to attach to the proposed epoch `next` when the administrator reinstates
+    /// this brick, which a copy restored from a backup had replaced. Returns `None` unless this
+    /// brick has changes that the replica set lost in that restore.
     pub(super) fn mark_of_return(&self, next: &Epoch) -> Option<Epoch> {
         self.is_ahead_of_restore()
             .then(|| RestoreMark::entry(next, u64::MAX))
     }
 
-    /// Returns whether this brick has changes that the replica set has lost in a restore, and the
-    /// administrator has yet to choose a side.
+    /// Returns whether this brick has changes that the replica set lost when it was restored from a
+    /// backup, and the administrator has not yet chosen which data to keep.
     pub fn is_ahead_of_restore(&self) -> bool {
         (self.view.as_ref()).is_some_and(|it| self.is_ahead_of_restore_in(it))
     }

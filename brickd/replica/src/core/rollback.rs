@@ -152,8 +152,8 @@ impl Core {
         is_recent.then_some(&reported.state)
     }
 
-    /// Proposes an epoch whose only member is the evicted replica `better`. As after a forced start,
-    /// a disk that has served in the current epoch is not overwritten if it turns up later.
+    /// Proposes an epoch whose only member is `better`, an evicted replica with newer data. If a
+    /// disk that served in the current epoch reappears later, it is not overwritten.
     pub(super) fn yield_to(&mut self, better: Copy, now_ms: u64, out: &mut Vec<Command>) {
         // No heal log lists what this disk lacks. This makes the heal compare the whole brick.
         self.rolled_back = true;
@@ -173,9 +173,9 @@ impl Core {
             && view.ancestry.iter().chain([&current]).any(is_yielded)
     }
 
-    /// Returns whether the local disk was rolled back or copied, and is now in an ancestor of the
-    /// registry's epoch in `view`, which does not list this brick. If so, the disk holds no change
-    /// from the epochs that a forced start has abandoned, even if those epochs list this brick.
+    /// Returns whether the local disk was rolled back or copied, and its epoch is an ancestor of
+    /// the registry's epoch in `view`, which does not list this brick. Such a disk holds no changes
+    /// from epochs that were abandoned when the administrator forced another brick to start.
     pub(super) fn is_rolled_back_to_ancestor_of(&self, view: &RegistryView) -> bool {
         (self.rolled_back || self.copied_at_start)
             && view.epoch.number > self.epoch.number
@@ -184,11 +184,12 @@ impl Core {
     }
 }
 
-/// Returns the epoch in which the replica `better`, which has newer data, takes over from the only
+/// Builds the epoch in which the replica `better`, which has newer data, takes over from the only
 /// member of epoch `previous`.
 ///
-/// The epoch id is not random, so that `better` can tell this takeover from a forced start. Here,
-/// `better` lacks no more than a power loss may lose, and its snapshots are intact.
+/// The epoch id is deterministic, so that `better` can tell this takeover from a start forced by
+/// the administrator. After this takeover, its snapshots are intact, and it lacks only writes that
+/// a power loss could also lose.
 pub fn yielded_epoch(previous: &Epoch, better: Copy) -> Epoch {
     let content = [previous.id, better.brick, better.incarnation];
     let rest = xxh3_64(content.map(u64::to_le_bytes).as_flattened()) & !YIELD_MARK_BITS;

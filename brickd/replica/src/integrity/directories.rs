@@ -46,9 +46,9 @@ impl Integrity<'_> {
         }
     }
 
-    /// Returns whether the current periodic check should try to deal with this brick's damaged
-    /// directories. Always `true` on the only in-sync replica; otherwise `true` at random, in one
-    /// of `ROUNDS_PER_ATTEMPT` calls.
+    /// Returns whether this periodic check should handle the brick's directories that fail their
+    /// checksum. Always `true` on the only in-sync replica; otherwise `true` with a probability of
+    /// 1 in `ROUNDS_PER_ATTEMPT`.
     pub(super) fn has_turn(self) -> bool {
         self.replica.role().1.in_sync.len() == 1
             || mortar_sys::random_below(ROUNDS_PER_ATTEMPT) == 0
@@ -63,10 +63,10 @@ impl Integrity<'_> {
             )
     }
 
-    /// Confirms to another replica (`COVER_VERIFY`) that the local directory `gfid` matches its
-    /// checksum, so that the asker can go offline to be healed. Fails with EIO if it does not
-    /// match. Fails with EAGAIN if this replica is out of sync or may go offline too, because the
-    /// last in-sync replica must stay.
+    /// Verifies the checksum of the local directory `gfid` for another replica, whose copy is
+    /// damaged. On success, that replica can go offline to be healed. Fails with EIO on a mismatch.
+    /// Fails with EAGAIN if this replica is out of sync or may go offline too, because one in-sync
+    /// replica must remain.
     pub(super) fn vouch_for_directory(self, gfid: Gfid) -> Result<data::Result, FsError> {
         let digests = self.replica.store.digests().ok_or(FsError::NotSupported)?;
         let is_verified = digests.check_directory(gfid).map_err(|it| it.fs_error())?;

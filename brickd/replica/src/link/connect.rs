@@ -129,7 +129,7 @@ pub struct StopFlag {
 }
 
 impl StopFlag {
-    /// Sets the stop flag and wakes all sleeping threads.
+    /// Sets this stop flag, and wakes all threads that are sleeping on it.
     pub fn stop(&self) {
         let sleepers = self.sleepers.lock();
         self.is_set.store(true, Ordering::SeqCst);

@@ -27,8 +27,8 @@ pub fn assert_holds_no_keys() {
     debug_assert_eq!(HELD.get().0, 0, "waiting for a client under conflict keys");
 }
 
-/// Returns whether the calling thread holds conflict keys (request locks) that it took before
-/// `current`, this replica's present term as primary.
+/// Returns whether the calling thread still holds conflict keys (request locks) from an earlier
+/// term of this replica as primary. `current` identifies the present term.
 pub fn holds_outdated_keys(current: Succession) -> bool {
     let (guards, tenure) = HELD.get();
     guards > 0 && tenure != current.number
@@ -71,9 +71,9 @@ impl Drop for TenureBinding {
 }
 
 impl KeyGuard<'_> {
-    /// Records that the calling thread took these locks during `tenure`, this replica's current
-    /// term as primary, and returns the guard. [`holds_outdated_keys`] can then detect locks that
-    /// have outlived that term.
+    /// Records that the calling thread took this guard's locks in term `succession_number` of this
+    /// replica as primary, and returns the guard. [`holds_outdated_keys`] can then detect locks
+    /// that are still held in a later term.
     pub fn in_tenure(mut self, succession_number: u64) -> Self {
         HELD.set(match HELD.get() {
             (0, _) => (1, succession_number),

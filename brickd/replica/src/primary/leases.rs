@@ -126,9 +126,9 @@ impl Replica {
 }
 
 impl<'a> Leases<'a> {
-    /// Resets the table of client cache leases when this replica becomes primary. Assumes that
-    /// clients still hold every lease that `predecessor`, the previous primary, may have granted,
-    /// until it must have expired.
+    /// Resets the table of client cache leases when this replica becomes primary. Any lease that
+    /// the previous primary (`predecessor`) may have granted counts as held until it has certainly
+    /// expired.
     pub(super) fn take_over(self, state: &mut SessionTable, predecessor: Predecessor, now_ms: u64) {
         let (known_ms, unknown_ms, writers_until_ms) = match predecessor {
             Predecessor::None => (0, 0, 0),
@@ -377,8 +377,8 @@ impl<'a> Leases<'a> {
         ))
     }
 
-    /// Returns the signal that a client may have acknowledged a recall. It is waited for with the
-    /// lock of the session state.
+    /// Returns the signal that wakes waiting threads when a client may have acknowledged a lease
+    /// recall. Wait on it while holding the lock of the session state.
     fn acknowledgements(self) -> &'a Signal {
         &self.state.acknowledged
     }

@@ -62,9 +62,9 @@ impl LockGrace {
         };
     }
 
-    /// Discards the record that no file lock was held at the last clean stop, if `brick` has run
-    /// since then, as when it is restored from a backup. The evidence is that epoch `next` lists a
-    /// run of `brick` that is neither the current `incarnation` nor listed in the `stored` epoch.
+    /// Discards the on-disk note that no file lock was held at the last clean stop, if that note is
+    /// outdated, as after a restore from a backup. It is outdated if epoch `next` lists a run of
+    /// `brick` other than the current one (`incarnation`) and the one in the `stored` epoch.
     pub fn on_epoch(&self, stored: &Epoch, next: &Epoch, (brick, incarnation): (u64, u64)) {
         let listed = next.in_sync.iter().find(|it| it.brick == brick);
         let has_run =
@@ -90,8 +90,10 @@ impl LockGrace {
 }
 
 impl Replica {
-    /// Returns the outcome of `operation` if it takes or tests a lock during the grace period. A caller that waits for
-    /// locks gets a conflict, and any other is told to retry. A volume of one replica set needs no grace period.
+    /// Postpones `operation` if it takes or tests a file lock during the grace period after a
+    /// failover, when not all held locks may be known. Returns a lock conflict for a blocking
+    /// request, a retry status for any other, or `None` if `operation` may proceed. A volume with
+    /// one replica set needs no grace period.
     pub fn postpone_for_lock_grace(
         &self,
         operation: &Operation<'_>,
@@ -123,7 +125,8 @@ impl Replica {
         Some(Ok(Executed::unconfirmed(plan::error_reply(FsError::Again))))
     }
 
-    /// Returns whether this replica has halted, and knows that nobody holds a lock of its set.
+    /// Returns whether this replica has halted, and knows that no client holds a file lock in its
+    /// replica set.
     pub(crate) fn is_stopped_without_locks(&self) -> bool {
         self.is_stopped()
             && self.lock_grace.left_ms() == Some(0)

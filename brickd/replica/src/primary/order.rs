@@ -103,8 +103,8 @@ impl Replica {
     /// other replicas. Returns the change and a handle to wait for its acks. Retries for up to
     /// `timeout` while the replica set is not ready.
     ///
-    /// Unlike with [`Replica::order`], `provenance` can say that the change comes from a client's
-    /// change log, or that it voids earlier changes.
+    /// This is [`Replica::order`] with a `provenance`, which can mark the change as one that a
+    /// client made locally and sends later, or as one that cancels earlier changes.
     pub(super) fn order_with(
         &self,
         step_at: &mut dyn FnMut(Time) -> Option<Step>,
@@ -415,8 +415,8 @@ impl Replica {
     }
 
     /// Replicates `step`, an internal change that no client requested, and waits until all in-sync
-    /// replicas have applied it. Returns `false` and does nothing unless `is_due` holds under its
-    /// conflict keys.
+    /// replicas have applied it. First locks what the step affects, and calls `is_due` on the
+    /// session table. If that returns `false`, does nothing and returns `false`.
     pub(super) fn run_internal_step(
         &self,
         step: &Step,

@@ -80,8 +80,8 @@ impl State {
         self.tags.get(&quota.id).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns the usage of `quota`, summed over all replica sets. For a set that has not answered,
-    /// its reservations count too, because it may have used them.
+    /// Returns the usage of `quota`, summed over all replica sets. For a set that has not answered
+    /// the last usage query, the space that it had reserved counts as used.
     fn stored(&self, quota: &Quota, store: &dyn Store) -> Usage {
         let tags = self.tags_of(quota);
         let sets = self.other_sets.values();
@@ -145,7 +145,8 @@ impl QuotaEnforcer<'_> {
         self.state.0.lock().quotas.version
     }
 
-    /// Replaces the usage of another replica set, unless a newer report has overtaken this one.
+    /// Stores `report` as the current quota usage of the replica set that sent it, unless a newer
+    /// report from that set is already stored.
     pub fn record_usage(self, report: UsageReport) {
         let mut state = self.state.0.lock();
         let known = state.other_sets.entry(SetIndex(report.set)).or_default();
@@ -169,7 +170,7 @@ impl QuotaEnforcer<'_> {
             .is_silent = true;
     }
 
-    /// Returns whether `set` has not answered the last request.
+    /// Returns whether the replica set `set` failed to answer the last request for its quota usage.
     pub fn is_silent(self, set: SetIndex) -> bool {
         self.state
             .0
@@ -179,7 +180,8 @@ impl QuotaEnforcer<'_> {
             .is_some_and(|it| it.is_silent)
     }
 
-    /// Forgets the sets that have left the volume.
+    /// Drops the stored quota usage of every replica set that is not in `sets`, the volume's
+    /// current sets.
     pub fn retain_sets(self, sets: &[SetIndex]) {
         self.state
             .0
@@ -294,8 +296,9 @@ impl QuotaEnforcer<'_> {
         found
     }
 
-    /// Returns the usage of `project` in all replica sets, and the limits that leave it the least
-    /// room of all quotas above it.
+    /// Returns the usage of the quota `project`, summed over all replica sets, and its effective
+    /// limits: the tightest of its own and those of the enclosing quotas. Returns `None` if no
+    /// quota applies.
     pub(super) fn space(self, project: ProjectId) -> Option<QuotaSpace> {
         let state = self.state.0.lock();
         let usage = |it| {
@@ -323,7 +326,7 @@ impl QuotaEnforcer<'_> {
         })
     }
 
-    /// Returns how many more bytes fit in `project`.
+    /// Returns how many more bytes the quotas allow to be stored in the quota project `project`.
     pub(super) fn bytes_left(self, project: ProjectId) -> u64 {
         self.space(project)
             .and_then(|it| Some(it.bytes?.saturating_sub(it.used?.bytes)))

@@ -98,8 +98,8 @@ impl Refusal {
 }
 
 impl UndecidedRefusals {
-    /// Returns `true` unless some change that a replica's disk could not store still awaits the
-    /// primary's decision to void or keep it. Takes no lock.
+    /// Returns whether no refused change is pending. A change is pending from when a replica's disk
+    /// cannot store it until the primary decides to keep or cancel it. Takes no lock.
     pub(crate) fn is_empty(&self) -> bool {
         !self.has_undecided.load(Ordering::Acquire)
     }
@@ -159,12 +159,14 @@ impl UndecidedRefusals {
             || is_planted("ignore-inherited-refusals")
     }
 
-    /// Returns whether the change `number` came from an earlier primary.
+    /// Returns whether change `number` was issued by a primary before the one that this replica now
+    /// follows.
     pub(crate) fn is_inherited(&self, number: u64) -> bool {
         number <= self.state.lock().inherited_up_to
     }
 
-    /// Forgets all refusals, because a heal makes this replica match its primary.
+    /// Forgets all changes that a disk could not store and that await the primary's decision.
+    /// Called when a heal makes this replica match its primary.
     pub(crate) fn clear(&self) {
         self.update(|state| state.undecided.clear());
     }
@@ -178,8 +180,8 @@ pub(crate) struct Refusals<'a> {
 }
 
 impl Replica {
-    /// Returns the part of this replica that declines the changes that a disk cannot store, and
-    /// settles them.
+    /// Returns the handle that tracks the changes that a replica's disk cannot store, and decides
+    /// whether to keep or cancel them.
     pub(crate) fn refusals(&self) -> Refusals<'_> {
         Refusals {
             replica: self,
@@ -189,17 +191,17 @@ impl Replica {
 }
 
 impl Refusals<'_> {
-    /// Returns the error with which this replica has declined the change `number`, while that
-    /// refusal is undecided.
+    /// Returns the error with which the local disk refused change `number`. Returns `None` if it
+    /// did not, or if the primary has since decided to keep or cancel the change.
     pub(crate) fn own(self, number: u64) -> Option<FsError> {
         self.undecided
             .get(number)?
             .error_of(self.replica.setting.me)
     }
 
-    /// Declines (does not apply) the change `numbered` if it conflicts with an earlier one that
-    /// this replica has declined and whose fate is still open. Returns that outcome, or `None` if
-    /// the change may be applied.
+    /// Skips the change `numbered` if it conflicts with an earlier change that this replica could
+    /// not store, and that the primary has yet to keep or cancel. Returns the "declined" outcome in
+    /// that case, or `None` if the change may be applied.
     pub(super) fn decline_if_dependent(self, numbered: &OrderedChange) -> Option<Applied> {
         let change = &numbered.change;
         if self.undecided.is_empty() || change.revocation.is_some() {
@@ -221,8 +223,9 @@ impl Refusals<'_> {
         is_dependent.then(|| self.decline(numbered, DEPENDS_ON_DECLINED))
     }
 
-    /// Declines `numbered` if `failure` is a limit of the disk that has left the brick as it was. A
-    /// replica that is being healed does not decline: the primary heals whatever it rejects.
+    /// Returns the "declined" outcome for the change `numbered` if `failure` means that it exceeds
+    /// a file system limit, and the brick is unchanged. Returns `None` otherwise, and always while
+    /// this replica is being healed, because the heal covers rejected changes.
     pub(super) fn decline_if_beyond_limit(
         self,
         numbered: &OrderedChange,
@@ -246,7 +249,8 @@ impl Refusals<'_> {
             info!(
                 volume = self.replica.setting.volume_name,
                 %failure,
-                "the brick's file system has refused a change although it is not full"
+                "the brick's file system has refused a change although it is not full: the change \
+                 exceeds one of its limits and was not applied on this replica"
             );
         }
         Some(self.decline(numbered, failure.fs_error()))
@@ -302,13 +306,15 @@ impl Refusals<'_> {
         });
     }
 
-    /// Decides whether to keep or void those of `changes` that some replica's disk could not store.
-    /// All in-sync replicas must have answered them. Each change number comes with the client
-    /// operation, if any, whose retransmission must fail if that change is the first void one.
+    /// Decides whether to keep or cancel each of `changes` that some replica's disk could not
+    /// store. All in-sync replicas must have answered them, and the caller must hold their request
+    /// locks until this returns.
+    ///
+    /// Each item is a change number and its client operation, if any. A retransmission of the
+    /// operation of the first cancelled change will fail.
     ///
     /// # Errors
-    /// [`ChangeError::Declined`] if some are void. The caller holds their conflict keys (request
-    /// locks) until then.
+    /// [`ChangeError::Declined`] if any change is cancelled.
     pub(super) fn decide(
         self,
         changes: impl Iterator<Item = (u64, Origin)>,
@@ -431,8 +437,8 @@ impl Refusals<'_> {
         Ok(())
     }
 
-    /// Leaves the epoch, because this replica may differ from the others in a change that a disk
-    /// has refused. The brick restarts at once, and is then healed.
+    /// Takes this replica offline, because another replica may have applied a change that a disk
+    /// refused, so that the replicas may differ. The brick restarts at once, and is then healed.
     pub(crate) fn leave_epoch(self) {
         let first = self
             .undecided
@@ -451,7 +457,8 @@ impl Refusals<'_> {
             .take_offline(reason, Some(SelfStopReason::Refusal));
     }
 
-    /// Names the brick, the call, the file and the errno of `refusal`.
+    /// Returns a message that describes `refusal`, a change that a disk could not store. It names
+    /// the brick, the call, the file and the errno.
     fn describe(self, refusal: &Refusal) -> String {
         let me = self.replica.setting.me;
         let (brick, error) = refusal.error_of(me).map_or(refusal.by[0], |it| (me, it));
@@ -482,11 +489,14 @@ impl Refusals<'_> {
         )
     }
 
-    /// Deals with the refusals and failures that the previous primary has left undecided, before
-    /// this replica succeeds it. Returns `false` if it leaves the epoch instead.
+    /// Prepares this replica to become primary by settling the changes that a disk refused or
+    /// failed to apply under the previous primary. Returns whether it may take over.
+    ///
+    /// If such changes exist and another replica is in sync, this replica goes offline instead. If
+    /// no other is in sync, the changes are recorded in the heal logs.
     ///
     /// # Errors
-    /// If a heal log cannot be written.
+    /// Fails if a heal log cannot be written.
     pub(super) fn inherit(self) -> Result<bool, BrickError> {
         if self.undecided.follow(self.replica.setting.me, u64::MAX)
             && self.replica.follower_state.first_failed().is_none()

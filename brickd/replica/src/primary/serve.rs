@@ -102,13 +102,14 @@ fn opens_session(request: &Request) -> bool {
 /// The layer above a replica. It receives the requests of clients, and runs them with
 /// [`Replica::run_request`].
 pub trait RequestHandler {
-    /// Returns the reason to refuse a connection with the handshake `hello`, if there is one.
+    /// Returns the reason to refuse a connection whose handshake is `hello`, or `None` to accept
+    /// it.
     fn refusal(&self, hello: &Hello) -> Option<&'static str>;
     /// Returns the version of the volume's layout, which every reply reports.
     fn layout_version(&self) -> u64;
 
-    /// Returns whether this replica set orders the changes of `object`, whose id is `gfid`. A reply
-    /// may also relay the attributes of other sets' objects.
+    /// Returns whether this replica set is responsible for `object`, whose id is `gfid`. It may not
+    /// be, because replies also relay the attributes of objects in other sets.
     fn owns(&self, gfid: Gfid, object: &data::Object) -> bool;
     /// Executes a request. `input` holds the data of its writes, and the data of its reads is
     /// appended to `output`.
@@ -317,11 +318,12 @@ impl Replica {
             .collect()
     }
 
-    /// Admits a client's request, and calls `execute` for each of its operations up to the first
-    /// that fails. `finish` may then amend the results, before the lease is checked for the reply.
+    /// Runs a client's request: checks that it may be served, and calls `execute` for each
+    /// operation until one fails. `finish` may then amend the results, before the primary's read
+    /// lease is checked for the reply.
     ///
     /// # Errors
-    /// The status that the client receives instead of results.
+    /// Returns the status that the client receives instead of results.
     pub fn run_request(
         &self,
         request: &Request,
@@ -558,8 +560,8 @@ impl Replica {
                 .may_be_stale(operation.op, operation.requester(), now_ms())
     }
 
-    /// Calls `plan` with the planner's inputs for an operation that has no client and holds the
-    /// conflict keys `held`.
+    /// Calls `plan` with the context for planning an internal operation, which has no client, and
+    /// returns the result. `held` are the conflict keys (request locks) that the caller holds.
     pub fn with_internal_context<T>(
         &self,
         held: &Keys,
@@ -571,7 +573,9 @@ impl Replica {
         plan(&self.plan_context(&Operation::internal(&op, &request), held, others))
     }
 
-    /// Builds the planner's inputs for an operation that holds the conflict keys `held`.
+    /// Builds the context for planning the steps of `operation`. `held` are the conflict keys
+    /// (request locks) that it holds, and `others` gives the state of the volume's other replica
+    /// sets.
     fn plan_context<'a>(
         &'a self,
         operation: &'a Operation<'_>,

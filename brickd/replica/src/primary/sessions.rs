@@ -202,7 +202,8 @@ impl Sessions<'_> {
         }
     }
 
-    /// Ends `session` if `is_due` holds under its conflict key, and returns whether it did.
+    /// Locks the client `session`, and ends it if `is_due` then returns `true` for the session
+    /// table. Returns whether it ended the session.
     pub(super) fn end_if(
         self,
         session: SessionId,

@@ -85,7 +85,11 @@ impl SilentSessions<'_> {
         });
         match self.replica.run_internal_step(&step, |_| true) {
             Ok(_) => {
-                info!(%session, "a client is silent: it keeps its locks until they are needed")
+                info!(
+                    %session,
+                    "a client has sent no keepalive within the session timeout; it keeps its file \
+                     locks until another client needs them"
+                )
             }
             Err(reason) => debug!(?reason, "session timeout postponed"),
         }
@@ -122,7 +126,7 @@ impl SilentSessions<'_> {
         if self.replica.run_internal_step(&step, |it| {
             it.is_silent(session) && it.silences(session) == silences && is_informed(it)
         })? {
-            info!(%session, "a silent client has resumed its session");
+            info!(%session, "a silent client has resumed its session after a keepalive timeout");
         }
         Ok(())
     }
@@ -151,7 +155,12 @@ impl SilentSessions<'_> {
             .sessions()
             .end_if(session, |it| it.is_silent(session))?
         {
-            info!(%session, mount, "evicting a client session that is silent: {need}");
+            info!(
+                %session,
+                mount,
+                "evicting a client session that is silent (no keepalive within the session \
+                 timeout); reason why it cannot be kept: {need}"
+            );
         }
         Ok(())
     }
@@ -181,10 +190,12 @@ impl SilentSessions<'_> {
         }
     }
 
-    /// Takes from timed-out sessions what would make `operation` fail: breaks their conflicting
-    /// file locks, or ends the oldest of them if a new session finds the table full. A lock test
-    /// counts too, because some programs take only shared locks, and find their rivals with
-    /// F_OFD_GETLK.
+    /// Frees what timed-out sessions hold and `operation` needs. Breaks their conflicting file
+    /// locks or, if `operation` opens a session and the table is full, ends the oldest timed-out
+    /// session.
+    ///
+    /// A lock test (F_OFD_GETLK) also breaks locks, because some programs take only shared locks
+    /// and detect conflicts with that test.
     pub(super) fn end_rivals(self, operation: &Operation<'_>) -> Result<(), NotServed> {
         if let Some(
             Op::Setlock(SetLock {
@@ -241,8 +252,8 @@ impl SilentSessions<'_> {
         Ok(())
     }
 
-    /// Returns whether `operation`, which lacks space, would fit without the unlinked files of
-    /// silent sessions.
+    /// Returns whether `operation`, which lacks disk space, would fit if the unlinked files that
+    /// timed-out sessions keep open were freed.
     pub(super) fn would_fit_without_orphans(
         self,
         operation: &Operation<'_>,
@@ -260,8 +271,8 @@ impl SilentSessions<'_> {
         !orphans.is_empty() && plan::plan(operation.op, &context).is_ok()
     }
 
-    /// Ends the oldest silent session that keeps an unlinked file for which `is_needed` holds.
-    /// Returns whether there was one.
+    /// Ends the oldest timed-out session that keeps open an unlinked file for which `is_needed`
+    /// returns `true`. Returns whether there was such a session.
     pub(super) fn end_holder_of_orphans(self, is_needed: impl Fn(&Object) -> bool) -> bool {
         let orphans = self.replica.lock_session_state().silent_orphans();
         orphans
@@ -275,7 +286,7 @@ impl SilentSessions<'_> {
             .is_some_and(|it| self.end(it.0, Need::Space).is_ok())
     }
 
-    /// Ends the silent sessions whose unlinked files count towards `quota`.
+    /// Ends the timed-out sessions that keep open unlinked files which count towards `quota`.
     pub(super) fn end_holders_in_quota(self, quotas: &Quotas, quota: u32) {
         let is_charged = |file: &Object| {
             quotas.chain(file.project).any(|it| {

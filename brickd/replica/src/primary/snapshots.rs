@@ -121,7 +121,8 @@ impl From<ChangeError> for HistoryFailure {
 
 type Outcome<T> = Result<T, HistoryFailure>;
 
-/// Returns the conflict key under which the catalog is loaded and changed.
+/// Returns the conflict key (request lock) that is held while the snapshot catalog is loaded or
+/// changed.
 fn catalog_key() -> Keys {
     let mut keys = Keys::none();
     keys.add(Key::Object(Gfid::HISTORY), Mode::Change);
@@ -136,7 +137,7 @@ pub struct Snapshots<'a> {
 }
 
 impl Replica {
-    /// Returns the part of this replica that takes snapshots, and saves what they need before a
+    /// Returns the handle for taking snapshots, and for saving an object's old state before a
     /// change.
     pub fn snapshots(&self) -> Snapshots<'_> {
         Snapshots {
@@ -191,8 +192,9 @@ impl Snapshots<'_> {
             .map(|it| Arc::clone(&it.snapshots.cache))
     }
 
-    /// Returns whether space is about to be freed by trimming, which drops the blocks of removed
-    /// files that no snapshot shows. A standalone replica does not trim.
+    /// Returns whether disk space is about to be freed from deleted files that are kept for
+    /// snapshots, by dropping the blocks that no snapshot shows. Never true while the replica
+    /// serves without quorum.
     pub(super) fn is_trimming(self) -> bool {
         self.cache().is_some_and(|it| it.trims.is_busy()) && !self.replica.is_standalone()
     }
@@ -205,9 +207,9 @@ impl Snapshots<'_> {
             |it: Arc<Tenure>| it.snapshots.full_folder.swap(number, Ordering::Relaxed) != number;
         if self.replica.tenure().is_some_and(is_new) {
             warn!(
-                "snapshot folder {number} cannot take more files, so changes of files that its \
-                 snapshot holds fail with ENOSPC: delete that snapshot, or take a new one, which \
-                 gets a folder of its own"
+                "the directory that stores the data of snapshot {number} cannot take more files, \
+                 so changes to files in that snapshot fail with ENOSPC. Delete that snapshot, or \
+                 take a new one, which gets its own directory"
             );
         }
         FsError::NoSpace.into()
@@ -245,7 +247,8 @@ impl Snapshots<'_> {
                 .with_internal_context(&Keys::none(), None, |it| catalog.steps_from(&stored, it))?;
             if !steps.is_empty() {
                 warn!(
-                    "the snapshots of this replica set are damaged: a restored or outdated brick has begun to serve"
+                    "marking the snapshots of this replica set as damaged: a restored or outdated \
+                     brick has begun to serve, so their saved data cannot be trusted"
                 );
             }
             steps
@@ -260,7 +263,8 @@ impl Snapshots<'_> {
         Ok(tenure.snapshots.barrier.install(catalog))
     }
 
-    /// Flushes the whole brick of every in-sync replica to disk. Returns the number of that change.
+    /// Flushes the whole brick of every in-sync replica to disk. The flush is replicated like a
+    /// change; returns its sequence number.
     fn sync_bricks(self) -> Result<u64, ChangeError> {
         self.replica.order_internal(Step::Fsync(FsyncStep {
             gfid: Some(Gfid::HISTORY),
@@ -269,9 +273,9 @@ impl Snapshots<'_> {
         }))
     }
 
-    /// Changes the catalog with `edit`: first durably on all in-sync replicas, and only then in
-    /// memory. `edit` may run several times. `others` is the planner's input about the volume's
-    /// other sets.
+    /// Applies `edit` to the snapshot catalog: first durably on all in-sync replicas, then in
+    /// memory. `edit` may run several times. `others` gives the state of the volume's other replica
+    /// sets.
     pub fn edit_catalog(
         self,
         others: Option<OtherSets<'_>>,
@@ -330,11 +334,11 @@ impl Snapshots<'_> {
         self.with_history((others, confined_to), plan, |_, found| Ok(found))
     }
 
-    /// Changes the history in *rounds*, which are bounded lists of steps. Each round is planned and
-    /// replicated under its own conflict keys, so that clients can proceed in between.
+    /// Changes the saved snapshot data in bounded batches of steps (rounds). Each batch is planned
+    /// and replicated under its own locks, so that clients can proceed in between.
     ///
-    /// `plan` gets the position at which to continue: first 0, then [`Round::next`] of the previous
-    /// round. The work ends with the round that has no such position.
+    /// `plan` builds one batch from a cursor: first 0, then [`Round::next`] of the previous batch.
+    /// The work ends when a batch returns no cursor.
     pub fn run_rounds(
         self,
         others: Option<OtherSets<'_>>,
@@ -374,10 +378,10 @@ impl Snapshots<'_> {
         Ok(())
     }
 
-    /// Checks that all in-sync replicas agree on `entries`, the parts of block tables on which a
-    /// round relies although they have no checksum. Fails with EAGAIN if they differ, or if a
-    /// required comparison is not possible now. The only brick of a replica set is trusted, because
-    /// nothing could correct it.
+    /// Checks that all in-sync replicas agree on `entries`: metadata of saved snapshot blocks that
+    /// has no checksum, and on which the next steps rely. Fails with EAGAIN if the replicas differ,
+    /// or cannot be compared now. Succeeds if the set has only one brick, because nothing could
+    /// correct it.
     fn confirm_entries(
         self,
         entries: &Unchecked,
@@ -395,7 +399,11 @@ impl Snapshots<'_> {
                     let next_ms = &tenure.snapshots.next_warning_ms;
                     if now_ms() >= next_ms.load(Ordering::Relaxed) {
                         next_ms.store(now_ms() + WARNING_INTERVAL_MS, Ordering::Relaxed);
-                        warn!(gfid = %version, "the replicas of a file in .mortar-history differ, so the space that depends on it is not freed: run 'mortar volume check'");
+                        warn!(
+                            gfid = %version,
+                            "cannot free snapshot space: the replicas of a saved snapshot file in \
+                             .mortar-history differ; run 'mortar volume check'"
+                        );
                     }
                     return Err(FsError::Again);
                 }
@@ -404,13 +412,13 @@ impl Snapshots<'_> {
         Ok(())
     }
 
-    /// Runs `plan` until it succeeds, and then `execute` with its result under the same conflict
-    /// keys. Between two attempts, removes the obstacle that `plan` has reported:
+    /// Runs `plan` on the saved snapshot data until it succeeds, then runs `execute` with its
+    /// result under the same request locks.
     ///
-    /// - A missing conflict key is added.
-    /// - A range that is unreadable or fails its checksum is repaired from another replica. If that
-    ///   fails, the next attempt is told that the range is lost.
-    /// - A corrupt version is given up.
+    /// After a failed attempt, removes the obstacle that `plan` reported. A missing lock is
+    /// acquired. An unreadable or corrupt range is repaired from another replica or, failing that,
+    /// reported to the next attempt as lost. A file of saved state that is corrupt beyond repair is
+    /// marked as lost.
     fn with_history<P, T>(
         self,
         (others, confined_to): (Option<OtherSets<'_>>, ProjectId),
@@ -481,13 +489,15 @@ impl Snapshots<'_> {
                     if !repair_or_lose((gfid, ranges.last().cloned().unwrap_or_default()), &repair)?
                     {
                         warn!(
-                            "{error} on this brick, and cannot be repaired from another: run 'mortar volume check'"
+                            "snapshot data on this brick is damaged ({error}) and cannot be \
+                             repaired from another replica: run 'mortar volume check'"
                         );
                     }
                 }
                 HistoryError::Corrupt(name) => {
                     warn!(
-                        "{error}: that file or directory returns EIO in this and the older snapshots"
+                        "snapshot data cannot be recovered ({error}): the affected file or \
+                         directory returns EIO in that snapshot and in older ones"
                     );
                     self.give_up_version(others, name)?;
                     // Its new mark is readable.

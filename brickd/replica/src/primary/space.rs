@@ -298,7 +298,8 @@ impl<'a> SpaceManager<'a> {
         space
     }
 
-    /// Returns whether an overwrite may need new blocks on the local disk.
+    /// Returns whether the brick's file system is copy-on-write, so that an overwrite may need new
+    /// blocks.
     pub(crate) fn copies_on_write(self) -> bool {
         let known = &self.tracker.copies_on_write;
         *known.get_or_init(|| self.replica.store.copies_on_write())

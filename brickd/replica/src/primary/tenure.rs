@@ -32,7 +32,7 @@ pub struct Tenure {
 }
 
 impl Tenure {
-    /// Returns the time since the takeover.
+    /// Returns the milliseconds since this replica became primary.
     pub fn age_ms(&self) -> u64 {
         now_ms().saturating_sub(self.began_ms)
     }
@@ -134,13 +134,15 @@ impl Replica {
         }
     }
 
-    /// Returns the number of the current [`Succession`], without the core's lock. During a change of
-    /// the role it may be the previous one, under which the core then orders nothing.
+    /// Returns the number of this replica's current term as primary (see [`Succession`]), without
+    /// locking the replication state machine. During a role change, it may return the previous
+    /// term's number; no change is issued under that term any more.
     pub(super) fn succession_number(&self) -> u64 {
         self.core_summary.succession.load(Ordering::SeqCst)
     }
 
-    /// Returns whether `epoch` is the current one, without the core's lock.
+    /// Returns whether `epoch` is this replica's current epoch, without locking the replication
+    /// state machine.
     pub(crate) fn is_in_epoch(&self, epoch: EpochRef) -> bool {
         epoch.id != 0 && self.core_summary.epoch_id.load(Ordering::SeqCst) == epoch.id
     }
@@ -150,7 +152,8 @@ impl Replica {
         self.role_state.lock().tenure.clone()
     }
 
-    /// Ends the grace period of the current tenure, once it has lasted long enough.
+    /// Ends the grace period in which clients reclaim their open files on a new primary, once it
+    /// has lasted long enough.
     pub(super) fn end_grace_period_if_due(&self) {
         let state = self.role_state.lock();
         let is_over = |it: &Arc<Tenure>| it.age_ms() >= self.setting.timing.reclaim_ms;
@@ -159,8 +162,9 @@ impl Replica {
         }
     }
 
-    /// Takes over the clients' sessions and leases, and starts the grace period in which they
-    /// reclaim their opens.
+    /// Creates the state for a new term of this replica as primary, which `succession` identifies.
+    /// Takes over the clients' sessions and leases, and starts the grace period in which clients
+    /// reclaim their open files.
     fn begin_tenure(&self, succession: Succession) -> Tenure {
         let mut sessions = self.lock_session_state();
         let now_ms = now_ms();

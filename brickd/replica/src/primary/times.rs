@@ -20,7 +20,8 @@ pub struct Clocks {
 }
 
 impl Clocks {
-    /// Returns whether another host's wall clock, read at about the same time, confirms this one.
+    /// Returns whether this wall clock reading is within `SKEW_MAX_NS` of `other_wall_ns`, which
+    /// another host read at about the same time.
     pub fn agrees_with(self, other_wall_ns: i128) -> bool {
         (self.wall_ns - other_wall_ns).abs() <= SKEW_MAX_NS
     }
@@ -47,7 +48,8 @@ pub struct ChangeClock {
 }
 
 impl ChangeClock {
-    /// Returns the timestamp for the new change at `position`. It is later than the previous one.
+    /// Returns the timestamp for a new change, which is later than that of the previous change.
+    /// `position` is the change's epoch and sequence number, and `now` the host's clock reading.
     pub fn next(&mut self, position: Position, now: Clocks) -> Time {
         self.set(self.read(now).as_ns(), now.monotonic_ms);
         self.last_change = position;
@@ -67,8 +69,9 @@ impl ChangeClock {
         Time::from_ns(next_ns.max(self.last_ns + 1))
     }
 
-    /// Adopts `time`, the timestamp of the applied change at `position`, unless a later change is
-    /// known. The time may be earlier than the previous one, if the primary has stepped back.
+    /// Sets the clock that timestamps changes to `time`, the timestamp of the applied change at
+    /// `position`, unless a later change is known. This may move the clock backwards, if the
+    /// primary has corrected its own.
     pub fn observe(&mut self, position: Position, time: Time, monotonic_ms: u64) {
         if position > self.last_change {
             self.set(time.as_ns(), monotonic_ms);
@@ -82,8 +85,9 @@ impl ChangeClock {
         Some(self.last_ns - now.wall_ns).filter(|lead_ns| *lead_ns > SKEW_MAX_NS)
     }
 
-    /// Steps back to `confirmed`, a reading of the wall clock that another peer agrees with. Returns
-    /// the size of the step in seconds, or `None` if no step was needed.
+    /// Moves the clock that timestamps changes back to `confirmed`, a wall clock reading that
+    /// another peer agrees with. Returns the size of the correction in seconds, or `None` if none
+    /// was needed.
     pub fn step_back(&mut self, confirmed: Clocks) -> Option<i128> {
         let lead_ns = self.lead_ns(confirmed)?;
         self.set(confirmed.wall_ns, confirmed.monotonic_ms);

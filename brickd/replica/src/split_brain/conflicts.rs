@@ -36,12 +36,14 @@ struct Listing {
 }
 
 impl Conflicts {
-    /// Invalidates the cache, so that the next query reloads it.
+    /// Invalidates the cached list of files in split-brain conflict, so that the next query reloads
+    /// it.
     pub fn invalidate(&self) {
         self.known.lock().0 = None;
     }
 
-    /// Returns `true` only if no file is in conflict or staged.
+    /// Returns `true` only if it is known that no file has a split-brain conflict or is an
+    /// unfinished copy made by a split-brain merge.
     pub fn are_none(&self) -> bool {
         let known = self.known.lock_unless_empty();
         known.is_none_or(|known| known.is_empty())
@@ -65,9 +67,10 @@ impl Conflicts {
         self.query(store, |listing| listing.in_conflict.contains(&gfid))
     }
 
-    /// Returns whether file `gfid` is a copy that a merge has not yet moved into place. It may be
-    /// incomplete, and the merge may overwrite or discard it. It keeps the gfid of its original, so
-    /// the descriptors of the fenced replica's clients refer to it.
+    /// Returns whether file `gfid` is staged: a split-brain merge has copied it from the fenced
+    /// replica, but not yet moved it into place. Such a copy may be incomplete, and may still be
+    /// overwritten or discarded. It has the original's gfid, so clients' open descriptors can reach
+    /// it.
     ///
     /// # Errors
     /// Fails on a disk error.

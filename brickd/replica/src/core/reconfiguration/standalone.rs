@@ -70,10 +70,12 @@ impl Core {
         self.primary_timeout_ms() + self.timing.client_activity_ms
     }
 
-    /// Returns whether the partner, although silent, may be serving as primary or be about to.
+    /// Returns whether this replica must not yet take over without quorum, because the unresponsive
+    /// other replica may be primary or about to become it.
     ///
-    /// A client's report is up to two heartbeats old, and later under load. It therefore counts for
-    /// the whole takeover timeout. That delays no takeover from a primary that has really failed.
+    /// A client's report that it reached the primary counts for the whole takeover timeout, because
+    /// such reports arrive two heartbeats late, or more under load. This does not delay the
+    /// takeover from a primary that has really failed.
     fn yields_to_partner(&self, now_ms: u64) -> bool {
         let is_recent = |since_ms: u64| now_ms < since_ms + self.takeover_timeout_ms();
         now_ms < self.successor_due_ms || self.client_heard_ms.is_some_and(is_recent)

@@ -13,7 +13,8 @@ use mortar_sys::now_ms;
 use super::Leases;
 use crate::clients::invalidated_dentries::DENTRY_TTL_MS;
 
-/// Returns the directories in which the sender of `request` may cache a name without a lease.
+/// Returns the directories whose entries the sender of `request` may cache as a result of it, for
+/// the dentry TTL. Returns none if the sender caches under leases instead.
 pub(super) fn directories_of(request: &Request) -> impl Iterator<Item = Gfid> {
     let ops = request.ops.iter().filter(|_| request.lease.is_none());
     ops.flat_map(|it| &it.op)
@@ -39,8 +40,9 @@ pub(super) fn record(state: &mut SessionTable, request: &Request) {
 }
 
 impl Leases<'_> {
-    /// Records that mounts may cache entries of `directory` without a lease for one more dentry
-    /// TTL, because they may have looked them up while another replica set stored the directory.
+    /// Records that mounts may hold cached entries of `directory` for one more dentry TTL, without
+    /// a lease that could be recalled. They may have looked the entries up while another replica
+    /// set stored the directory.
     pub fn expect_cached_names(self, directory: Gfid) {
         let mut state = self.replica.lock_session_state();
         state

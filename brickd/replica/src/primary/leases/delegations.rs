@@ -111,25 +111,27 @@ pub struct Delegations<'a> {
 }
 
 impl Replica {
-    /// Returns the part of this replica that grants and recalls the delegations under which mounts
-    /// log changes of a directory.
+    /// Returns the handle for granting and recalling directory delegations. A delegation lets one
+    /// mount change a directory locally and send the changes later.
     pub fn delegations(&self) -> Delegations<'_> {
         Delegations { replica: self }
     }
 }
 
 impl Delegations<'_> {
-    /// Runs `access` on this primary's record of delegation recalls, under its lock, and returns
-    /// the result. Returns `None` unless this replica is primary.
+    /// Runs `access` on the locked state of this primary's recalls of directory delegations (a
+    /// client's right to change a directory locally). Returns its result, or `None` unless this
+    /// replica is primary.
     fn with_recalls<T>(self, access: impl FnOnce(&mut Recalls) -> T) -> Option<T> {
         self.replica
             .tenure()
             .map(|it| access(&mut it.delegations.0.lock()))
     }
 
-    /// Returns the error for `op` if it requests a directory delegation that `session` cannot have
-    /// now: `NotSupported` if delegations are disabled or a peer lacks them, otherwise `Busy`.
-    /// Returns `None` if `op` may proceed.
+    /// Returns the error for `op` if it requests a directory delegation (the right to change a
+    /// directory locally) that `session` cannot have now. The error is `NotSupported` if
+    /// delegations are disabled or a peer does not support them, and otherwise `Busy`. Returns
+    /// `None` if `op` may proceed.
     pub(in crate::primary) fn refusal(
         self,
         op: &Op,
@@ -190,9 +192,10 @@ impl Delegations<'_> {
             && self.replica.write_leases().may_buffer_in(project)
     }
 
-    /// Recalls directory delegations from the sender of `request` if their conditions, such as
-    /// enough free space, no longer hold. Acts only after a request for a delegation, or a batch of
-    /// changes made under one. The recall travels in the reply.
+    /// Recalls the directory delegations (rights to change a directory locally) of the sender of
+    /// `request`, if their preconditions, such as enough free space, no longer hold. Acts only if
+    /// `request` asked for a delegation or carried changes made under one. The recall is sent in
+    /// the reply.
     pub(super) fn review(self, request: &Request, results: &[data::Result]) {
         let session = SessionId(request.session);
         let recalled = if let [
@@ -224,9 +227,10 @@ impl Delegations<'_> {
         }
     }
 
-    /// Runs `execute`, an rmdir of `directory` that a client has logged under a delegation, and
-    /// marks the directory as being removed meanwhile. If its entry points to another replica set,
-    /// the rmdir causes a request back to this set, which must not wait for that client's log.
+    /// Runs `execute`, an rmdir of `directory` that a client made locally and sends now, and flags
+    /// the directory as being removed meanwhile. If another replica set stores the directory, the
+    /// rmdir causes a request back to this set. The flag keeps that request from waiting for the
+    /// same client's unsent changes.
     pub fn while_removing<T>(self, directory: Gfid, execute: impl FnOnce() -> T) -> T {
         self.with_recalls(|it| it.removing.push(directory));
         let outcome = execute();
@@ -268,9 +272,9 @@ impl Delegations<'_> {
             .collect()
     }
 
-    /// Recalls the delegations that other sessions hold on `objects`, and waits until `operation`
-    /// may use them. Evicts a holder that is unresponsive. Returns the total number of delegations
-    /// that had ended by then. Fails if a holder takes too long.
+    /// Recalls other sessions' delegations (rights to change a directory locally) on `objects`, and
+    /// waits until `operation` may use those objects. Evicts an unresponsive holder, and fails if
+    /// another takes too long. Returns the running total of ended delegations.
     pub(in crate::primary) fn recall_for(
         self,
         operation: &Operation<'_>,
@@ -297,7 +301,8 @@ impl Delegations<'_> {
             })
     }
 
-    /// Returns whether one of `objects` is delegated to another session than that of `operation`.
+    /// Returns whether a session other than that of `operation` holds a delegation (the right to
+    /// change a directory locally) on one of `objects`.
     pub(in crate::primary) fn is_held_by_other(
         self,
         operation: &Operation<'_>,
@@ -311,9 +316,9 @@ impl Delegations<'_> {
         .is_empty()
     }
 
-    /// Recalls the delegations on `objects`, and waits until they are returned. Ignores holders
-    /// that have timed out or have stopped sending their logged changes. Fails if another holder
-    /// takes too long.
+    /// Recalls the delegations (rights to change a directory locally) on `objects`, and waits until
+    /// they are returned. Ignores holders that have timed out or have stopped sending their
+    /// changes. Fails if another holder takes too long.
     pub(in crate::primary) fn recall_from_responsive(
         self,
         objects: &[Gfid],
@@ -327,7 +332,9 @@ impl Delegations<'_> {
             .map(drop)
     }
 
-    /// Waits until none of `objects` is delegated.
+    /// Recalls the delegations (rights to change a directory locally) on `objects`, and waits until
+    /// they are returned. `silent` says whether an unresponsive holder is evicted or makes the call
+    /// fail.
     ///
     /// # Errors
     /// Fails if a holder takes too long.
@@ -369,9 +376,9 @@ impl Delegations<'_> {
         self.with_recalls(|it| now_ms() < it.stopping_until_ms) != Some(false)
     }
 
-    /// Blocks for up to `PAUSE_MS` while any session holds a directory delegation. This keeps a
-    /// stopping backup running in case its primary is stopping too, and is still receiving the
-    /// changes that clients have logged.
+    /// Delays a backup's shutdown by up to `PAUSE_MS` while any client may still have directory
+    /// changes to send (holds a delegation). The primary may be stopping too, and still be
+    /// receiving those changes.
     pub(super) fn linger_for_logs(self) {
         let until_ms = now_ms() + PAUSE_MS;
         while now_ms() < until_ms
@@ -410,9 +417,9 @@ impl Delegations<'_> {
             .map(drop)
     }
 
-    /// Recalls the delegations of the directories that `fence`, a job's ban on client changes,
-    /// covers, and waits until they are returned. The fence must already be in force. Changes made
-    /// under a delegation would bypass it.
+    /// Recalls the delegations (rights to change a directory locally) on the directories that
+    /// `fence` covers, and waits until they are returned. `fence` is a job's ban on client changes,
+    /// which local changes would bypass. It must already be in force.
     ///
     /// # Errors
     /// Fails if a holder takes too long.

@@ -37,12 +37,13 @@ pub(crate) struct WriteLeaseState {
 }
 
 impl WriteLeaseState {
-    /// Returns whether mounts may get new write leases and delegations.
+    /// Returns whether mounts may get new rights to buffer changes: write leases on files, and
+    /// delegations of directories.
     pub(super) fn is_enabled(&self) -> bool {
         self.is_enabled.load(Ordering::SeqCst)
     }
 
-    /// Returns whether a mount may hold a write lease.
+    /// Returns whether any mount might currently hold a write lease, which lets it buffer writes.
     pub(super) fn may_exist(&self) -> bool {
         self.was_enabled.load(Ordering::SeqCst)
     }
@@ -191,8 +192,8 @@ impl<'a> WriteLeases<'a> {
         has_space
     }
 
-    /// Returns the lease table's logical time, to be taken before a read, or `None` if there are no
-    /// write leases.
+    /// Returns the current logical time of the lease table, or `None` if no mount can hold a write
+    /// lease. Call it before executing a read.
     pub(in crate::primary) fn stamp(self) -> Option<Stamp> {
         self.state
             .may_exist()

@@ -50,7 +50,8 @@ pub enum Freshness {
 pub trait OtherUsage {
     /// Returns the number of other replica sets.
     fn other_set_count(&self) -> usize;
-    /// Returns the local objects that are migrating.
+    /// Returns the objects of this replica set that are migrating between sets, each with the phase
+    /// of its migration.
     fn migrating(&self) -> Vec<(Gfid, Phase)>;
     /// Sends this replica set's usage report `own` to the other sets, and blocks until their
     /// reports are recorded. `freshness` says whether those sets must first complete their pending
@@ -102,7 +103,8 @@ impl<'a> Admission<'a> {
         }
     }
 
-    /// Decides whether `growth` fits in every quota above `project`.
+    /// Returns whether the additional usage `growth` fits within the quota of `project` and all
+    /// quotas that enclose it.
     pub fn check(&mut self, project: ProjectId, growth: Usage) -> Verdict {
         // This reads the disk. Without it the usage is too high, which only leads to an exchange.
         let transient = match self.exchanges {

@@ -17,7 +17,7 @@ use crate::primary::streams::OrderedChange;
 /// The xattr value of an ACL without entries. Setting it removes the ACL.
 const NO_ACL: Bytes = Bytes::from_static(&[2, 0, 0, 0]);
 
-/// Returns the step that undoes `numbered`, if there is one.
+/// Returns the step that undoes the replicated change `numbered`, or `None` if it cannot be undone.
 pub(in crate::primary) fn undo_step(numbered: &OrderedChange) -> Option<Step> {
     let change = &numbered.change;
     // A logged change has been acknowledged, and later entries of its log are already in flight.
@@ -105,8 +105,9 @@ pub(super) fn releases_of(change: &Change) -> Vec<Step> {
     Vec::from_iter(sessions.map(|session| Step::Release(ReleaseStep { session, gfid })))
 }
 
-/// Returns the step that restores what the first step of `planned` will replace, if a disk might refuse that step.
-/// The caller holds the conflict keys, and has not ordered it yet.
+/// Returns the step that would undo the first step of `planned`, built from the current state in
+/// `store`. Returns `None` unless a disk might refuse that step and it can be undone. Call it with
+/// the plan's locks held, before the plan is replicated.
 pub(in crate::primary) fn restoring_step(store: &dyn Store, planned: &Planned) -> Option<Step> {
     if !planned.is_self_contained() || is_planted("restore-no-old-state") {
         return None;
@@ -186,9 +187,11 @@ fn restore_size(store: &dyn Store, step: &WriteStep) -> Option<Step> {
 }
 
 /// Returns the step that undoes the unlink `step` by linking the file again, or `None` if that is
-/// not needed or not safe. A disk can refuse only an unlink that keeps its file as an orphan, whose
-/// marker needs room. An unlink that concerns another replica set is not undone, because that set
-/// acts on it at once.
+/// unnecessary or unsafe.
+///
+/// An undo is necessary only if the file is kept as an orphan (unlinked but not freed): recording
+/// that takes space, so a disk can refuse it. It is unsafe if another replica set is involved,
+/// because that set acts on the unlink at once.
 fn restore_name(step: &UnlinkStep) -> Option<Step> {
     let is_local = !step.gfid?.is_pointer() && !step.parent?.is_link_dir();
     (step.orphan && !step.unseen && is_local).then(|| {

@@ -36,7 +36,11 @@ impl Scrubs<'_> {
             true => digests.accept_directory(gfid)?,
             false => scrubber.accept_file(digests, gfid, object.size)?,
         }
-        warn!(%gfid, "the administrator has accepted a damaged file or directory as it is");
+        warn!(
+            %gfid,
+            "the administrator has accepted the current content of a damaged file or directory as \
+             correct; it is no longer listed as damaged"
+        );
         self.replica.damaged_files().forget(gfid);
         Ok(())
     }

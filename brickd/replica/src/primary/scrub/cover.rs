@@ -21,7 +21,8 @@ fn step_of(stage: CoverStage, gfid: Option<Gfid>) -> Cover {
 }
 
 impl Scrubber<'_> {
-    /// Returns whether some replica may have objects without checksums.
+    /// Announces to all replicas that this scrub starts adding missing checksums. Returns whether
+    /// some replica may have objects without checksums; `false` if checksums are not enabled.
     pub(super) fn begin_coverage(&self) -> Result<bool, ScrubError> {
         let is_allowed = self
             .replica

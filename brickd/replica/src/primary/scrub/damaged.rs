@@ -153,7 +153,8 @@ impl DamagedFiles<'_> {
             .collect()
     }
 
-    /// Returns whether a replica is out of sync while this primary has a damaged directory.
+    /// Returns whether a damaged directory may be blocking a heal: this primary has a directory
+    /// that could not be repaired, and another replica is out of sync.
     pub fn may_block_heal(self) -> bool {
         !self.directories().is_empty() && !self.replica.is_fully_replicated()
     }
@@ -180,7 +181,7 @@ impl DamagedFiles<'_> {
         (self.still_damaged().len() + self.directories().len()) as u64
     }
 
-    /// Removes the file `gfid` from the list.
+    /// Removes the file `gfid` from the list of damaged files.
     pub(super) fn forget(self, gfid: Gfid) {
         self.with_list(|files| files.remove(&gfid));
     }
@@ -202,8 +203,8 @@ impl DamagedFiles<'_> {
         is_damaged
     }
 
-    /// Lists the file `gfid` with its `damage`, and logs it if it is new. Does nothing if the file
-    /// no longer exists.
+    /// Adds the file `gfid` and its `damage` to the list of damaged files, and logs the file if it
+    /// was not listed before. Does nothing if the file no longer exists.
     pub(super) fn record(self, gfid: Gfid, damage: Damage) -> Result<(), BrickError> {
         let Some(object) = if_exists(self.replica.store.object(gfid))? else {
             return Ok(());

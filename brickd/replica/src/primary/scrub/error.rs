@@ -23,7 +23,10 @@ pub enum ScrubError {
     #[error("scrub or repair failed: a replica could not read the data from its disk (EIO)")]
     Unreadable,
     /// A file is not accepted, because the heal would overwrite a replica that may be intact.
-    #[error("a brick that may have it intact is not in sync; start or replace that brick")]
+    #[error(
+        "cannot accept the damaged file as correct: a brick that may have it intact is not in \
+         sync; start or replace that brick"
+    )]
     Degraded,
     /// The two versions of the file cannot be kept as a conflict.
     #[error(

@@ -12,8 +12,9 @@ use super::{DRAIN_TIMEOUT_MS, ScrubError, Scrubber};
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl Scrubber<'_> {
-    /// Confirms that no other primary can have changed the replicas so far. Waits for a lease that has
-    /// lapsed, and fails if it is not renewed in this epoch.
+    /// Checks that this primary still holds its read lease, which proves that no other primary has
+    /// changed the replicas. If the lease has expired, waits for its renewal, and fails if that
+    /// does not happen in this epoch.
     pub(super) fn confirm_read_lease(&self) -> Result<(), ScrubError> {
         let deadline_ms = now_ms() + DRAIN_TIMEOUT_MS;
         loop {

@@ -97,8 +97,9 @@ impl Verifier {
         Ok(())
     }
 
-    /// Returns whether a file has the same size on all in-sync replicas. [`Verifier::verify`]
-    /// cannot see what a truncated primary lacks. The caller must not hold any conflict key.
+    /// Returns whether the file `gfid` has the same size on all in-sync replicas. This detects a
+    /// truncated copy on the primary, which [`Verifier::verify`] misses. The caller must hold no
+    /// conflict key (request lock).
     ///
     /// # Errors
     /// Fails if the replica set has changed or this brick has failed.
@@ -121,7 +122,11 @@ impl Verifier {
         scrubber.check_running()?;
         let are_equal = compare()?;
         if !are_equal {
-            warn!(%gfid, "a file is not copied because its replicas differ in size: run 'mortar volume heal VOLUME full', and see 'heal VOLUME info'");
+            warn!(
+                %gfid,
+                "a file is not copied for a migration or from a snapshot, because its replicas \
+                 differ in size: run 'mortar volume heal VOLUME full', and see 'heal VOLUME info'"
+            );
         }
         Ok(are_equal)
     }

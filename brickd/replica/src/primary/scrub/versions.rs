@@ -140,8 +140,8 @@ fn unlink_if_exists(ops: SurvivorOps<'_>, temp_dentry: &Dentry) -> Result<(), Fs
     }
 }
 
-/// Generates a gfid for the new version `dentry`, which places it in the set of the versions
-/// directory.
+/// Generates the gfid for a conflict copy that will be created as `dentry`. The gfid is chosen so
+/// that `layout` places the copy in the same replica set as the directory of conflict copies.
 fn new_gfid_for(dentry: &Dentry, layout: &Layout) -> Gfid {
     let gfids = GfidGenerator::default();
     match layout.home_of(Gfid::SPLIT) {

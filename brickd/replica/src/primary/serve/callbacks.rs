@@ -178,13 +178,15 @@ impl CallbackChannels {
         wakeup.iter().for_each(|it| it.notify_all());
     }
 
-    /// Ends the waits for the client of `session`, which cannot reply any more.
+    /// Drops the callback channel of `session` and wakes the threads that wait on it, because its
+    /// client can no longer reply.
     pub fn remove(&self, session: SessionId) {
         self.lock().remove(&session);
         self.changed.notify_all();
     }
 
-    /// Ends the waits for all clients, once their connections are closed.
+    /// Drops all callback channels and wakes the threads that wait on them. Called once the client
+    /// connections are closed.
     pub fn remove_all(&self) {
         self.summons.lock().clear();
         self.lock().clear();

@@ -105,11 +105,12 @@ impl Retries {
 }
 
 impl Replica {
-    /// Executes a mutating operation as far as this replica set can on its own. `others` is the
-    /// planner's input about the volume's other sets.
+    /// Executes a mutating operation up to the point at which it needs another replica set, or to
+    /// its end. `others` gives the state of the volume's other sets, for planning the operation.
     ///
     /// # Errors
-    /// The status for the client if this replica cannot serve, or if the request is obsolete.
+    /// Returns the status for the client if this replica cannot serve, or if the request is
+    /// obsolete.
     pub fn attempt_change(
         &self,
         operation: &Operation<'_>,
@@ -321,7 +322,8 @@ impl Replica {
         }
     }
 
-    /// Returns whether another session must flush its buffers before `planned` is ordered.
+    /// Returns whether the change `planned` must wait because a session other than that of
+    /// `operation` may have buffered writes to a file that it affects.
     fn must_wait_for_writer(&self, planned: &Planned, operation: &Operation<'_>) -> bool {
         // An internal fsync repeats that of a retransmitted request, which may be the writer's own
         // flush.
@@ -360,9 +362,9 @@ impl Replica {
         Ok(pass)
     }
 
-    /// If `next` asks another replica set to remove a directory, checks in advance that the
-    /// snapshots allow the local steps of `operation` that will follow. The removal cannot be
-    /// undone, so a lack of space for the snapshots must refuse the whole operation first.
+    /// Checks in advance that snapshots allow the remaining local steps of `operation`, if its
+    /// `next` action asks another replica set to remove a directory. That removal cannot be undone,
+    /// so a lack of space for snapshot data must fail the operation before it.
     fn admit_ahead(
         &self,
         next: &Next,

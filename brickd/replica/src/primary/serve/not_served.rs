@@ -37,7 +37,8 @@ impl NotServed {
         }
     }
 
-    /// Returns the status of an operation that must wait for the cutover of `migration`.
+    /// Returns the status that makes a client retry because its object is frozen for the final step
+    /// (cutover) of a migration between replica sets. `migration` identifies that migration.
     pub fn frozen(migration: Gfid) -> Self {
         NotServed {
             frozen: Some(migration),

@@ -44,7 +44,8 @@ impl<'a> Operation<'a> {
         }
     }
 
-    /// Returns an operation that has no session and runs as root.
+    /// Wraps `op` of `request` as a server-internal operation, which has no session and runs as
+    /// root.
     pub fn internal(op: &'a Op, request: &'a Request) -> Self {
         Operation {
             op,
@@ -63,7 +64,8 @@ impl<'a> Operation<'a> {
         self.request.logged.get(self.origin.index as usize)
     }
 
-    /// Returns the conflict keys that are known before planning.
+    /// Returns the conflict keys (request locks) that this operation is known to need before it is
+    /// planned.
     pub(super) fn keys(&self) -> Keys {
         match self.logged() {
             Some(logged) => keys_of_logged(self.op, logged, self.requester()),
@@ -71,10 +73,12 @@ impl<'a> Operation<'a> {
         }
     }
 
-    /// Converts a "not ready" `failure` into an EAGAIN result if this operation is an fsync that
-    /// follows a flush in the same request; the client then sends the fsync alone. Returns any
-    /// other failure as the error. Retrying both would delay the client's lease recalls while the
-    /// fsync waits for another replica set.
+    /// Handles a retryable `failure` of this operation. If the operation is an fsync that follows a
+    /// flush in the same request, returns an EAGAIN result, so that the client resends only the
+    /// fsync. Otherwise returns `failure` as the error.
+    ///
+    /// Retrying both would delay the client's lease recalls while the fsync waits for another
+    /// replica set.
     pub(super) fn detach_from_flush(&self, failure: NotServed) -> Result<Executed, NotServed> {
         let first = self.request.ops.first().and_then(|it| it.op.as_ref());
         match (first, &self.op.op, failure.status) {
@@ -117,13 +121,14 @@ impl Progress {
         }
     }
 
-    /// Returns whether a change was applied that must not be repeated in another session. Opens and
-    /// releases do not count: they end with their session.
+    /// Returns whether this request has applied a change that the client must not repeat in a new
+    /// session. Opens and releases do not count, because they end with their session.
     pub fn has_changed(self) -> bool {
         self.has_changed
     }
 
-    /// Returns whether the lease must be checked before the reply.
+    /// Returns whether the primary must check its read lease before replying to this request, to
+    /// prove that it is still primary.
     pub fn needs_lease(self) -> bool {
         self.has_read
     }
@@ -148,7 +153,8 @@ pub struct Executed {
 }
 
 impl Executed {
-    /// Wraps a result that was read from local state.
+    /// Wraps a `result` that was read from local state, and so does not prove that this replica is
+    /// still primary.
     pub fn unconfirmed(result: data::Result) -> Self {
         let lease = PrimaryProof::Unconfirmed;
         Executed { result, lease }

@@ -22,10 +22,11 @@ use crate::Replica;
 use crate::primary::order::ChangeError;
 
 impl Operation<'_> {
-    /// Returns the reply cache key for the partial steps (pieces) of this truncation or hole punch,
-    /// or `None` if it has no session or no index is free. The key's index counts down from the
-    /// last one, so that it collides with no operation of the request, and replicas of any release
-    /// store it.
+    /// Returns the reply cache key under which the partial steps of this truncation or hole punch
+    /// are recorded. Returns `None` if the operation has no session or no key is free.
+    ///
+    /// The key uses an operation index counted down from the maximum. It thus differs from the keys
+    /// of the request's real operations, and is valid in every release.
     fn origin_of_pieces(&self) -> Option<Origin> {
         let index = (OPS_PER_REQUEST_MAX - 1).checked_sub(self.origin.index)?;
         let is_free = index as usize >= self.request.ops.len() && self.requester().is_some();
@@ -36,8 +37,8 @@ impl Operation<'_> {
     }
 
     /// Adjusts the `outcome` of a truncation or hole punch that has already freed a part of its
-    /// file. A refusal of a user's request, except ESTALE, becomes a request to retry, so that the
-    /// call does not fail half done. An error is marked as having had a partial effect.
+    /// file. An errno for a user's request, except ESTALE, becomes a retry status, so that the call
+    /// does not fail half done. Any failure status is flagged as having had a partial effect.
     pub(super) fn after_pieces(
         &self,
         outcome: Result<Attempt, NotServed>,

@@ -47,7 +47,8 @@ pub struct Pipeline<'a> {
 }
 
 impl<'a> Pipeline<'a> {
-    /// Creates an empty pipeline.
+    /// Creates an empty pipeline, which replicates a client's logged changes on `replica` without
+    /// waiting for each one's acks.
     pub fn new(replica: &'a Replica) -> Self {
         Pipeline {
             replica,
@@ -56,7 +57,8 @@ impl<'a> Pipeline<'a> {
         }
     }
 
-    /// Returns whether the pipeline holds no conflict key.
+    /// Returns whether the pipeline is idle: it holds no conflict key (request lock) for a change
+    /// in flight.
     pub fn is_empty(&self) -> bool {
         self.held.is_empty()
     }
@@ -169,7 +171,8 @@ impl<'a> Pipeline<'a> {
         }
     }
 
-    /// Makes a retransmission of the request fail at the operation `origin` with `error`.
+    /// Records `error` in the reply cache as the result of the operation `origin`, and returns the
+    /// failure that makes the client retransmit. The retransmission then gets `error`.
     fn fail_at(&self, origin: Origin, error: FsError) -> ChangeError {
         let settled = Step::Settled(SettledStep {
             errno: error.errno(),

@@ -110,12 +110,13 @@ impl Pass {
 }
 
 impl Barrier {
-    /// Returns the catalog, if it is loaded.
+    /// Returns the catalog of this replica set's snapshots, or `None` if it is not loaded.
     pub fn catalog(&self) -> Option<Arc<Catalog>> {
         self.state.lock().catalog.clone()
     }
 
-    /// Makes `catalog` the current one, and returns it.
+    /// Replaces the in-memory snapshot catalog with `catalog`, and returns a shared reference to
+    /// it.
     pub fn install(&self, catalog: Catalog) -> Arc<Catalog> {
         let mut state = self.state.lock();
         self.is_unfenced
@@ -123,7 +124,7 @@ impl Barrier {
         state.catalog.insert(Arc::new(catalog)).clone()
     }
 
-    /// Drops the catalog, so that its next user loads it from the brick.
+    /// Drops the in-memory snapshot catalog, so that the next access reloads it from the brick.
     pub fn unload(&self) {
         let mut state = self.state.lock();
         self.is_unfenced.store(false, Ordering::SeqCst);
@@ -135,8 +136,9 @@ impl Barrier {
         drop(self.wait_while(|it| it.phase == Phase::Held));
     }
 
-    /// Blocks while the barrier is closed and `is_blocked` holds. Opens the barrier if its phase
-    /// has timed out. Returns the locked state.
+    /// Blocks while the barrier that pauses changes for a snapshot is closed and `is_blocked`
+    /// returns `true`. Opens the barrier if its current phase has timed out. Returns the barrier's
+    /// locked state.
     fn wait_while(&self, is_blocked: impl Fn(&State) -> bool) -> MutexGuard<'_, State> {
         let mut state = self.state.lock();
         while state.phase != Phase::Open {
@@ -165,15 +167,16 @@ impl Barrier {
 }
 
 impl Snapshots<'_> {
-    /// Returns `true` only if no job, such as a restore, has raised a fence in this replica set.
+    /// Returns `true` only if it is known that no job, such as a restore, bars mounts from any part
+    /// of this replica set.
     pub fn has_no_fence(self) -> bool {
         let tenure = self.replica.tenure();
         tenure.is_some_and(|it| it.snapshots.barrier.is_unfenced.load(Ordering::SeqCst))
     }
 
-    /// Admits an operation that may change two replica sets, one after the other. Blocks while the
-    /// barrier is closed. No snapshot is cut until the result is dropped, so none shows half of the
-    /// operation. Returns `None` unless this replica is primary.
+    /// Begins an operation that may change two replica sets in turn. Returns a guard that holds off
+    /// new snapshots, so that none shows half of the operation. Blocks while a snapshot is being
+    /// taken. Returns `None` unless this replica is primary.
     pub fn begin_compound_change(self) -> Option<impl Sized + use<>> {
         self.pass_for_compound_change()
     }
@@ -188,8 +191,8 @@ impl Snapshots<'_> {
         Some(Pass(tenure, Phase::Quiesced))
     }
 
-    /// Returns whether the barrier is closed, in the quiesce or the hold phase. Mounts must not
-    /// begin to buffer changes then.
+    /// Returns whether operations are being paused to take a snapshot. Mounts must not begin to
+    /// buffer changes during that time.
     pub(in crate::primary) fn is_quiesced(self) -> bool {
         self.replica
             .tenure()
@@ -301,7 +304,8 @@ impl Snapshots<'_> {
         tenure.snapshots.barrier.changed.notify_all();
     }
 
-    /// Makes the content of `snapshot` durable, and marks it ready.
+    /// Completes `snapshot` in this replica set: flushes all in-sync bricks to disk, then marks the
+    /// snapshot as ready in the catalog.
     pub fn seal(self, snapshot: &Snapshot) -> Outcome<()> {
         self.sync_bricks()?;
         self.edit_catalog(None, |it| it.advance(snapshot, [FolderCut, FolderReady]))

@@ -49,12 +49,13 @@ impl From<HistoryError> for Delay {
 }
 
 impl Snapshots<'_> {
-    /// Checks that the `steps` of a change destroy nothing that a snapshot still needs, and passes
-    /// the barrier. Also amends them: a new object is stamped with the number of the newest
-    /// snapshot, and a file that a snapshot may contain is orphaned instead of freed.
+    /// Checks that the `steps` of a change destroy nothing that a snapshot needs, and amends them.
+    /// A new object is stamped with the number of the newest snapshot. A file that a snapshot may
+    /// contain is unlinked without being freed.
     ///
-    /// Returns the steps that must follow to keep such files, and a pass that must live until all
-    /// steps are applied. A change that does not concern the snapshots gets no pass.
+    /// Returns the follow-up steps that preserve such files, and a guard that holds off new
+    /// snapshots. Keep the guard until all steps are applied. A change that does not concern
+    /// snapshots gets no guard.
     pub(in crate::primary) fn admit_steps<'a>(
         self,
         steps: impl Iterator<Item = &'a mut Step>,
@@ -134,8 +135,8 @@ impl Snapshots<'_> {
         Ok(Keys::none())
     }
 
-    /// Frees the orphan `file`, or moves it into the history if a snapshot may contain it. Does
-    /// nothing unless `may_free` holds under the file's conflict keys.
+    /// Frees the unlinked `file`, or moves it into the saved snapshot data if a snapshot may
+    /// contain it. Does nothing unless `may_free` returns `true` once the file is locked.
     pub(in crate::primary) fn free_orphan(
         self,
         file: Gfid,

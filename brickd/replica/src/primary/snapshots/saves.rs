@@ -130,11 +130,11 @@ impl Snapshots<'_> {
         }
     }
 
-    /// Copies `part` of the object `gfid` into the history. `reserve` says whether the copy may use
-    /// the brick's reserve.
+    /// Saves the current state of `part` of the object `gfid` for the snapshots. `reserve` says
+    /// whether the copy may use the disk space that the brick keeps back from ordinary writes.
     ///
-    /// A new snapshot makes a long save start over. The second attempt holds off further snapshots,
-    /// or the save might never end.
+    /// If a new snapshot is taken meanwhile, the save restarts. It then holds off further
+    /// snapshots, so that it is sure to finish.
     fn save(
         self,
         others: Option<OtherSets<'_>>,
@@ -168,7 +168,12 @@ impl Snapshots<'_> {
         }
         for (file, range) in saves.ranges {
             if let Err(failure) = self.run_rounds(others, |it, at| it.unsave(file, &range, at)) {
-                debug!(%file, ?failure, "the blocks that were saved for a refused change stay with the snapshot");
+                debug!(
+                    %file,
+                    ?failure,
+                    "cannot free the blocks that were saved for a refused change; these unneeded \
+                     copies keep using space in the snapshot"
+                );
             }
         }
     }

@@ -70,7 +70,12 @@ impl SpaceManager<'_> {
             }
             let adds_data = numbered.change.step.as_ref().is_some_and(adds_file_data);
             if adds_data && is_disk_full(&failure) && self.discard(numbered) {
-                info!(number, %failure, "the only in-sync replica is full: a change fails with ENOSPC");
+                info!(
+                    number,
+                    %failure,
+                    "the disk of the only in-sync replica is full: a write is discarded and fails \
+                     with ENOSPC"
+                );
                 return Err(ChangeError::NoSpace);
             }
             wait_guard.get_or_insert_with(|| self.tracker.register_waiter(number, &failure));
@@ -83,9 +88,9 @@ impl SpaceManager<'_> {
         }
     }
 
-    /// Completes an ordered change without applying it, if this is the only in-sync replica.
-    /// Returns whether it has. Heals and migrations copy whatever a failed attempt has left in the
-    /// file.
+    /// Drops the replicated change `numbered`, which does not fit on disk, and marks it complete
+    /// without applying it. Does so only on the sole in-sync replica, and returns whether it did.
+    /// Any data that a failed attempt left in the file stays, and heals and migrations copy it.
     fn discard(self, numbered: &OrderedChange) -> bool {
         let change = &numbered.change;
         if !self.replica.lock_core().may_discard(change.epoch) {
@@ -102,8 +107,9 @@ impl SpaceManager<'_> {
         true
     }
 
-    /// Discards a change that follows a discarded one of the same operation. Retries while a heal
-    /// log cannot be written, unless this replica stops or is no longer primary.
+    /// Drops the change `numbered` without applying it, because an earlier change of the same
+    /// operation was dropped on a full disk. Retries while a heal log cannot be written, unless
+    /// this replica stops or is no longer primary.
     pub(in crate::primary) fn discard_when_possible(
         self,
         numbered: &OrderedChange,
@@ -148,7 +154,8 @@ impl SpaceManager<'_> {
         (at.elapsed() < REPORT_TTL).then(|| why.clone())
     }
 
-    /// Returns whether a replica that has fenced itself on a full disk has enough space again.
+    /// Returns whether this replica, which went offline because its disk was full, has enough free
+    /// space to restart.
     pub(crate) fn suffices_for_restart(self) -> bool {
         let free = self.replica.store.free_space(SpaceClass::Users);
         free.is_ok_and(|free| free.bytes >= START_BYTES_MIN && free.objects > 0)
@@ -165,8 +172,8 @@ impl Drop for SpaceWaitGuard<'_> {
     fn drop(&mut self) {
         info!(
             number = self.number,
-            "a change no longer waits on a full disk. It was applied, unless this replica \
-             stopped, failed or lost the primary role: then it was abandoned here, but another \
+            "a change no longer waits on a full disk. If this replica is still the running \
+             primary, the change was applied. Otherwise it was abandoned here, although another \
              replica may still apply it"
         );
         self.disks.lock().waiting.remove(&self.number);

@@ -122,13 +122,15 @@ impl SpaceTracker {
         has_failed
     }
 
-    /// Returns the numbers of the latest reservations that did not fit on the local disk.
+    /// Returns the change numbers of the latest preallocations for large changes that did not fit
+    /// on the local disk.
     pub(crate) fn failed_reservations(&self) -> Vec<u64> {
         self.lock().failed_reservations.iter().copied().collect()
     }
 
-    /// Returns whether the reservations `numbers`, which were applied by `since_ms`, fit on the
-    /// local disk and on those of `others`. Returns `None` while that is unknown.
+    /// Returns whether the preallocations with the change `numbers` succeeded on the local disk and
+    /// on the bricks `others`, or `None` if that is not known yet. `since_ms` is the time by which
+    /// they were applied.
     fn did_fit(&self, numbers: &[u64], others: &[BrickId], since_ms: u64) -> Option<bool> {
         let inner = self.lock();
         let mut fits = !inner
@@ -150,8 +152,9 @@ impl SpaceTracker {
 }
 
 impl SpaceManager<'_> {
-    /// Allocates the blocks of `planned` on all in-sync replicas, if it is a large change. Returns
-    /// whether it has. The caller holds the change's conflict keys, and has recalled its leases.
+    /// Preallocates disk blocks for `planned` on all in-sync replicas, if it is a large change.
+    /// Returns whether it did. The caller must hold the change's request locks, and have recalled
+    /// the client leases that it breaks.
     ///
     /// # Errors
     /// [`ChangeError::NoSpace`] if a replica lacks the space. The file's size, content and mtime
@@ -194,9 +197,9 @@ impl SpaceManager<'_> {
         Err(ChangeError::NoSpace)
     }
 
-    /// Returns whether the applied reservations `numbers` fit on all in-sync replicas. Fails
-    /// if a replica neither reports nor is evicted in time, or if this one is no longer the
-    /// primary. The client then retries.
+    /// Waits until all in-sync replicas have reported on the preallocations with the change
+    /// `numbers`, and returns whether those fit everywhere. Fails if a replica neither reports nor
+    /// is evicted in time, or if this replica is no longer primary. The client then retries.
     fn wait_until_reported(self, numbers: &[u64]) -> Result<bool, ChangeError> {
         let begin = mortar_sys::now();
         let applied_ms = now_ms();

@@ -115,7 +115,8 @@ impl Delegations<'_> {
         Ok(())
     }
 
-    /// Stops reporting the mount of the evicted `session` as stalled, because its log has arrived.
+    /// Stops reporting that the mount of the evicted `session` fails to send its locally logged
+    /// directory changes. Called when those changes arrive.
     pub(in crate::primary::leases) fn forget_evicted(self, session: SessionId) {
         self.with_recalls(|it| it.evicted.forget(session));
     }

@@ -324,7 +324,9 @@ impl Drop for Brick {
         match closed.map(|id| id.map(|it| stop_seal::create(&self.inner.root, it))) {
             Ok(None | Some(Ok(()))) => {}
             Ok(Some(Err(error))) => {
-                tracing::warn!(brick = %self.inner.path.display(), %error, "cannot create {STOP_SEAL}: a copy of this brick would lose its snapshots")
+                tracing::warn!(brick = %self.inner.path.display(), %error,
+                    "cannot create {STOP_SEAL}, the file that marks a clean shutdown: without it, \
+                     a copy of this brick would lose its snapshots")
             }
             Err(error) => self.inner.fail("closing .mortar/volume", error),
         }

@@ -30,18 +30,28 @@ pub enum SalvageError {
     #[error("cannot use the brick {0}: {1}")]
     Brick(PathBuf, String),
     /// These bricks belong to different volumes.
-    #[error("{0} and {1} belong to different volumes: name the bricks of one")]
+    #[error(
+        "the bricks {0} and {1} belong to different volumes: specify the bricks of only one \
+         volume"
+    )]
     TwoVolumes(PathBuf, PathBuf),
     /// These bricks, each with its epoch, belong to the same replica set.
     #[error(
-        "{0} (epoch {1}) and {2} (epoch {3}) are replicas of one set: name only one, with the highest epoch"
+        "the bricks {0} (epoch {1}) and {2} (epoch {3}) are replicas of one set: specify only one \
+         brick per replica set, the one with the highest epoch (membership version)"
     )]
     TwoReplicas(PathBuf, u64, PathBuf, u64),
     /// The bricks have only these snapshots.
-    #[error("the bricks have no sound snapshot of that name: choose one of {0:?}")]
+    #[error(
+        "the bricks have no sound snapshot of the requested name: choose one of these complete, \
+         undamaged snapshots: {0:?}"
+    )]
     NoSnapshot(Vec<String>),
     /// The live files may be in the middle of a round of geo-replication.
-    #[error("the volume is a secondary, whose last complete state is the snapshot {0}")]
+    #[error(
+        "the volume is a secondary (a geo-replication target), so its live files may be partly \
+         updated; its last complete state is the snapshot {0}"
+    )]
     Secondary(String),
     /// The destination is not an empty directory.
     #[error("the destination {0} must be a new or empty directory")]
@@ -51,7 +61,8 @@ pub enum SalvageError {
     DestinationInBrick(PathBuf),
     /// The destination cannot be created or written.
     #[error(
-        "cannot write to the destination: {0}; correct that, and start again with an empty one"
+        "cannot write to the destination directory: {0}; fix the cause, then run the salvage \
+         again with an empty directory"
     )]
     Write(#[from] io::Error),
 }
@@ -73,11 +84,12 @@ pub struct Summary {
     pub problems: u64,
 }
 
-/// Copies the tree that `bricks` store into the directory `destination`. Calls `report` with a
-/// message for everything that is missing or damaged in the copy.
+/// Copies the volume's files from the stopped `bricks` into the directory `destination`. Calls
+/// `report` with a message for everything that is missing or damaged in the copy.
 ///
 /// # Errors
-/// Nothing has been written, unless the error is [`SalvageError::Write`].
+/// Fails with [`SalvageError::Write`] if the destination cannot be written. After any other error,
+/// nothing has been written.
 pub fn salvage(
     bricks: &[PathBuf],
     destination: &Path,

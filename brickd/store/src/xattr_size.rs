@@ -15,8 +15,8 @@ pub fn acl_entries(name: &[u8], value_bytes: usize) -> usize {
     }
 }
 
-/// Returns how many bytes the client xattrs of one object may take in total. `xattr_bytes` is the
-/// field of that name in the file system's [`Limits`]. Except on XFS, the field is half of the
+/// Returns how many bytes the client-visible xattrs of one object may take in total. `xattr_bytes`
+/// is the file system's limit from [`Limits`]; except on XFS, that limit is half the size of the
 /// block in which ext4 stores an object's xattrs.
 pub fn xattr_room(xattr_bytes: u32) -> u32 {
     /// The block's header, `trusted.mortar`, a security label and `trusted.mortar.lost`.

@@ -22,7 +22,9 @@ pub fn enclosing_remote_dir(path: &str) -> Option<u64> {
     Some(pointer::pointer_to(Gfid::ROOT, link.as_bytes())?.0.lo)
 }
 
-/// Splits the brick path of a remote object, or of its descendant, into the name of the link and the rest.
+/// Splits a brick path that lies in the hidden directory for objects whose directory entries are in
+/// other replica sets. Returns the name under which such an object is linked there, and the rest of
+/// the path below it. Returns `None` for any other path.
 pub fn split_at_link(path: &str) -> Option<(&str, &str)> {
     let names = path.strip_prefix('/')?.strip_prefix(REMOTE_DIR)?.split('/');
     let is_link = |name: &&str| pointer::pointer_to(Gfid::ROOT, name.as_bytes()).is_some();

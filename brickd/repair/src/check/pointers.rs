@@ -32,8 +32,8 @@ pub struct PointerKey {
 }
 
 impl PointerKey {
-    /// Returns the key that identifies the object to which the directory entry `reported` points.
-    /// The object is in another replica set. If the entry does not say which, `layout` decides.
+    /// Returns the key that identifies the target of `reported`, a directory entry for an object in
+    /// another replica set. If the entry does not name the object's set, `layout` determines it.
     pub fn of_pointer(reported: &CheckedPointer, layout: &Layout) -> Self {
         let object = reported.object.unwrap_or_default();
         PointerKey {
@@ -143,9 +143,9 @@ pub struct PointerMatcher {
 }
 
 impl PointerMatcher {
-    /// Records the cross-set directory entries and their objects listed in `page`, a part of the
-    /// scan of replica set `set`. Tracks only the pairs that the previous pass could not verify,
-    /// and at most `UNMATCHED_MAX` of them.
+    /// Records the directory entries that refer to objects in other replica sets, and such objects,
+    /// from `page`, a part of the scan of replica set `set`. Tracks only the entry-object pairs
+    /// that the previous pass could not verify, and at most `UNMATCHED_MAX` of them.
     pub fn add(&mut self, page: &CheckPage, set: SetIndex, layout: &Layout) {
         for reported in &page.pointers {
             if let Some(ends) = self.ends(PointerKey::of_pointer(reported, layout)) {

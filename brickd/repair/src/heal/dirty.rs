@@ -192,7 +192,8 @@ pub struct DirtyRecords {
 }
 
 impl DirtyRecords {
-    /// Creates an empty set of dirty records, for a replica that is missing nothing.
+    /// Creates an empty set of dirty records (in-memory heal log entries), for a replica that has
+    /// missed no changes.
     pub fn new() -> Self {
         DirtyRecords::default()
     }

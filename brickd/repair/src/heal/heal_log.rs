@@ -141,12 +141,13 @@ impl HealLog {
         }
     }
 
-    /// Returns the brick whose missing changes this log tracks.
+    /// Returns the brick whose missed changes this heal log records.
     pub fn partner(&self) -> BrickId {
         self.partner
     }
 
-    /// Returns the last epoch in which the partner replica was in sync.
+    /// Returns the last epoch (version of the replica set's membership) in which the replica that
+    /// this heal log tracks was in sync.
     pub fn evicted_from(&self) -> EpochRef {
         self.lock().journal.evicted_from()
     }
@@ -263,9 +264,9 @@ impl HealLog {
         }
     }
 
-    /// Returns the objects that are dirty or in an unconfirmed change sent to the partner replica.
-    /// Returns `None` if more than timestamps may have changed. Unconfirmed changes received from the
-    /// partner are not considered.
+    /// Returns the objects that this heal log marks dirty, or that an unacknowledged change to the
+    /// replica being tracked modifies. Returns `None` if anything other than their timestamps may
+    /// have changed. Ignores unconfirmed changes that were received from that replica.
     pub fn objects_if_unmodified(&self) -> Option<Vec<Gfid>> {
         let inner = self.lock();
         let mut objects = inner.dirty.objects_if_unmodified()?;
@@ -377,8 +378,8 @@ impl HealLog {
         read(&self.lock().dirty)
     }
 
-    /// Runs `change` on the in-memory dirty records under the lock, without journaling. Used for
-    /// updates that need not persist.
+    /// Runs `change` on the heal log's in-memory records under the lock, and returns its result.
+    /// Writes nothing to disk, so use it only for updates that need not survive a restart.
     pub fn edit_in_memory<T>(&self, change: impl FnOnce(&mut DirtyRecords) -> T) -> T {
         change(&mut self.lock().dirty)
     }

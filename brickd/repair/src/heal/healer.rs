@@ -580,9 +580,9 @@ fn with_keys<T>(
     result.unwrap_or(Err(HealError::TargetLost(TargetLost)))
 }
 
-/// Returns whether `gfid` is an internal symlink that may have been deleted and created again with
-/// the same gfid but different content. An example is a pointer, the entry that stands for an
-/// object in another replica set; rename decisions and root aliases are others.
+/// Returns whether `gfid` is one of Mortar's internal symlinks that may have been deleted and
+/// recreated with the same gfid but different content. Such symlinks stand for an object in another
+/// replica set, record the outcome of a rename, or alias the root directory.
 ///
 /// A heal replaces such a symlink, which drops its directory entry. So the heal must send the
 /// symlink before the entry.

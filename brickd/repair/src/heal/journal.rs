@@ -79,7 +79,8 @@ impl Journal {
         partner.to_string()
     }
 
-    /// Returns the last epoch in which the partner replica was in sync.
+    /// Returns the last epoch (version of the replica set's membership) in which the replica that
+    /// this heal log tracks was in sync.
     pub fn evicted_from(&self) -> EpochRef {
         self.header.epoch.unwrap_or_default()
     }

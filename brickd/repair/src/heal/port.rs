@@ -78,8 +78,9 @@ pub trait HealPort: Send + Sync {
     fn wait_for_window(&self, bytes: u64) -> Result<(), TargetLost>;
 
     /// Reserves `bytes` bytes and `objects` inodes on the heal target, against the free space that
-    /// it last reported. Returns `false` if that would cut into the disk's reserve. Returns `true`
-    /// without reserving if there is no recent report or the heal has stopped. Does not block.
+    /// it last reported. Returns `false` if that would use the space that the target must keep
+    /// free. Returns `true` without reserving if there is no recent report or the heal has stopped.
+    /// Does not block.
     fn try_reserve_space(&self, bytes: u64, objects: u64) -> bool;
 
     /// Reports that all remaining heal work is waiting for free space on the target. Called
@@ -109,7 +110,8 @@ pub trait HealPort: Send + Sync {
         self.query_target(ops)
     }
 
-    /// Returns whether the target applies `HealFile` steps.
+    /// Returns whether the heal target supports `HealFile` steps, which heal a small file and its
+    /// directory entry in one message.
     fn takes_whole_files(&self) -> bool {
         true
     }

@@ -91,7 +91,7 @@ impl Progress {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns the number of dirty records healed and dropped so far.
+    /// Returns the number of heal log records that have been healed and dropped so far.
     pub fn records_healed(&self) -> u64 {
         self.records.load(Ordering::Relaxed)
     }

@@ -8,10 +8,11 @@ pub const RANGES_PER_FILE_MAX: usize = 256;
 
 /// The value attached to a byte range.
 pub trait RangeValue: Copy + PartialEq {
-    /// Returns the value for the range that results from merging two ranges. The result must be
-    /// conservative: it must cover what either value stands for.
+    /// Combines the values of two byte ranges that are being merged into one. The result must be
+    /// conservative: it must imply everything that either value does.
     fn joined(self, other: Self) -> Self;
-    /// Returns whether two adjacent ranges with these values are merged immediately.
+    /// Returns whether two adjacent byte ranges with the values `self` and `other` should be merged
+    /// as soon as they touch.
     fn joins_neighbour(self, other: Self) -> bool;
 }
 

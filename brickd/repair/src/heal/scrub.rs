@@ -160,8 +160,8 @@ impl Scrub {
         self.ended.load(Ordering::Acquire)
     }
 
-    /// Records a difference that the administrator must resolve. Beyond the list limit it is only
-    /// counted.
+    /// Records a difference between replicas that the scrub has found and the administrator must
+    /// resolve. If the list of findings is full, the difference is only counted.
     pub fn add_finding(&self, finding: Finding) {
         let mut findings = self.findings();
         findings.total += 1;

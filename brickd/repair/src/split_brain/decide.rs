@@ -17,8 +17,8 @@ pub enum Winner {
     Undecided,
 }
 
-/// Applies `cluster.favorite-child-policy` to the surviving and the fenced replica's versions of a
-/// file, and returns which one wins, if any.
+/// Returns which version of a file in split-brain wins under `cluster.favorite-child-policy`, if
+/// either does: the surviving replica's or the fenced replica's.
 pub fn pick_winner(policy: FavoriteChildPolicy, survivor: &Object, fenced: &Object) -> Winner {
     let time = |time: Option<mortar_proto::data::Time>| time.map(|it| (it.secs, it.nanos));
     let order = match policy {

@@ -16,8 +16,9 @@ use super::version::PATH_XATTR;
 /// Marks a version whose copy has begun. The file is then incomplete, so no other choice is possible.
 const CHOSEN_XATTR: &[u8] = b"trusted.split-brain.chosen";
 
-/// Returns whether `version`, a saved version of a file in split-brain conflict, is marked as the
-/// administrator's choice. An earlier resolution has then begun to copy it over the file.
+/// Returns whether `version`, a saved version of a file in split-brain conflict, has the xattr that
+/// identifies it as the administrator's choice. If so, an earlier attempt to resolve the conflict
+/// has begun to copy this version over the file.
 pub(super) fn is_chosen(survivor: SurvivorOps<'_>, version: &Object) -> Result<bool, FsError> {
     let mark = survivor.xattr(version.gfid.unwrap_or_default(), CHOSEN_XATTR)?;
     Ok(mark.is_some())

@@ -117,11 +117,10 @@ pub fn resolve_all(
 
 /// Handles a request to resolve split-brain conflicts in favour of a brick outside `set`, the
 /// replica set that has all conflicts. Such a brick has no version of any file, so it must not win.
-/// Succeeds, without changing anything, only if there is no conflict and `file` is empty (all
-/// files).
+/// Never changes anything.
 ///
 /// # Errors
-/// Fails if there is a conflict, or if the request names a `file`.
+/// Fails unless there are no conflicts and `file` is empty, which selects all files.
 pub fn refuse_foreign_brick(
     survivor: &dyn Survivor,
     file: &str,
@@ -139,12 +138,12 @@ pub fn refuse_foreign_brick(
 }
 
 /// Checks that the split-brain conflict of `file` (all conflicts if `file` is empty) can be
-/// resolved by naming a brick. Fails if a saved version comes from a brick that is no longer among
-/// the volume's `bricks`. That brick's replacement has no version, so naming the replacement would
-/// select the opposite side.
+/// resolved by naming the brick whose version wins.
 ///
 /// # Errors
-/// Also as [`resolve`].
+/// Fails if a saved version comes from a brick that is no longer among the volume's `bricks`. That
+/// brick's replacement has no version, so naming the replacement would select the opposite side.
+/// Can also fail for the same reasons as [`resolve`].
 pub fn refuse_versions_of_former_bricks(
     survivor: &dyn Survivor,
     path_resolver: PathResolver<'_>,

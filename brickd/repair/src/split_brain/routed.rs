@@ -39,7 +39,9 @@ impl<'a> RoutedSurvivor<'a> {
         known.unwrap_or_else(|| self.router.home_of(gfid))
     }
 
-    /// Sends `op` to the set that stores its object. Fails with ESTALE if no set does.
+    /// Sends the split-brain operation `op` to the replica set that stores its object, and returns
+    /// the reply. Fails with ESTALE if no set stores the object. `work` tags the request as part of
+    /// a merge or of a conflict resolution, and `payload` is the data of a write.
     fn send(&self, work: SplitBrainWork, op: &OpKind, payload: &[u8]) -> Result<OpReply, FsError> {
         let target = routing_target(op).unwrap_or(Gfid::ROOT);
         let home = self.home_of(target);

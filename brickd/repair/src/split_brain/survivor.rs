@@ -260,7 +260,9 @@ impl<'a> SurvivorOps<'a> {
     pub fn record_path(&self, gfid: Gfid, path: String) -> OpResult {
         match self.set_xattr(gfid, PATH_XATTR, &Bytes::from(path.clone())) {
             Err(FsError::NoSpace) => {
-                tracing::info!(path, %gfid, "no space to record the path of a conflict version");
+                tracing::info!(path, %gfid,
+                    "split-brain: no space to record the original path of a conflicting file \
+                     version saved in /.split-brain; the conflict can still be resolved");
                 Ok(())
             }
             outcome => outcome,

@@ -30,8 +30,8 @@ impl Version {
         format!("{}.{}.{}", self.survivor, self.brick, self.other).into_bytes()
     }
 
-    /// Returns the temporary name (suffix `.part`) that this conflict version has while it is being
-    /// copied.
+    /// Returns the temporary name (suffix `.part`) of this saved version of a file in split-brain
+    /// conflict, used while the version is being copied.
     pub fn temp_name(&self) -> Vec<u8> {
         [&self.name()[..], SPLIT_BRAIN_TEMP_SUFFIX].concat()
     }
@@ -73,7 +73,8 @@ pub fn list<Error>(
     select(read_dir, |entry| Version::parse(&entry.name))
 }
 
-/// Lists the gfids of the temporary files in `/.split-brain`. `read_dir` is as for [`list`].
+/// Lists the gfids of the temporary files in `/.split-brain`. `read_dir` fetches one page of
+/// entries, and returns `None` if the directory does not exist.
 ///
 /// # Errors
 /// Propagates errors from `read_dir`.

@@ -115,7 +115,8 @@ impl Measured {
 }
 
 impl Brick {
-    /// Starts to compare the counted usage with the objects on disk.
+    /// Starts a background audit that compares the counted quota usage with the objects on disk.
+    /// Does nothing if the brick has no quota projects.
     pub fn begin_audit(&self) {
         if self.inner.accounting.has_projects() {
             *self.inner.accounting.audit.lock() = None;
@@ -123,7 +124,8 @@ impl Brick {
         }
     }
 
-    /// Returns the projects whose usage the audit has corrected, once it has ended.
+    /// Returns the quota projects whose usage the audit (a recount from the objects on disk) has
+    /// corrected, or `None` until the audit has ended.
     pub fn audit_result(&self) -> Option<Vec<ProjectId>> {
         self.inner.accounting.audit.lock().clone()
     }
@@ -209,7 +211,8 @@ impl OpenBrick {
             Ok(corrected) if is_audit => *self.accounting.audit.lock() = Some(corrected),
             Ok(_) => {}
             Err(error) => {
-                tracing::debug!(brick = %self.path.display(), %error, "the recount of quota usage was interrupted");
+                tracing::debug!(brick = %self.path.display(), %error,
+                    "the recount of quota usage was interrupted and will be retried");
                 self.tasks.recount.schedule(RECOUNT_DELAY);
             }
         }

@@ -60,7 +60,8 @@ impl OpenBrick {
         });
     }
 
-    /// Stops the background tasks, and completes the work that must not outlast a clean shutdown.
+    /// Stops the brick's background tasks, and finishes the background work that must be complete
+    /// before a clean shutdown.
     pub fn stop_tasks(&self) {
         self.stop.store(true, Ordering::Release);
         let Tasks {

@@ -33,8 +33,8 @@ impl ClockRange {
         }
     }
 
-    /// Returns this time range extended to include `now_ms` and the following `RESERVED_MS`, so
-    /// that it also covers upcoming changes.
+    /// Returns this time range, extended to include `now_ms` and the next `RESERVED_MS`
+    /// milliseconds, so that it also covers the timestamps of upcoming changes.
     pub fn reserving(self, now_ms: u64) -> Self {
         self.including(now_ms).including(now_ms + RESERVED_MS)
     }
@@ -63,7 +63,8 @@ impl ChangeTimes {
         self.recorded = Some(range);
     }
 
-    /// Notes that a sync of the whole brick begins at `now_ms`. [`Self::end_sync`] must follow.
+    /// Records that a sync of the whole brick begins at `now_ms`. The caller must call
+    /// [`Self::end_sync`] when the sync has ended.
     pub fn begin_sync(&mut self, now_ms: u64) {
         let range = self.during_sync.unwrap_or(ClockRange::at(now_ms));
         self.during_sync = Some(range.including(now_ms));

@@ -37,7 +37,7 @@ impl DescriptorBudget {
         self.own.load(Ordering::Relaxed)
     }
 
-    /// Returns how many descriptors this brick may cache now.
+    /// Returns how many open file descriptors this brick may currently keep in its cache.
     pub fn max(&self) -> usize {
         let others = self
             .total

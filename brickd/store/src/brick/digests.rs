@@ -151,8 +151,9 @@ impl Digests {
 }
 
 impl OpenBrick {
-    /// Returns the block checksums for a new regular file with this `content`. The file gets none
-    /// if checksums are off, or if it is too large to do without a checksum file.
+    /// Returns the block checksums for a new regular file with this `content`. The result has none
+    /// if checksumming is disabled, or if the file is so large that it would need a separate
+    /// checksum file.
     pub(super) fn sums_of_new_file(&self, content: &[u8]) -> BlockSums {
         if self.digests.are_kept() && content.len() as u64 <= SMALL_BYTES_MAX {
             return BlockSums::of_small_file(content);
@@ -174,7 +175,7 @@ impl OpenBrick {
 
     fn count_adoption(&self, gfid: Gfid, blocks: u64) {
         tracing::debug!(%gfid, blocks,
-            "hashed blocks again whose checksums an unclean stop had outdated");
+            "recomputed block checksums of a file, because an unclean stop had outdated them");
         self.digests.counters.lock().totals.adopted_blocks += blocks;
     }
 }
@@ -185,8 +186,8 @@ pub struct BrickDigests<'a>(pub(super) &'a Brick);
 
 #[expect(clippy::missing_errors_doc, reason = "all errors are the disk's")]
 impl BrickDigests<'_> {
-    /// Raises the brick's on-disk format to store checksums, so that older releases reject it. From
-    /// then on, new files have checksums.
+    /// Enables checksums on the brick: from now on, new files have them. Raises the on-disk format
+    /// version, so that older releases refuse to open the brick.
     pub fn allow(self) -> Result<(), BrickError> {
         let inner = &self.0.inner;
         if !inner.digests.is_allowed() {
@@ -213,7 +214,7 @@ impl BrickDigests<'_> {
         is_enabled.store(wanted == Checksumming::On, Ordering::Relaxed);
     }
 
-    /// Tells the brick whether all replicas of its set are in sync.
+    /// Records whether all replicas of this brick's replica set are in sync.
     pub fn set_redundancy(self, redundancy: Redundancy) {
         let is_degraded = &self.0.inner.digests.arrays.is_degraded;
         is_degraded.store(redundancy == Redundancy::Degraded, Ordering::Relaxed);
@@ -232,8 +233,8 @@ impl BrickDigests<'_> {
         blocks.map_err(|error| self.0.read_error(error, gfid))
     }
 
-    /// Runs one step of a scrub that adds checksums to files which lack them: see [`Cover`].
-    /// Returns how many bytes of the file have checksums now, or [`COVERED`] if it needs no more.
+    /// Runs `step`, one request of the scrub that adds checksums to files that lack them. Returns
+    /// how many bytes of the file now have checksums, or [`COVERED`] if the file needs no more.
     pub fn cover(self, step: &Cover) -> Result<u64, BrickError> {
         let covered = self.0.inner.cover(step);
         covered.map_err(|error| self.0.read_error(error, step.gfid.unwrap_or_default()))
@@ -262,8 +263,8 @@ impl BrickDigests<'_> {
         self.0.inner.retry_repairs(may_continue);
     }
 
-    /// Sets whether directories are verified against their checksums. They must not be while the
-    /// replica is out of sync.
+    /// Enables or disables the verification of directories against their checksums. It must be
+    /// disabled while this replica is out of sync.
     pub fn verify_directories(self, are_verified: bool) {
         let directories = &self.0.inner.digests.directories;
         directories
@@ -312,7 +313,7 @@ impl BrickDigests<'_> {
         }
     }
 
-    /// Computes the checksum of the names that the directory `gfid` has on the disk now.
+    /// Computes a checksum of the entry names that the directory `gfid` currently has on disk.
     pub fn total_on_disk(self, gfid: Gfid) -> Result<u64, BrickError> {
         let total = self.0.inner.total_on_disk(gfid);
         total.map_err(|error| self.0.object_error(error, "readdir", gfid))
@@ -331,14 +332,14 @@ impl BrickDigests<'_> {
             .write_metadata("writing a directory's checksum", accept)
     }
 
-    /// Durably marks the brick for a full heal, and returns the error with which it must go
+    /// Durably flags the brick as needing a full heal. Returns the error that must take the brick
     /// offline.
     pub fn request_full_heal(self) -> BrickError {
         self.0.inner.mark_as_emptied()
     }
 
-    /// Durably records that any checksum may be outdated, as after a crash, because the brick is
-    /// about to serve although it is out of sync.
+    /// Durably records that any checksum on the brick may be outdated, as after a crash. Call this
+    /// before the brick starts to serve clients while it is out of sync.
     pub fn doubt_everything(self) -> Result<(), BrickError> {
         match self.is_allowed() {
             true => self.0.inner.doubt_everything(),
@@ -346,7 +347,8 @@ impl BrickDigests<'_> {
         }
     }
 
-    /// Returns how the brick stopped before it was opened.
+    /// Returns whether the brick's last stop before it was opened was a power loss, that is, an
+    /// unclean stop that is known to have dropped the page cache.
     pub fn last_stop(self) -> LastStop {
         self.0.inner.digests.doubt.last_stop
     }
@@ -363,16 +365,16 @@ impl BrickDigests<'_> {
         self.0.inner.settle_doubt(may_continue)
     }
 
-    /// Marks the checksums as reliable again after a heal, without reading any data. That happens
-    /// only if the last unclean stop is the sole reason why they may be outdated. From that stop
-    /// until it was in sync, the replica must have received only heals, which have rewritten or
-    /// read every outdated checksum.
+    /// Marks the brick's checksums as reliable again after a heal, without reading any data. Does
+    /// nothing if they may be outdated for any reason other than the last unclean stop. The caller
+    /// must ensure that the replica received only heals between that stop and coming in sync; those
+    /// heals have rewritten or read every outdated checksum.
     pub fn end_doubt_after_heal(self) -> Result<(), BrickError> {
         self.0.inner.end_doubt_after_heal()
     }
 
-    /// Returns whether all files have checksums, whether some may be outdated, and the counts of
-    /// repairs.
+    /// Returns the brick's checksum status: whether all files have checksums, whether some
+    /// checksums may be outdated, and the repair counters.
     pub fn state(self) -> ChecksumState {
         let inner = &self.0.inner;
         let digests = &self.0.inner.digests;

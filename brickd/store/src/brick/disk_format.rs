@@ -370,7 +370,7 @@ impl HandleName {
         &self.0[..6]
     }
 
-    /// Returns the gfid as text, which is the object's name in `txn/` and `orphan/`.
+    /// Returns the gfid as text, which is the object's name in `.mortar/txn` and `.mortar/orphan`.
     pub fn gfid_c_str(&self) -> &CStr {
         CStr::from_bytes_until_nul(&self.0[7..]).unwrap_or(c"")
     }

@@ -98,7 +98,8 @@ impl OpenBrick {
         Err(self.mark_as_emptied())
     }
 
-    /// Durably flags the brick for a full heal. Returns `BrickError::Emptied`, unless that fails.
+    /// Durably flags the brick for a full heal, because files were deleted directly from it.
+    /// Returns the error to report: `BrickError::Emptied`, or the failure to store the flag.
     pub(super) fn mark_as_emptied(&self) -> BrickError {
         let noted = self.retry_with_ballast(BallastUse::Metadata, || {
             self.state

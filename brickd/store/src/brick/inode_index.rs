@@ -41,7 +41,7 @@ struct State {
 }
 
 impl InodeIndex {
-    /// Frees the index if it has not been used for a long time.
+    /// Frees the in-memory index of inode numbers if it has not been used for a long time.
     pub fn drop_if_idle(&self, now_ms: u64) {
         let mut state = self.0.lock();
         let idle = (now_ms > state.used_ms + IDLE_MS).then(|| std::mem::take(&mut *state));

@@ -35,8 +35,9 @@ impl LinkLocks {
         self.0[gfid.lo as usize % OBJECT_LOCKS].lock()
     }
 
-    /// Marks the file `gfid` as being created or freed, until the guard is dropped. Meanwhile it may
-    /// have a handle, but neither a directory entry nor an orphan marker.
+    /// Marks the file `gfid` as being created or freed, until the guard is dropped. Meanwhile the
+    /// file may be linked in the gfid index `.mortar/handle` with neither a directory entry nor an
+    /// orphan marker (the record of a file that is deliberately kept unlinked).
     pub fn begin_transition(&self, gfid: Gfid) -> Transition<'_> {
         self.of(gfid).0.push(gfid);
         Transition { locks: self, gfid }

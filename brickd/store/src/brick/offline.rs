@@ -70,10 +70,11 @@ impl Node {
 }
 
 impl OfflineBrick {
-    /// Opens the brick at `path`.
+    /// Opens the stopped brick at `path` for reading.
     ///
     /// # Errors
-    /// A message for the administrator, without the path.
+    /// Fails if `path` is not a readable brick or brickd is using it. The error is a message for
+    /// the administrator, and does not include the path.
     pub fn open(path: &Path) -> Result<Self, String> {
         let root = rustix::fs::open(path, OPEN_DIR - OFlags::NOFOLLOW, Mode::empty());
         let root = Dir(root.map_err(|error| format!("{error}; name a local directory"))?);
@@ -109,16 +110,17 @@ impl OfflineBrick {
         })
     }
 
-    /// Returns whether the brick has a handle for `gfid`. A file's handle counts as a hard link.
+    /// Returns whether `gfid` has an entry in the gfid index `.mortar/handle`. For a file, that
+    /// entry is a hard link and is included in the link count.
     pub fn has_handle(&self, gfid: Gfid) -> bool {
         let path = [b"handle/", HandleName::of(gfid).c_str().to_bytes()].concat();
         rustix::fs::statat(&self.private, path, AtFlags::SYMLINK_NOFOLLOW).is_ok()
     }
 
-    /// Opens the directory whose subdirectories hold the handles.
+    /// Opens the gfid index `.mortar/handle`, whose subdirectories hold one entry per object.
     ///
     /// # Errors
-    /// Any error from the disk.
+    /// Fails on a disk I/O error.
     pub fn handles(&self) -> io::Result<Dir> {
         Ok(Dir(rustix::fs::openat(
             &self.private,
@@ -128,10 +130,11 @@ impl OfflineBrick {
         )?))
     }
 
-    /// Returns the directory and the name of the handle of `gfid`.
+    /// Locates `gfid` in the gfid index `.mortar/handle`. Returns the open subdirectory and the
+    /// name of the object's entry in it.
     ///
     /// # Errors
-    /// Any error from the disk.
+    /// Fails on a disk I/O error.
     pub fn handle_of(&self, gfid: Gfid) -> io::Result<(Dir, CString)> {
         let path = HandleName::of(gfid).c_str().to_string_lossy().into_owned();
         let (bucket, name) = path.rsplit_once('/').ok_or(io::ErrorKind::NotFound)?;
@@ -171,7 +174,8 @@ impl OfflineBrick {
     }
 }
 
-/// Returns the path of the handle of `gfid` in a brick. For a file, it is a hard link.
+/// Returns the path, within a brick, of the entry for `gfid` in the gfid index `.mortar/handle`.
+/// For a file, that entry is a hard link.
 pub fn handle_path(gfid: Gfid) -> String {
     let name = HandleName::of(gfid);
     format!("/{PRIVATE_DIR}/handle/{}", name.c_str().to_string_lossy())
@@ -179,7 +183,7 @@ pub fn handle_path(gfid: Gfid) -> String {
 
 #[expect(clippy::missing_errors_doc, reason = "all errors are the disk's")]
 impl Dir {
-    /// Returns the names of all entries, in order.
+    /// Returns the sorted names of all entries in this directory.
     pub fn names(&self) -> io::Result<Vec<CString>> {
         let mut names = Vec::new();
         each_entry(&self.0, &mut |name, _| {

@@ -288,10 +288,11 @@ impl OpenBrick {
         }
     }
 
-    /// Ensures that `.mortar/volume` covers the change `number` and the current time. After a
-    /// crash, the number is then not reused, and objects modified now count as possibly unsynced.
-    /// Numbers and times are reserved ahead, so this seldom writes to disk. Also raises the
-    /// in-memory last applied number to `number`, even on failure.
+    /// Ensures that the upper bounds on change numbers and modification times in `.mortar/volume`
+    /// include `number` and the current time. After a crash, the number is then not reused, and
+    /// objects modified now count as possibly unsynced. The bounds are raised in large steps, so
+    /// this seldom writes to disk. Also raises the in-memory last applied number to `number`, even
+    /// on failure.
     pub fn reserve_change(&self, number: u64) -> Result<(), BrickError> {
         self.last_applied.fetch_max(number, Ordering::Relaxed);
         let now_ms = disk_clock_ms();

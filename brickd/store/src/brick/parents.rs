@@ -21,10 +21,10 @@ impl OpenBrick {
         Ok(Bytes::copy_from_slice(self.locate_dir(gfid)?.name.bytes()))
     }
 
-    /// Returns the directory in which clients see `pointer`, an entry for an object in another
-    /// replica set. `hint` only orders the search: directories that `LinkDir::for_entry_of` maps to
-    /// it come first. Fails with ENOENT if the pointer is not on this brick, or is renamed during
-    /// the search.
+    /// Returns the directory in which clients see `pointer`, a directory entry for an object in
+    /// another replica set. `hint` affects only the search order: the directories that
+    /// `LinkDir::for_entry_of` maps to `hint` are searched first. Fails with ENOENT if the entry is
+    /// not on this brick, or is renamed during the search.
     pub fn directory_of_pointer(&self, pointer: Gfid, hint: LinkDir) -> Result<Gfid, Errno> {
         let ino = self.stat_handle(&HandleName::of(pointer))?.st_ino;
         let (_, pointers) = self.dir(Gfid::POINTERS)?;

@@ -553,7 +553,7 @@ impl OpenBrick {
     }
 }
 
-/// Parses the name of an entry in `handle/`, `txn/` or `orphan/` as a gfid.
+/// Parses the name of an entry in `.mortar/handle`, `.mortar/txn` or `.mortar/orphan` as a gfid.
 pub(super) fn gfid_of_name(name: &std::ffi::CStr) -> Option<Gfid> {
     name.to_str().ok()?.parse().ok()
 }

@@ -116,7 +116,8 @@ impl OpenBrick {
                 tracing::warn!(
                     brick = %self.path.display(),
                     %error,
-                    "brick recovery cannot {}: the files are kept, and 'mortar volume check' lists them",
+                    "brick recovery cannot {}: this cleanup step is skipped and the brick still \
+                     starts; the files are kept, and 'mortar volume check' lists them",
                     what()
                 );
                 Ok(())

@@ -43,13 +43,14 @@ impl Span {
         Span::of(first, wider)
     }
 
-    /// Returns the span's on-disk encoding.
+    /// Returns the on-disk encoding of this span, a range of object creation times that the
+    /// write-intent log flags as modified.
     pub fn code(self) -> u32 {
         self.0
     }
 
-    /// Decodes a value from [`Span::code`]. An invalid code yields the span that covers all
-    /// objects.
+    /// Decodes a span (a range of object creation times) from the result of [`Span::code`]. An
+    /// invalid code yields the span that covers all objects.
     pub fn from_code(code: u32) -> Self {
         if code >> HANDLE_BUCKET_BITS < WIDTHS.len() as u32 {
             Span(code)

@@ -20,8 +20,9 @@ fn content(id: u64) -> String {
     format!("{TEXT}{id:016x}\n")
 }
 
-/// Creates `.mortar-stopped` in `root`, the file which proves that a copy of the brick was begun
-/// after the clean stop `id`. It needs no sync, because its absence proves nothing.
+/// Creates `.mortar-stopped`, the marker of the clean shutdown `id`, in the brick directory `root`.
+/// A copy of the brick that contains the marker was started after that shutdown. The file is not
+/// synced, because nothing is inferred from its absence.
 pub(super) fn create(root: &OwnedFd, id: u64) -> Result<(), Errno> {
     keeping_mtime(root, || {
         let flags = OPEN | OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
@@ -30,8 +31,8 @@ pub(super) fn create(root: &OwnedFd, id: u64) -> Result<(), Errno> {
     })
 }
 
-/// Removes `.mortar-stopped`, the marker of a clean stop, from `root` if it is there. Returns
-/// whether it named the stop `id`.
+/// Removes `.mortar-stopped`, the marker of a clean shutdown, from the brick directory `root`.
+/// Returns whether the marker existed and held the shutdown identifier `id`.
 pub(super) fn remove(root: &OwnedFd, id: u64) -> Result<bool, Errno> {
     let seal = match rustix::fs::openat(root, STOP_SEAL, OPEN | OFlags::NONBLOCK, Mode::empty()) {
         Err(Errno::NOENT | Errno::LOOP | Errno::NXIO) => return Ok(false),

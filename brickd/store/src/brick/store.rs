@@ -161,7 +161,8 @@ pub fn handle_bucket(gfid: Gfid) -> u32 {
     (gfid.clock_us() >> CLOCK_BITS_IN_BUCKET) as u32
 }
 
-/// Returns the first gfid timestamp of the handle bucket that contains `clock_us`.
+/// Rounds the gfid timestamp `clock_us` down to the start of its 268-second window. Objects created
+/// in one window share a subdirectory (bucket) of the gfid index `.mortar/handle`.
 pub fn bucket_start_us(clock_us: u64) -> u64 {
     clock_us >> CLOCK_BITS_IN_BUCKET << CLOCK_BITS_IN_BUCKET
 }
@@ -281,15 +282,17 @@ pub trait Store: Send + Sync {
     /// Returns whether the directory `gfid` is empty, ignoring `.mortar` and entries without a
     /// gfid.
     fn is_empty_dir(&self, gfid: Gfid) -> Result<bool, BrickError>;
-    /// Returns the checksums with which the store verifies its reads. The default implementation has none.
+    /// Returns the interface to the checksums against which the brick verifies its reads, or `None`
+    /// if it keeps none, as in the default implementation.
     fn digests(&self) -> Option<BrickDigests<'_>> {
         None
     }
     /// Returns the parent of the directory `gfid` on this brick. The root is its own parent. Fails
     /// with ENOENT if a heal has moved the directory out of the tree.
     fn parent_of_dir(&self, gfid: Gfid) -> Result<Gfid, BrickError>;
-    /// Returns the object whose [`Gfid::ino`] is `ino`. It may have been freed since. The default
-    /// implementation finds none.
+    /// Returns the object whose client-visible inode number ([`Gfid::ino`]) is `ino`, or `None` if
+    /// none is found. The object may have been freed since. The default implementation returns
+    /// `None`.
     fn find_inode(&self, _ino: u64, _freshness: Freshness) -> Result<Option<Gfid>, BrickError> {
         Ok(None)
     }
@@ -297,9 +300,9 @@ pub trait Store: Send + Sync {
     fn name_of_dir(&self, gfid: Gfid) -> Result<Bytes, BrickError> {
         Err(BrickError::unsupported("looking up the name of", gfid))
     }
-    /// Returns the directory in which clients see `pointer`, an entry for an object in another
-    /// replica set. `hint` only orders the search: directories that `LinkDir::for_entry_of` maps to
-    /// it come first. The default implementation fails.
+    /// Returns the directory in which clients see `pointer`, a directory entry for an object in
+    /// another replica set. `hint` affects only the search order: the directories that
+    /// `LinkDir::for_entry_of` maps to `hint` are searched first. The default implementation fails.
     fn directory_of_pointer(&self, pointer: Gfid, _hint: LinkDir) -> Result<Gfid, BrickError> {
         Err(BrickError::unsupported(
             "searching the directory of",
@@ -494,6 +497,7 @@ pub trait HealSource: Store {
     ) -> Result<(), BrickError>;
     /// Returns the gfids of all orphans: objects that are retained without a directory entry.
     fn orphans(&self) -> Result<Vec<Gfid>, BrickError>;
-    /// Moves the orphans out of the volume without deleting their data, and returns their number.
+    /// Moves the orphans (objects kept without a directory entry) out of the volume without
+    /// deleting their data. Returns how many were moved.
     fn set_aside_orphans(&self) -> Result<usize, BrickError>;
 }

@@ -62,12 +62,15 @@ impl OpenBrick {
         });
         if let Err(error) = swept {
             let error = self.error(error, || "freeing files after a crash".to_owned());
-            tracing::warn!(brick = %self.path.display(), %error, "brick recovery is incomplete; 'mortar volume check' lists leaked files");
+            tracing::warn!(brick = %self.path.display(), %error,
+                "brick recovery is incomplete: cannot free the files that a crash left without a \
+                 directory entry; 'mortar volume check' lists leaked files");
         }
         *self.pending_sweep.lock() = None;
     }
 
-    /// Returns whether files that a crash has leaked may still exist.
+    /// Returns whether the cleanup of files that a crash has left without a directory entry is
+    /// still pending.
     pub(super) fn is_sweep_pending(&self) -> bool {
         self.pending_sweep.lock().is_some()
     }

@@ -357,9 +357,10 @@ impl StateFile {
         self.replace(private, next)
     }
 
-    /// Durably reserves a batch of change sequence numbers beyond `number`, so that none is reused
-    /// after a crash, and the times from `now_ms` on. Returns the highest reserved number. Also marks
-    /// the brick as running, so that the next start can detect an unclean shutdown.
+    /// Durably raises the brick's upper bounds on change sequence numbers and modification times
+    /// past `number` and `now_ms`, so that no number is reused after a crash. Returns the highest
+    /// number that may now be used. Also marks the brick as running, so that the next start can
+    /// detect an unclean shutdown.
     pub fn reserve(
         &mut self,
         private: BorrowedFd<'_>,
@@ -412,7 +413,8 @@ impl StateFile {
         self.replace(private, next)
     }
 
-    /// Returns the range of times that contains all changes that may not be durable.
+    /// Returns the time range that contains all of the brick's changes that may not be synced to
+    /// disk.
     pub fn unsynced_times(&self) -> ClockRange {
         ClockRange {
             from_ms: self.file.synced_at_ms,
@@ -444,7 +446,8 @@ impl StateFile {
         )
     }
 
-    /// Raises the format version, so that releases without snapshots reject the brick.
+    /// Raises the brick's on-disk format version, so that releases without snapshot support refuse
+    /// to open the brick. `private` is the `.mortar` directory.
     pub fn allow_history(&mut self, private: BorrowedFd<'_>) -> Result<(), Errno> {
         match self.file.has_history {
             true => Ok(()),
@@ -512,9 +515,11 @@ impl StateFile {
     }
 
     /// Records a clean shutdown and the last applied change number in `.mortar/volume`. The caller
-    /// must have synced the brick first. Returns the id to write to the marker file
-    /// `.mortar-stopped`. Returns `None` if the brick has lost files, may be an inconsistent copy,
-    /// or may return to a release that knows no such marker.
+    /// must have synced the brick first.
+    ///
+    /// Returns the shutdown's id, for the marker file `.mortar-stopped`. Returns `None` if no
+    /// marker may be written: the brick has lost files, may be an inconsistent copy, or may be
+    /// downgraded to a release that does not know the marker.
     pub fn close(
         &mut self,
         private: BorrowedFd<'_>,

@@ -33,7 +33,8 @@ pub struct Metadata {
     pub xattrs: Vec<(CString, Vec<u8>)>,
 }
 
-/// Returns the attributes of `node` as a running brick reports them, without counters.
+/// Returns the attributes of the on-disk file `node` as a running brick would report them, but
+/// without the version counters.
 pub fn object_of(node: &Node) -> Object {
     let (stat, time) = (&node.stat, |secs, nanos: u64| {
         Some(Time {
@@ -68,8 +69,8 @@ impl Metadata {
         })
     }
 
-    /// Sets this owner, xattrs, mode and timestamps on the copied file `to`. Continues after a
-    /// failure, and returns the first error.
+    /// Sets the owner, xattrs, mode and timestamps in `self` on the copied file `to`. Continues
+    /// after a failure, and returns the first error.
     pub fn apply(&self, to: Target<'_>) -> io::Result<()> {
         let (object, nofollow) = (&self.object, AtFlags::SYMLINK_NOFOLLOW);
         // Chown clears setuid bits and capabilities, so it comes first.
@@ -106,8 +107,8 @@ impl Metadata {
     }
 }
 
-/// Creates a copy of the entry `name` of `dir`, which is no directory. Returns the number of bytes
-/// that were lost or unreadable, and are zeros in the copy.
+/// Copies the non-directory entry `name` of `dir`, whose attributes are `node`, to `to`. Returns
+/// the number of lost or unreadable bytes, which become zeros in the copy.
 pub fn create(dir: &Dir, name: &CStr, node: &Node, to: Target<'_>) -> io::Result<u64> {
     let private = Mode::RUSR | Mode::WUSR;
     match node.file_type() {
@@ -124,7 +125,8 @@ pub fn create(dir: &Dir, name: &CStr, node: &Node, to: Target<'_>) -> io::Result
     Ok(0)
 }
 
-/// Copies the data of a file around its holes and its sorted `lost` ranges.
+/// Copies the data of the file `source` to `copy`, skipping holes and the sorted byte ranges
+/// `lost`. Returns the number of lost or unreadable bytes.
 fn copy_data(source: &File, copy: &File, size: u64, lost: &[Range<u64>]) -> io::Result<u64> {
     let (mut missing, mut offset) = (0, 0);
     for gap in lost.iter().chain([&(size..size)]) {

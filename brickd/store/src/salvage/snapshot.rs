@@ -315,7 +315,8 @@ impl<H: OfflineHistory> Walk<'_, H> {
         copy.set_len(size).map(|()| missing)
     }
 
-    /// Reports an error that affects only the current entry, and returns `None` in its place.
+    /// Converts an error that affects only the entry being copied to `Ok(None)`, after reporting
+    /// it. Passes on other errors.
     fn tolerate<T>(&mut self, result: io::Result<T>) -> io::Result<Option<T>> {
         match result {
             Err(error) if !is_fatal(&error) => {

@@ -147,7 +147,8 @@ impl Sources {
         })
     }
 
-    /// Returns the replica sets that the volume had, as far as its bricks tell.
+    /// Returns the indexes of the replica sets that the volume should have, inferred from the given
+    /// bricks and their stored volume definitions. Omits retired sets.
     pub fn expected_sets(&self) -> BTreeSet<SetIndex> {
         let defined = self.definitions.iter().map(Volume::next_set_index);
         let count = defined
@@ -164,8 +165,8 @@ impl Sources {
             .collect()
     }
 
-    /// Returns, of the volume definitions stored on the bricks, the one with the newest snapshot
-    /// list, or `None` if no brick stores a definition.
+    /// Returns the volume definition with the newest snapshot list among those stored on the
+    /// bricks, or `None` if no brick stores one.
     pub fn definition(&self) -> Option<&Volume> {
         self.definitions
             .iter()
@@ -188,7 +189,7 @@ impl Sources {
             })
     }
 
-    /// Returns the set whose top directory is the volume's root.
+    /// Returns the replica set whose top-level brick directory is the volume's root directory.
     pub fn root_set(&self) -> SetIndex {
         let newest = self.definitions.iter().max_by_key(|it| it.layout_version);
         SetIndex(newest.map_or(0, |it| it.root_set))

@@ -123,7 +123,8 @@ impl<'a> Walk<'a> {
         Ok(self.summary)
     }
 
-    /// Copies the objects without a directory entry into `lost+found/set-N`.
+    /// Copies the objects that have no directory entry into `lost+found/set-N` in the destination,
+    /// where N identifies their replica set.
     fn copy_unnamed(&mut self) -> io::Result<()> {
         let (sources, mut lost_and_found) = (self.sources, None);
         // An object with a pointer may lie in a directory that has none.
@@ -384,7 +385,8 @@ impl<'a> Walk<'a> {
         Ok(None)
     }
 
-    /// Opens the directory `from`, whose local entries are `names`, to be copied into `copy`.
+    /// Opens the source directory `from` and returns the state for copying its entries. `names`
+    /// lists the entries stored in its own replica set, and `copy` is the destination directory.
     fn open_level(
         &mut self,
         from: Origin<'_>,
@@ -422,7 +424,8 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// Reports an error that affects only the current entry, and returns `None` in its place.
+    /// Converts an error that affects only the entry being copied to `Ok(None)`, after reporting
+    /// it. Passes on other errors.
     fn tolerate<T>(&mut self, result: io::Result<T>) -> io::Result<Option<T>> {
         match result {
             Err(error) if !is_fatal(&error) => {
@@ -438,7 +441,8 @@ impl<'a> Walk<'a> {
     }
 }
 
-/// Returns whether `error` means that the destination can take nothing more.
+/// Returns whether `error` means that nothing more can be written to the destination, so that the
+/// whole copy must stop.
 pub fn is_fatal(error: &io::Error) -> bool {
     use io::ErrorKind::{QuotaExceeded, ReadOnlyFilesystem, StorageFull};
     matches!(
@@ -447,7 +451,8 @@ pub fn is_fatal(error: &io::Error) -> bool {
     )
 }
 
-/// Creates `lost+found`, under another name if the volume has one of its own.
+/// Creates `lost+found` in the destination directory `top`, and returns its name and descriptor.
+/// Uses another name if the copied volume already has a `lost+found`.
 fn create_lost_and_found(top: BorrowedFd<'_>) -> io::Result<(String, OwnedFd)> {
     let mut name = "lost+found".to_owned();
     loop {

@@ -87,7 +87,8 @@ impl DirtyRecords {
             .then(|| self.objects.keys().copied().collect())
     }
 
-    /// Returns the changed directory entries that this heal log lists by name, as (parent, name).
+    /// Returns the (parent, name) of each changed directory entry that this heal log lists
+    /// individually.
     pub fn dirty_entries(&self) -> Vec<(Gfid, Vec<u8>)> {
         let of_object = |(parent, object): (&Gfid, &super::ObjectRecords)| {
             let parent = *parent;

@@ -435,8 +435,9 @@ impl Healer<'_> {
         }
     }
 
-    /// Finds, among the `entries` of directory `parent`, the internal symlinks that may have been
-    /// recreated under the same gfid. Marks such a symlink and its entry dirty if the heal target's
+    /// Marks for healing the internal symlinks among the `entries` of directory `parent` that may
+    /// have been recreated under the same gfid. Mortar uses such symlinks, for example, as entries
+    /// for objects in other replica sets. A symlink and its entry are marked if the heal target's
     /// copy differs from the source's or is unlinked.
     fn mark_reused_symlinks(
         &self,

@@ -29,8 +29,8 @@ impl Healer<'_> {
     }
 
     /// Checks that the heal may link `object` as `name` in `parent` on the target. Fails if that
-    /// would replace a different object, and `parent` is damaged on the source. The source may have
-    /// lost that object's entry, and then reused the name.
+    /// would replace a different object while `parent` is damaged on the source. In that case, the
+    /// source may have lost the other object's entry and then reused the name.
     pub(super) fn check_replacement(
         &self,
         parent: Gfid,

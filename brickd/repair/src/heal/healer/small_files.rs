@@ -41,8 +41,8 @@ impl Healer<'_> {
         Ok(others)
     }
 
-    /// Returns whether the attributes and all `size` bytes of `gfid` must be sent, whether or not the
-    /// target has the object.
+    /// Returns whether the heal log marks the attributes and all `size` bytes of the file `gfid`
+    /// dirty, so that the whole file must be sent even if the heal target already has it.
     pub(super) fn is_wholly_dirty(&self, gfid: Gfid, size: u64) -> bool {
         self.heal_log().with_records(|dirty| {
             let first = dirty.pending_range(gfid, 0).unwrap_or_default();

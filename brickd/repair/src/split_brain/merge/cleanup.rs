@@ -12,7 +12,7 @@ use super::{MergeError, Merger, was_applied};
 
 impl Merger<'_> {
     /// Unlinks all temporary (`.part`) files in `/.split-brain` on the surviving replica, including
-    /// those of interrupted merges. Every copy that remains is complete.
+    /// those of interrupted split-brain merges. Only completely copied versions remain there.
     pub(super) fn remove_temporary_files(&self) -> Result<(), MergeError> {
         for entry in self.survivor.entries(ReadDir::first(Gfid::SPLIT)) {
             let entry = entry?;

@@ -59,7 +59,8 @@ impl Merger<'_> {
     }
 
     /// Tries to free the name `from` on the surviving replica for the fenced replica's directory
-    /// `new`, during a split-brain merge. Returns whether the name is free now, later or never.
+    /// `new`, during a split-brain merge. Returns whether the name is free, will be freed by a
+    /// queued rename, or cannot be freed.
     ///
     /// For example, after `mv a b; mkdir a` on the fenced replica, the surviving replica still has
     /// the old directory (`survivor_gfid`) at `a`. This call replays or queues the rename to `b`.

@@ -23,8 +23,8 @@ use crate::brick::xattr::{self, XattrTarget};
 const PREFIX: &str = "keep ";
 
 impl OpenBrick {
-    /// Raises the brick's on-disk format if `step` writes snapshot data that older releases would
-    /// misread, so that they reject the brick.
+    /// Raises the brick's on-disk format version if the change `step` writes snapshot data that
+    /// older releases would misread. Those releases then refuse to open the brick.
     pub(super) fn raise_format_for(&self, step: &Step) -> Result<(), Errno> {
         let of_healed = |step: &HealObjectStep| step.object.map(|it| (it.gfid, it.born));
         let written = if let Step::Create(step) = step {
@@ -54,8 +54,8 @@ impl OpenBrick {
         Ok(())
     }
 
-    /// Applies a [`KeepStep`]: moves the inode of an unlinked file into a snapshot folder, under a
-    /// new gfid.
+    /// Preserves an unlinked file for a snapshot: moves its inode into the directory of the
+    /// snapshot's saved files, under a new gfid.
     pub(super) fn keep(&self, stamp: ChangeStamp, step: &KeepStep) -> Result<(), Errno> {
         let gfids = [required_gfid(step.gfid)?, required_gfid(step.kept)?];
         self.while_renaming(gfids, || self.stage_and_install(stamp, step))
@@ -92,8 +92,8 @@ impl OpenBrick {
         Ok(())
     }
 
-    /// Completes the move of a removed file into a snapshot folder, from its temporary name
-    /// `staged` in `txn/`. Returns `None` if `staged` is no such name.
+    /// Completes the move of a deleted file into a snapshot's directory. `staged` is the file's
+    /// temporary name in `.mortar/txn`. Returns `None` if `staged` is not the name of such a move.
     pub(in crate::brick) fn finish_keep(&self, staged: &CStr) -> Option<Result<(), Errno>> {
         let mut words = staged.to_str().ok()?.strip_prefix(PREFIX)?.splitn(3, ' ');
         let kept = words.next()?.parse().ok()?;

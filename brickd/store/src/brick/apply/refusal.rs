@@ -26,8 +26,9 @@ const ROOMY_BYTES: u64 = 64 << 20;
 const ROOMY_INODES: u64 = 16;
 
 impl OpenBrick {
-    /// Returns whether `step` has failed with ENOSPC or EDQUOT although the brick has room. The cause is then a
-    /// limit, such as that of a directory's size or the quota of one owner.
+    /// Returns whether the change `step` has failed with ENOSPC or EDQUOT although the brick has
+    /// free space. The cause is then a limit, such as the maximum directory size or one owner's
+    /// quota.
     pub(super) fn is_full_by_limit(&self, step: &Step, error: Errno) -> bool {
         let is_small = matches!(kind_of(step), StepKind::Namespace | StepKind::Attributes)
             && !matches!(step, Step::TakeOver(_));
@@ -43,9 +44,10 @@ impl OpenBrick {
             })
     }
 
-    /// Returns whether EDQUOT may come from the quota of a single owner, which holds except on
-    /// btrfs. The quotas of btrfs limit the whole brick, and its free space does not show them.
-    /// They count as a full disk, so that removals get the emergency space.
+    /// Returns whether EDQUOT may come from the quota of a single user or group, which is true
+    /// except on btrfs. A btrfs quota limits the whole brick and does not show in its free space.
+    /// It is treated as a full disk, so that deletions may use the brick's preallocated emergency
+    /// space.
     fn may_have_owner_quotas(&self) -> bool {
         is_btrfs(&self.root) == Ok(false)
     }

@@ -45,8 +45,8 @@ impl OpenBrick {
         self.move_stray(parent, dir, name)
     }
 
-    /// Moves each orphan (an object kept without a directory entry) that has content to
-    /// `.mortar/stray`, and returns how many were moved. Safe to repeat after a crash.
+    /// Moves each orphan (an object kept without a directory entry) that has content out of the
+    /// volume, to `.mortar/stray`. Returns how many were moved. Safe to repeat after a crash.
     pub(in crate::brick) fn set_aside_orphans(&self) -> Result<usize, Errno> {
         let mut moved = 0;
         for gfid in self.orphans()? {

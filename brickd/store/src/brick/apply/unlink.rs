@@ -165,8 +165,8 @@ impl OpenBrick {
         Ok(())
     }
 
-    /// Returns whether another program, such as a file system check, has removed the directory
-    /// `gfid`, taken its gfid, or moved it out of the brick.
+    /// Returns whether another program, such as fsck, has removed the directory `gfid`, removed its
+    /// gfid, or moved it out of the brick.
     fn has_left_the_volume(&self, gfid: Gfid) -> bool {
         let Ok((_, dir)) = self.dir(gfid) else {
             return false;
@@ -269,7 +269,8 @@ impl OpenBrick {
         Ok(())
     }
 
-    /// Returns whether `handle`, whose attributes are `stat`, leads to a regular file without a gfid.
+    /// Returns whether `handle`, an entry in the gfid index `.mortar/handle`, is a regular file
+    /// without a gfid xattr. `stat` holds the entry's attributes.
     fn has_lost_gfid(&self, handle: &HandleName, stat: &Stat) -> Result<bool, Errno> {
         Ok(stat.st_mode & libc::S_IFMT == libc::S_IFREG
             && self.gfid_at(self.handle.as_fd(), handle.c_str())?.is_none()
@@ -380,7 +381,7 @@ impl OpenBrick {
         if is_free { self.free(gfid) } else { Ok(()) }
     }
 
-    /// Incrementally frees the large unlinked files in `txn/`, until the brick closes.
+    /// Incrementally frees the large unlinked files in `.mortar/txn`. Stops if the brick closes.
     pub(in crate::brick) fn reclaim_large_files(&self) {
         if let Err(error) = self.free_queued_large_files() {
             tracing::info!(brick = %self.path.display(), %error, "cannot free the space of large deleted files in .mortar/txn: will retry \

@@ -241,8 +241,8 @@ impl Array {
         }
     }
 
-    /// Applies the truncation and the cleared ranges of `update` to the checksum file, and then
-    /// writes `sums` instead of `update.sums`.
+    /// Updates the checksum file: applies the truncation and the cleared ranges of `update`, then
+    /// writes the block checksums `sums`. `update.sums` is ignored.
     fn apply(&self, update: &Update<'_>, sums: &Sums) -> Result<(), Errno> {
         if let Some(len) = update.truncate_to {
             rustix::fs::ftruncate(&self.fd, len * SUM_BYTES)?;

@@ -111,7 +111,8 @@ impl OpenBrick {
         Ok(if is_covered() { COVERED } else { 0 })
     }
 
-    /// Gives the root directory its checksum, if the brick is new.
+    /// Computes and durably stores the checksum of the root directory's entry names, if the brick
+    /// is new and the root has no checksum yet.
     pub(super) fn cover_new_root(&self) -> Result<(), Errno> {
         if self.is_fully_covered() && self.cached_inode(Gfid::ROOT)?.state().names.is_none() {
             self.adopt_names(Gfid::ROOT, None)?;

@@ -174,7 +174,8 @@ enum Counted {
     WithGfid,
 }
 
-/// Returns whether another program has changed the directory `fd` since `state` was written back.
+/// Returns whether another program has modified the directory `fd` since its cached inode `state`
+/// was last written to disk.
 fn has_foreign_mtime(state: &InodeState, fd: &OwnedFd) -> Result<bool, Errno> {
     if state.names.is_none() || state.dirty != Dirty::Clean || is_planted("ignore-foreign-mtime") {
         return Ok(false);
@@ -184,8 +185,8 @@ fn has_foreign_mtime(state: &InodeState, fd: &OwnedFd) -> Result<bool, Errno> {
 }
 
 impl OpenBrick {
-    /// Runs `call`, the system call that makes `changes` in one or two directories, and updates
-    /// their checksums.
+    /// Runs `call`, a system call that modifies the entries of one or two directories, and updates
+    /// the checksums of those directories. `changes` describes the modifications.
     pub(in crate::brick) fn change_entries<const N: usize>(
         &self,
         changes: [EntryChange<'_>; N],
@@ -304,7 +305,8 @@ impl OpenBrick {
         ))
     }
 
-    /// Records that the handle of an object leads to a file or directory that has lost its gfid.
+    /// Records that an entry in the gfid index `.mortar/handle` refers to a file or directory that
+    /// has lost its gfid xattr.
     pub(in crate::brick) fn note_stray_handle(&self) {
         let directories = &self.digests.directories;
         directories.has_stray_handle.store(true, Ordering::Relaxed);
@@ -421,8 +423,8 @@ impl OpenBrick {
         Ok(true)
     }
 
-    /// Takes `directory` off the list of damaged ones. It also drops the cached listing, which may
-    /// lack a name that has returned.
+    /// Removes `directory` from the list of directories that fail their checksum. Also drops its
+    /// cached listing, which may lack an entry that has since been restored.
     fn end_damage(&self, directory: Gfid) {
         let damaged = &self.digests.directories.damaged;
         if damaged.lock().contains_key(&directory) {
@@ -452,8 +454,8 @@ impl OpenBrick {
                 && !self.digests.directories.are_healed.load(Ordering::Relaxed)
     }
 
-    /// Verifies the directory `gfid` if an unclean stop may have outdated its checksum, which is
-    /// then recomputed.
+    /// Verifies the directory `gfid` against its checksum, if an unclean stop may have outdated
+    /// that checksum. An outdated checksum is recomputed.
     pub(in crate::brick) fn settle_directory(&self, gfid: Gfid) -> Result<(), Errno> {
         if self
             .digests
@@ -521,7 +523,7 @@ impl OpenBrick {
         self.tasks.verification.schedule(Duration::ZERO);
     }
 
-    /// Verifies the large directories in which a lookup has failed.
+    /// Verifies the checksums of the large directories that were queued after a failed lookup.
     pub(in crate::brick) fn verify_queued_directories(&self) {
         let next = || self.digests.directories.queued.lock().pop_first();
         while !self.stop.load(Ordering::Acquire)
@@ -539,8 +541,8 @@ impl OpenBrick {
         Ok(self.scan_names((gfid, &fd), Counted::WithGfid, u64::MAX)?.0)
     }
 
-    /// Sets the checksum of the directory `gfid` to that of its present names. Does nothing if
-    /// `expected` is given and differs from that.
+    /// Recomputes and sets the checksum of the directory `gfid` from its current entry names. Does
+    /// nothing if `expected` is given and differs from the computed checksum.
     pub(super) fn adopt_names(&self, gfid: Gfid, expected: Option<u64>) -> Result<(), Errno> {
         let (inode, fd) = self.dir(gfid)?;
         let changing = inode.changing.lock();

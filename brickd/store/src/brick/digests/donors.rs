@@ -35,8 +35,8 @@ pub struct Donation {
 }
 
 impl Donation {
-    /// Returns the block with the index `at` among those that were requested, or `None` if the
-    /// other replica could not read it.
+    /// Returns the block at position `at` among those requested from another replica for a repair,
+    /// or `None` if that replica could not read the block.
     pub(super) fn block(&self, at: usize) -> Option<&RawBlock> {
         let block = self.blocks.blocks.get(at);
         block.filter(|it| it.state() != BlockState::BlockUnreadable)

@@ -132,7 +132,8 @@ pub(in crate::brick) fn raise_doubt(
 }
 
 impl Doubt {
-    /// Returns whether the files in the handle `bucket` may have outdated checksums.
+    /// Returns whether the files in `bucket`, a subdirectory of the gfid index `.mortar/handle`,
+    /// may have outdated checksums.
     pub(in crate::brick) fn contains(&self, bucket: u32) -> bool {
         let mut spans = self.spans.iter();
         spans.any(|it| Span::from_code(*it).contains(bucket))
@@ -183,7 +184,8 @@ impl OpenBrick {
         })
     }
 
-    /// Returns whether a power loss may have left a file shorter than the size in `stored`.
+    /// Returns whether a power loss may have left a file shorter than the size recorded in its
+    /// `trusted.mortar` xattr, `stored`.
     pub(super) fn may_have_lost_growth(&self, stored: &ObjectXattr) -> bool {
         let doubt = self.digests.doubt.doubt.read();
         doubt
@@ -237,9 +239,9 @@ impl OpenBrick {
         });
     }
 
-    /// Runs `rename`, which gives a file the second of `gfids` in place of the first. It makes sure
-    /// that a concurrent pass over all files, which verifies or adds checksums, does not silently
-    /// miss that file.
+    /// Runs `rename`, which changes a file's gfid from `gfids[0]` to `gfids[1]`, and returns its
+    /// result. Ensures that a concurrent scan that verifies or adds the checksums of all files does
+    /// not silently miss this file.
     pub(in crate::brick) fn while_renaming<T>(
         &self,
         gfids: [Gfid; 2],
@@ -255,15 +257,16 @@ impl OpenBrick {
         rename()
     }
 
-    /// Runs `free`, which removes a file's checksums and then the file. [`OpenBrick::check_exists`]
-    /// waits for it, so that a reader does not take the missing checksums for damage.
+    /// Runs `free`, which removes a file's checksums and then the file, and returns its result.
+    /// [`OpenBrick::check_exists`] blocks meanwhile, so that a concurrent read does not mistake the
+    /// missing checksums for corruption.
     pub(in crate::brick) fn while_freeing<T>(&self, free: impl FnOnce() -> T) -> T {
         let _renaming = self.digests.doubt.renaming.read();
         free()
     }
 
     /// Fails with ENOENT if `file` has been freed, or moved into a snapshot under another gfid.
-    /// That can happen during a read, which must not take the effects for damage.
+    /// Either can happen during a read, and must not be mistaken for corruption.
     pub(super) fn check_exists(&self, file: File<'_>) -> Result<(), Errno> {
         drop(self.digests.doubt.renaming.write());
         match file.inode.state().freed {
@@ -295,8 +298,8 @@ impl OpenBrick {
         Ok(())
     }
 
-    /// Verifies `range` of `file` against its checksums, and repairs it if needed. A block that
-    /// stays unreadable is no error.
+    /// Verifies the byte `range` of `file` against its checksums, and repairs it if needed.
+    /// Succeeds even if a block remains unreadable.
     fn verify_range(&self, file: File<'_>, range: std::ops::Range<u64>) -> Result<(), Errno> {
         if file.inode.sums.lock().covered().is_none()
             || self

@@ -108,7 +108,7 @@ impl Patch {
 }
 
 impl Edit<'_> {
-    /// Returns the byte range that the edit replaces.
+    /// Returns the byte range of the file whose data this modification replaces.
     fn range(&self) -> Range<u64> {
         match self {
             Edit::Write(offset, bytes) => *offset..offset.saturating_add(bytes.len() as u64),
@@ -129,8 +129,9 @@ impl Edit<'_> {
 }
 
 impl OpenBrick {
-    /// Runs `change`, which applies `edit` to the data of `file` on the disk, and updates the
-    /// file's checksums and lost ranges to match. `number` is the file's new data counter, or 0.
+    /// Runs `change`, which applies the modification `edit` to the data of `file` on disk. Updates
+    /// the file's checksums and its record of lost (unreadable) byte ranges to match. `number` is
+    /// the file's new data version, or 0.
     pub(in crate::brick) fn edit(
         &self,
         file: File<'_>,
@@ -186,8 +187,9 @@ impl OpenBrick {
         cleared
     }
 
-    /// Computes how `edit` will change the checksums of `file`. Returns `None` if the file has
-    /// none, or loses them now because checksums are off.
+    /// Computes how the data modification `edit` will change the checksums of `file`. Returns
+    /// `None` if the file has no checksums, or if they are dropped now because checksumming is
+    /// disabled.
     fn prepare(&self, file: File<'_>, edit: Edit<'_>) -> Result<Option<Patch>, Errno> {
         let Some((len, extent)) = file.inode.sums.lock().covered() else {
             return Ok(None);
@@ -360,8 +362,8 @@ impl OpenBrick {
         self.sync_sums(file)
     }
 
-    /// Durably records `range` as lost, because its new content is unknown. The data is not
-    /// modified.
+    /// Durably records the byte `range` of `file` as lost, so that reads of it fail with EIO. Used
+    /// when the range's new content is unknown. The data on disk is not modified.
     pub(in crate::brick) fn lose(&self, file: File<'_>, range: Range<u64>) -> Result<(), Errno> {
         let _changing = file.inode.changing.lock();
         self.load_for_change(file)?;
@@ -372,9 +374,10 @@ impl OpenBrick {
         file.losses().record(range)
     }
 
-    /// Stores the new size with the checksums of `file` before a truncation. Does nothing unless
-    /// `patch`, the planned checksum update, shrinks the file. This order ensures that a file
-    /// shorter than its stored size is damaged, unless a power loss has undone its growth.
+    /// Stores the new size with the checksums of `file` before the file is truncated. Does nothing
+    /// unless `patch`, the planned checksum update, shrinks the file. Because the size is stored
+    /// first, a file shorter than its stored size indicates damage, or an append that a power loss
+    /// has undone.
     fn announce_shrinking(&self, file: File<'_>, patch: &Patch) -> Result<(), Errno> {
         let len = file.inode.sums.lock().covered().map_or(0, |it| it.0);
         let Some(size) = patch.size.filter(|it| *it < len) else {
@@ -387,7 +390,8 @@ impl OpenBrick {
         self.write_back_attributes(file.inode, &mut file.inode.state())
     }
 
-    /// Updates the checksums of those blocks that a failed change has nevertheless written.
+    /// Updates the checksums of the blocks of `file` that a change wrote before it failed. `patch`
+    /// is the checksum update that was planned for the whole change.
     fn hash_partial_change(&self, file: File<'_>, patch: &Patch) -> Result<(), Errno> {
         let len = file.inode.sums.lock().covered().map_or(0, |it| it.0);
         let mut blocks = blocks_of(&(patch.range.start..patch.range.end.min(len)));
@@ -416,9 +420,10 @@ impl OpenBrick {
         Ok(())
     }
 
-    /// Returns the checksums for a copy of `range` in `source` to `offset` in `target`. Where
-    /// possible, it takes those of whole blocks from the source without reading the data, so that a
-    /// reflink stays fast. A damaged block then fails its checksum in the copy too.
+    /// Returns the block checksums that result from copying `range` of the file `source` to
+    /// `offset` in `target`. Where possible, reuses the source's checksums of whole blocks without
+    /// reading the data, so that a reflink stays fast. A damaged block then fails its checksum in
+    /// the copy too.
     pub(in crate::brick) fn blocks_to_copy(
         &self,
         source: File<'_>,

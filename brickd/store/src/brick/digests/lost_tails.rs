@@ -96,7 +96,9 @@ impl OpenBrick {
             }
             rustix::fs::ftruncate(&file, bytes.end)?;
             rustix::fs::futimens(&file, &times)?;
-            tracing::debug!(%gfid, ?bytes, "took back bytes that a power loss had cut off");
+            tracing::debug!(%gfid, ?bytes,
+                "restored the end of a file from another replica, after a power loss had cut it \
+                 off");
         }
         Ok(())
     }

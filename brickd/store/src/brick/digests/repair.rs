@@ -96,8 +96,9 @@ impl Suspect {
         (is_current || is_proven && !is_planted("repair-only-from-current")).then(|| bytes.into())
     }
 
-    /// Returns whether an in-sync replica has verified other bytes for this block than the local
-    /// checksum expects. `at` is the block's index in each of `donations`.
+    /// Returns whether an in-sync replica holds verified data for this block that does not match
+    /// the local checksum. `donations` are the other replicas' replies, and `at` is the block's
+    /// index in each reply.
     fn is_contradicted(&self, donations: &[Donation], at: usize) -> bool {
         let fresh = donations.iter().filter(|it| it.standing > Standing::Stale);
         let mut blocks = fresh.filter_map(|it| it.block(at));
@@ -136,8 +137,8 @@ impl OpenBrick {
         Ok(())
     }
 
-    /// Queues the file `gfid`, which has lost blocks, for further attempts at a repair. The other
-    /// replicas may be up to date for those blocks a moment later.
+    /// Queues the file `gfid`, which has lost (unreadable) blocks, for another repair attempt.
+    /// Another replica may have up-to-date copies of those blocks by then.
     pub(in crate::brick) fn queue_repair(&self, gfid: Gfid) {
         let mut queued = self.digests.repairs.lock();
         if queued.len() < QUEUED_REPAIRS_MAX {
@@ -159,8 +160,8 @@ impl OpenBrick {
         }
     }
 
-    /// Tries to repair the lost ranges of the file `gfid`, and returns whether none is left. Stops
-    /// at the first piece that stays lost.
+    /// Tries to repair the byte ranges of the file `gfid` that are recorded as lost, and returns
+    /// whether all were repaired. Stops at the first part that cannot be repaired.
     fn repair_losses(&self, gfid: Gfid) -> Result<bool, Errno> {
         let (inode, fd) = self.file(gfid)?;
         let file = File::new(&inode, &fd);
@@ -274,8 +275,9 @@ impl OpenBrick {
         Ok(all.filter(is_suspect).collect())
     }
 
-    /// Durably overwrites damaged blocks of `file` with the good bytes in `replaced`. A crash on
-    /// the way leaves a checksum mismatch, as before.
+    /// Durably overwrites damaged blocks of `file` with the correct data in `replaced`. After a
+    /// crash during the write, the blocks still fail their checksums. `is_in_doubt` means that an
+    /// unclean stop may have outdated the file's checksums.
     fn replace_blocks(
         &self,
         file: File<'_>,
@@ -314,8 +316,8 @@ impl OpenBrick {
         let blocks = replaced.len() as u64;
         if is_in_doubt && unreadable.is_empty() && replaced.iter().all(|it| !it.0.is_lost) {
             tracing::info!(%brick, %gfid, blocks,
-                "replaced blocks that an unclean stop had left unverified with those of another \
-                 replica");
+                "after an unclean stop, blocks of a file could not be verified against their \
+                 checksums and were replaced with another replica's data");
         } else {
             tracing::warn!(%brick, %gfid, blocks,
                 "damaged blocks of a file were repaired from another replica: check this brick's \

@@ -20,8 +20,9 @@ const MIXTURES_MAX: usize = 1_024;
 /// The block checksums of one replica's copy of a file. `None` stands for an unreadable block.
 type Copy = Vec<Option<Sum>>;
 
-/// Returns block checksums that together match the whole-file checksum `digest`, each taken from
-/// one of the `copies`. Returns `None` if it finds no such combination.
+/// Recovers the block checksums of a small file whose `copies` may each be partly damaged. Takes
+/// each block's checksum from one of the copies, and returns a combination that matches the
+/// whole-file checksum `digest`, or `None` if it finds none.
 fn find_mixture(digest: SmallDigest, copies: &[Copy]) -> Option<Vec<Sum>> {
     let matches = |sums: &Vec<Sum>| crc_of(digest.size, sums) == digest.crc;
     let mut whole = copies.iter().filter_map(|it| it.iter().copied().collect());
@@ -72,10 +73,10 @@ fn current_sums(donation: &Donation, size: u64) -> Option<Vec<Sum>> {
 }
 
 impl OpenBrick {
-    /// Determines the block checksums of a small file from its one stored checksum, with the other
-    /// replicas' blocks if needed, and repairs the file. If that fails, the file is marked as
-    /// damaged or, after an unclean stop, accepted as it is. The caller holds the file's `changing`
-    /// lock.
+    /// Recovers the block checksums of a small file, which stores only a whole-file checksum, and
+    /// repairs the file. Uses the other replicas' blocks if needed. If recovery fails, the file is
+    /// marked as damaged; after an unclean stop, its content is accepted instead. The caller holds
+    /// the file's `changing` lock.
     pub(super) fn load_small_file(&self, file: File<'_>) -> Result<(), Errno> {
         let Some(digest) = file.inode.sums.lock().unloaded() else {
             return Ok(());
@@ -128,8 +129,9 @@ impl OpenBrick {
         Ok(())
     }
 
-    /// Repairs all blocks of a small file against `sums`, its recovered block checksums. That must
-    /// happen at once, because those are lost again when the inode leaves the cache.
+    /// Repairs all blocks of a small file that do not match `sums`, its recovered block checksums.
+    /// The repair cannot be deferred, because only the whole-file checksum `digest` is stored on
+    /// disk and `sums` is lost when the inode leaves the cache.
     fn repair_small_file(
         &self,
         file: File<'_>,

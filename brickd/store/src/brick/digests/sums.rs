@@ -105,7 +105,7 @@ impl Digest {
         }
     }
 
-    /// Returns the digest's stored form: a nonzero kind of three bits, and a value.
+    /// Encodes this checksum record for storage, as a nonzero 3-bit type tag and a 64-bit value.
     pub fn encode(self) -> (u8, u64) {
         match self {
             Digest::Small {
@@ -132,8 +132,8 @@ impl Digest {
         }
     }
 
-    /// Parses the result of [`Digest::encode`]. Returns `None` for a value that it cannot have
-    /// returned.
+    /// Decodes a stored checksum record from the type tag `kind` and the `value` that
+    /// [`Digest::encode`] returned. Returns `None` if they are invalid.
     pub fn decode(kind: u8, value: u64) -> Option<Self> {
         let is_offset = i64::try_from(value).is_ok();
         let small_size = (value & !DAMAGED_BIT) >> 32;

@@ -118,8 +118,9 @@ impl Expected {
         self.first..self.first + self.sums.len() as u64
     }
 
-    /// Returns whether a checksum of 0 proves that a block has only zeros. That holds only for a
-    /// small file: in a checksum file, 0 may be a lost write.
+    /// Returns whether a block checksum of 0 proves that the block contains only zeros. That holds
+    /// only for a small file. A large file keeps its checksums in a separate file, where 0 may also
+    /// result from a lost write.
     pub fn vouches_for_zeros(&self) -> bool {
         self.extent == Extent::Whole && self.len <= SMALL_BYTES_MAX
     }
@@ -191,8 +192,8 @@ impl BlockSums {
         }
     }
 
-    /// Returns the file's true size: the one that is recorded with its checksums, even if
-    /// `size_on_disk` differs. Without such a record, it is `size_on_disk`.
+    /// Returns the file size that is recorded with the file's checksums, even if `size_on_disk`
+    /// differs. Returns `size_on_disk` if no size is recorded.
     pub fn size(&self, size_on_disk: u64) -> u64 {
         match self.covered() {
             None => size_on_disk,
@@ -218,8 +219,8 @@ impl BlockSums {
         self.may_have_array
     }
 
-    /// Sets the block checksums of a small file, unless it has changed since it had the whole-file
-    /// checksum `digest`.
+    /// Caches `sums` as the block checksums of a small file. Does nothing if the file's whole-file
+    /// checksum is no longer `digest`, because the file has changed.
     pub(super) fn load(&mut self, digest: SmallDigest, sums: Vec<Sum>) {
         if self.unloaded() == Some(digest) {
             self.table = Table::Inline(sums);
@@ -296,8 +297,8 @@ impl BlockSums {
         self.len = size;
     }
 
-    /// Records that the first `len` bytes of a large file have checksums. Its checksum file must
-    /// have them, durably.
+    /// Records that the first `len` bytes of a large file have checksums. `extent` says whether
+    /// that is the whole file. The checksums must already be durable in the checksum file.
     pub(super) fn extend(&mut self, len: u64, extent: Extent) {
         let unwritten = Unwritten::over(len.div_ceil(BLOCK_BYTES), Tail::Unknown);
         (self.table, self.len) = (Table::Array(extent, unwritten), len);
@@ -413,8 +414,8 @@ impl OpenBrick {
         Ok(None)
     }
 
-    /// Returns the first block from `first` on whose checksum may be other than 0, or `u64::MAX` if
-    /// there is none.
+    /// Returns the index of the first block of the file `inode`, at or after `first`, whose
+    /// checksum may be nonzero (0 denotes a hole). Returns `u64::MAX` if there is none.
     fn next_stored_sum(&self, inode: &CachedInode, first: u64) -> Result<u64, Errno> {
         let newer = match &inode.sums.lock().table {
             Table::Array(_, it) => it.sums.range(first..).next().map(|it| *it.0),
@@ -433,9 +434,9 @@ impl OpenBrick {
         });
     }
 
-    /// Writes `sums` back to the checksum file of `gfid`, without a sync. If the disk refuses that,
-    /// the file loses its checksums instead, and the result is `true`: the brick could otherwise
-    /// not be synced any more.
+    /// Writes `sums` back to the checksum file of `gfid`, without a sync. If the disk rejects the
+    /// write, discards the file's checksums so that they do not block every later sync of the
+    /// brick. Returns `true` if they were discarded.
     pub(in crate::brick) fn write_back_sums(
         &self,
         gfid: Gfid,

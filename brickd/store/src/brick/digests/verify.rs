@@ -140,8 +140,8 @@ impl OpenBrick {
         Ok(is_intact.then_some(content))
     }
 
-    /// Computes the block checksums of a small file, unless they are cached. A damaged file stays
-    /// without them, which is no error.
+    /// Computes and caches the block checksums of a small file, unless they are already cached. If
+    /// the file is damaged, succeeds without caching any.
     pub(super) fn try_load(&self, file: File<'_>) -> Result<(), Errno> {
         let unloaded = file.inode.sums.lock().unloaded();
         match unloaded.map(|it| self.read_small_file(file, it)) {
@@ -175,8 +175,8 @@ impl OpenBrick {
         Ok(chunks.map(|it| Some(all.slice_ref(it))).collect())
     }
 
-    /// Returns the first offset in `hole`, a hole on the disk, at which the checksums show that
-    /// data is missing. Returns `None` if the hole is real.
+    /// Checks `hole`, a byte range that is a hole on disk, against the checksums of `file`. Returns
+    /// the first offset at which the checksums expect data, or `None` if the hole is genuine.
     pub(in crate::brick) fn first_false_hole(
         &self,
         file: File<'_>,

@@ -43,8 +43,9 @@ impl OpenBrick {
         self.write_back_state(inode, &mut inode.state())
     }
 
-    /// Resets the on-disk mtime of a dirty `directory` after a change that clients must not see. A crash
-    /// before the next write-back would make that time visible, even in snapshots.
+    /// Restores the on-disk mtime of `directory` from its dirty cached inode, after an internal
+    /// change that clients must not see. Otherwise a crash before the next write-back would expose
+    /// the time of that change, even in snapshots.
     pub fn restore_mtime(&self, directory: &CachedInode) {
         let state = directory.state();
         // The change has been applied, so it must not fail. The write-back retries.

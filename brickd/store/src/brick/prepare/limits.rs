@@ -66,8 +66,9 @@ pub(super) fn measure(dir: &OwnedFd) -> Result<Limits, Errno> {
     })
 }
 
-/// Returns the limits of XFS, or else the strictest of the common file systems, those of ext4. The
-/// link limit is not measured, because that takes seconds.
+/// Returns the known limits of the file system of `dir`: those of XFS if it is XFS, and otherwise
+/// those of ext4, the strictest common file system. The maximum link count is not measured, because
+/// that takes seconds.
 fn known_limits(dir: &OwnedFd) -> Result<Limits, Errno> {
     if is_xfs(dir)? {
         return Ok(Limits {
@@ -117,7 +118,8 @@ fn accepted(outcome: Result<(), Errno>) -> Result<bool, Errno> {
     }
 }
 
-/// Returns whether `target` has room for an xattr that takes `room` bytes.
+/// Tests whether the file system can store an xattr of `room` bytes, including its name and
+/// overhead, by setting one on `target` and removing it again.
 fn holds_xattr(target: XattrTarget<'_>, room: u32) -> Result<bool, Errno> {
     let name = c"user.test";
     let value = vec![0; room as usize - xattr_bytes(name.to_bytes(), 0)];

@@ -80,15 +80,16 @@ fn encode_all(records: impl Iterator<Item = Record>) -> Vec<u8> {
     bytes
 }
 
-/// Returns the ranges of block indexes of those pages of a checksum file that hold `sums`.
+/// Returns the pages of a checksum file that hold the block checksums `sums`, as ranges of block
+/// indexes.
 fn pages_of(sums: &Sums) -> Vec<Range<u64>> {
     let mut pages = Vec::from_iter(sums.keys().map(|it| it / PAGE_SUMS));
     pages.dedup();
     Vec::from_iter(pages.iter().map(|it| it * PAGE_SUMS..(it + 1) * PAGE_SUMS))
 }
 
-/// Returns whether the block checksums `sums` are spread so thinly that logging them is cheaper
-/// than writing their pages.
+/// Returns whether the block checksums `sums` are so scattered that appending them to the checksum
+/// log is cheaper than rewriting their pages in the checksum file.
 pub(super) fn are_scattered(sums: &Sums) -> bool {
     let pages = pages_of(sums).len();
     pages > SPARSE_PAGES_MAX && sums.len() < pages * MERGED_SUMS_MIN

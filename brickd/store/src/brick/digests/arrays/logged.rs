@@ -80,7 +80,8 @@ impl Logs {
         access(self.by_file.lock().get_or_insert_default())
     }
 
-    /// Makes the checksum log of `from`, if any, that of `to`.
+    /// Moves the checksum log of the file `from`, if it has one, to the gfid `to`. `private` is the
+    /// brick's `.mortar` directory.
     pub fn rename(&self, private: BorrowedFd<'_>, from: Gfid, to: Gfid) -> Result<(), Errno> {
         self.change_existing(private, from, |directory, log| {
             match rustix::fs::renameat(directory, name_of(from)?, directory, name_of(to)?) {
@@ -125,8 +126,8 @@ impl Logs {
         Ok(())
     }
 
-    /// Returns a log that must be merged into its checksum file because the logs exceed their
-    /// limits, or `None` if they do not.
+    /// Returns a checksum log to merge into its checksum file, with its gfid, if the brick's logs
+    /// exceed their limits. Returns `None` otherwise.
     fn to_evict(&self) -> Option<(Gfid, Arc<Log>)> {
         let logs = self.with(|it| it.clone());
         let sizes = Vec::from_iter(logs.into_iter().map(|it| (it.1.len(), it)));

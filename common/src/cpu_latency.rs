@@ -57,7 +57,7 @@ impl FromStr for CpuLatency {
 static PROCESS_QOS: QosRequest = QosRequest::new(DEVICE);
 static IS_ANY_LATENCY: AtomicBool = AtomicBool::new(false);
 
-/// Returns the value that [`set_policy`] has set.
+/// Returns whether this process may limit CPU wakeup latency, as set by [`set_policy`].
 pub fn policy() -> CpuLatency {
     match IS_ANY_LATENCY.load(Ordering::Relaxed) {
         true => CpuLatency::Any,

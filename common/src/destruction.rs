@@ -61,7 +61,8 @@ sites! {
 }
 
 impl Site {
-    /// Records that `subject` is destroyed. The caller has just verified the precondition.
+    /// Logs that the data `subject` is being freed or overwritten. The caller must have just
+    /// verified that this is safe.
     pub fn record(self, subject: impl Display) {
         tracing::debug!(site = self.data(), %subject, "freeing or overwriting data");
     }

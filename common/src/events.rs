@@ -25,7 +25,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// Returns the word on the status page.
+    /// Returns the name under which the status page shows this kind of event.
     pub fn name(self) -> &'static str {
         match self {
             Kind::Failover => "failover",
@@ -47,7 +47,7 @@ pub struct Event {
     pub text: String,
 }
 
-/// Records an event.
+/// Adds an event of `kind` with the description `text` to the recent events on the status page.
 pub fn record(kind: Kind, text: &str) {
     let (at, text) = (
         mortar_sys::now(),

@@ -120,8 +120,8 @@ impl HistoryName {
         })
     }
 
-    /// Returns the name under which the file is linked in a migration record, while it migrates to
-    /// another replica set.
+    /// Returns the name under which the file is linked in the directory that tracks a migration,
+    /// while it migrates to another replica set.
     pub fn link(self) -> String {
         format!("{} {}", self.entry(), self.number)
     }

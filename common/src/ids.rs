@@ -112,7 +112,8 @@ impl Gfid {
         }
     }
 
-    /// Derives the gfid of the directory that holds this directory's pointers.
+    /// Derives the gfid of the directory that holds this directory's pointers, the entries whose
+    /// objects are in other replica sets.
     ///
     /// [`Gfid::pointer`] drops the two low bits, which are all that tell the reserved directories
     /// apart. Of these only the root has pointers, so the others get ids that no brick stores.

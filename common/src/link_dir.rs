@@ -77,7 +77,8 @@ impl Gfid {
         LinkDir::of(link).gfid()
     }
 
-    /// Returns whether this is a [`LinkDir`].
+    /// Returns whether this gfid names a [`LinkDir`], a hidden directory that links the objects
+    /// whose entries are in other replica sets.
     pub fn is_link_dir(self) -> bool {
         self == Gfid::REMOTE
             || self.hi == 0 && self.lo.wrapping_sub(FIRST_GROUP) < u64::from(GROUPS)

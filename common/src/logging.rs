@@ -34,8 +34,8 @@ pub fn level_named(word: &str) -> Option<&'static str> {
     })
 }
 
-/// Converts `level` to the syntax of tracing-subscriber. That would take a misspelled level for a
-/// target, and log nothing.
+/// Converts the log level `level` to a tracing-subscriber filter. Rejects a misspelled level,
+/// because tracing-subscriber would take it for a module name, and log nothing.
 fn filter_of(level: &str) -> Result<String, String> {
     let written = level.split(',').map(str::trim);
     let directives = written

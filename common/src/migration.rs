@@ -38,7 +38,8 @@ impl Phase {
         Phase::Active,
     ];
 
-    /// Returns whether the set with a record in this phase is the migration's source.
+    /// Returns whether a replica set whose part of a migration is in this phase is the source of
+    /// that migration.
     pub fn is_outgoing(self) -> bool {
         match self {
             Phase::Copying | Phase::Committed | Phase::Sent => true,
@@ -73,7 +74,8 @@ pub struct Record {
 }
 
 impl Record {
-    /// Parses the name of a record's directory. Returns `None` if it is malformed.
+    /// Parses the name of the directory that tracks a migration between replica sets. Returns
+    /// `None` if it is malformed.
     pub fn from_name(name: &[u8]) -> Option<Record> {
         let words: Vec<&str> = str::from_utf8(name).ok()?.split('.').collect();
         let ([id, phase, peer] | [id, phase, peer, "root"]) = words[..] else {
@@ -87,7 +89,7 @@ impl Record {
         })
     }
 
-    /// Returns this record in another phase.
+    /// Returns a copy of this migration record with its phase set to `phase`.
     #[must_use]
     pub fn in_phase(self, phase: Phase) -> Record {
         Record { phase, ..self }

@@ -109,7 +109,8 @@ pub fn next_remote_name(remote_name: &[u8], attempt: u16) -> Vec<u8> {
     [&name[..name.len().min(max_len)], this.as_bytes(), number].concat()
 }
 
-/// Returns whether `remote_name` may have been built by [`next_remote_name`] with `attempt`.
+/// Returns whether `remote_name`, the hidden name of an object whose entry is in another replica
+/// set, may have been built by [`next_remote_name`] for the migration attempt `attempt`.
 pub fn is_from_attempt(remote_name: &[u8], attempt: u16) -> bool {
     let suffix = split_remote_name(remote_name).2;
     remote_name[..remote_name.len() - suffix.len()].ends_with(format!("{attempt:04x}").as_bytes())

@@ -34,7 +34,7 @@ pub fn mount(point: &Path, options: &str) -> io::Result<OwnedFd> {
     device.ok_or_else(|| io::Error::other(format!("{PROGRAM} has passed no descriptor")))
 }
 
-/// Unmounts lazily.
+/// Lazily unmounts the mount point `point` through fusermount3.
 pub fn detach(point: &Path) -> io::Result<()> {
     run(Command::new(PROGRAM).args(["-u", "-z", "--"]).arg(point))
 }

@@ -172,7 +172,8 @@ impl Loop {
         })
     }
 
-    /// Returns the means to pause the built-in loop.
+    /// Returns the handle through which the built-in FUSE loop can be paused, or `None` for the
+    /// fuser crate's loop.
     pub(crate) fn reader_role(&self) -> Option<Arc<ReaderRole>> {
         match &self.engine {
             Engine::Own(own) => Some(own.reader_role()),

@@ -208,7 +208,7 @@ fn run(
     outcome
 }
 
-/// Prints a line that does not end the mount.
+/// Prints the non-fatal notice `text` to standard error, prefixed with `mount.mortar:`.
 fn print_notice(text: &str) {
     // The terminal may be gone.
     let _ = writeln!(std::io::stderr(), "mount.mortar: {text}");

@@ -317,7 +317,8 @@ impl MountOptions {
         self.flags.iter().map(bit).collect()
     }
 
-    /// Returns whether the options demand that a change of names is replicated when it returns.
+    /// Returns whether the mount options rule out write-behind of directory changes. True if
+    /// write-behind is off, or `sync` or `dirsync` is set.
     pub fn excludes_logging(&self) -> bool {
         self.write_behind == WriteBehind::Never
             || self

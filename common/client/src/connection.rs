@@ -134,7 +134,7 @@ impl BrickClock {
         }
     }
 
-    /// Returns how far the brick's clock is ahead.
+    /// Returns by how many milliseconds the brick's clock is ahead of this host's.
     pub fn offset_ms(self) -> i64 {
         self.read_ms.wrapping_sub(self.received_ms) as i64
     }

@@ -94,7 +94,8 @@ impl std::fmt::Debug for Store {
 }
 
 impl Store {
-    /// Takes over `words`, which are all zero or were left by a dead process.
+    /// Opens the store of the mount's saved state in the shared memory `words`, which is all zero
+    /// or was left by a dead client process.
     ///
     /// # Errors
     /// Fails if that process could not store a record.
@@ -129,7 +130,8 @@ impl Store {
         Ok(Store(Some(arena)))
     }
 
-    /// Checks that [`Store::open`] would succeed.
+    /// Checks that the shared memory `words` holds a mount's complete saved state, so that
+    /// [`Store::open`] would succeed.
     ///
     /// # Errors
     /// The error that it would return.
@@ -164,7 +166,8 @@ impl Store {
         }
     }
 
-    /// Hands out the predecessor's records of one type, once.
+    /// Returns the values of type `T` that the previous client process has saved in shared memory.
+    /// Each is returned only once.
     ///
     /// # Panics
     /// If a bug has corrupted one. The mount cannot continue without it.
@@ -260,7 +263,11 @@ impl Arena {
         // The first word marks the records as incomplete, so that no successor loads them. If this
         // client process crashes, the mount then ends. Only a new mount clears the mark.
         if slot.is_none() && self.words[0].swap(1, Release) == 0 {
-            tracing::error!("{Incomplete}: it will not survive a crash until it is mounted again");
+            tracing::error!(
+                "cannot save the state needed for a client restart ({Incomplete}). The mount will \
+                 not survive a crash of its client process; mount it again to restore that \
+                 protection"
+            );
         }
         slot
     }
@@ -308,7 +315,8 @@ impl Arena {
         Some(slot)
     }
 
-    /// Erases the message that the one in `slot` supersedes. Idempotent.
+    /// Completes an update of a saved value: erases the old version that the one in `slot`
+    /// supersedes. Idempotent.
     fn finish_update(&self, slot: Slot) {
         let tag = self.at(slot)[0].load(Acquire);
         if let Some(old) = Slot((tag >> REPLACES_SHIFT) as u32).existing() {
@@ -319,7 +327,7 @@ impl Arena {
 }
 
 impl Record {
-    /// Replaces the content atomically.
+    /// Atomically replaces the content of this shared-memory record with `value`.
     pub fn set(&mut self, value: &impl Stored) {
         if let Some(arena) = self.store.0
             && let Some(slot) = arena.begin_update(self.slot, value)
@@ -329,7 +337,7 @@ impl Record {
         }
     }
 
-    /// Erases the content.
+    /// Erases the content of this shared-memory record.
     #[inline]
     pub fn clear(&mut self) {
         self.store.erase(std::mem::take(&mut self.slot));
@@ -344,7 +352,8 @@ impl Drop for Record {
 }
 
 impl<T: Stored> Kept<T> {
-    /// Changes the value, and stores it.
+    /// Applies `change` to the value, saves the value in shared memory, and returns the result of
+    /// `change`.
     pub fn update<R>(&mut self, change: impl FnOnce(&mut T) -> R) -> R {
         let result = change(&mut self.value);
         self.record.set(&self.value);

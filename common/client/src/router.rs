@@ -61,7 +61,8 @@ impl fmt::Debug for OnSession {
 
 impl Router {
     /// Creates a router, which directs a mount's operations to the volume's replica sets. It has
-    /// only the sessions of a predecessor. The others are opened on first use.
+    /// only the sessions of a previous client process of this mount. The others are opened on first
+    /// use.
     pub fn new(view: Arc<ViewWatch>, mount: MountInfo) -> Router {
         Router {
             sessions: RwLock::new(Session::inherit(&view, &mount)),
@@ -166,7 +167,8 @@ impl Router {
             .map(|it| it.folder())
     }
 
-    /// Returns a number that rises whenever open files become invalid.
+    /// Returns the volume's open era, a counter that rises whenever a snapshot restore or a
+    /// demotion to a secondary invalidates open files.
     pub fn open_era(&self) -> u32 {
         let volume = self.view.volume_using(Feature::OpenEras);
         volume.map_or(0, |it| it.current_era)

@@ -320,7 +320,8 @@ impl Session {
 
     /// Returns whether the replica set is considered down: no primary has replied for `DOWN_AFTER`,
     /// which is longer than a failover takes. An access denial counts as a reply, so that
-    /// applications get EACCES. The pause between the heartbeats of an idle session is no silence.
+    /// applications get EACCES. The pause between the heartbeats of an idle session does not count
+    /// toward that time.
     pub fn is_down(&self) -> bool {
         Duration::from_millis(self.route.silent_ms()) >= DOWN_AFTER
             && self.liveness().is_overdue(mortar_sys::now_ms())
@@ -366,7 +367,11 @@ impl Session {
         let ops = vec![op::Op::Statfs(StatFsOp {}).into()];
         let call = Call::new(Caller::default(), ops, Idempotency::Repeatable);
         if let Err(error) = self.call_with_policy(call, waiting) {
-            tracing::debug!(%error, "cannot cancel the abandoned requests yet");
+            tracing::debug!(
+                %error,
+                "cannot cancel the abandoned requests yet (changes whose callers have stopped \
+                 waiting); will retry"
+            );
         }
     }
 
@@ -429,7 +434,7 @@ impl Session {
         self.resumed_ms.load(Ordering::Acquire) >= since_ms
     }
 
-    /// Returns the replica set.
+    /// Returns the index of the replica set that this session is with.
     pub fn set(&self) -> SetIndex {
         self.set
     }
@@ -461,8 +466,8 @@ impl Session {
         self.view.is_retired(self.set) && *self.was_down_at_removal.get_or_init(|| self.is_down())
     }
 
-    /// Records that the replica set has been removed. It cannot report that it had evicted this
-    /// mount.
+    /// Records that the session's replica set has been removed from the volume. Treats this mount's
+    /// locks there as possibly lost, because the set can no longer report an eviction.
     fn record_removal(&self) {
         self.was_down_at_removal.get_or_init(|| self.is_down());
         self.report_last_outage();
@@ -518,8 +523,8 @@ impl Session {
         let waiting = WaitPolicy::until(mortar_sys::now() + CLOSE_TIMEOUT);
         if let Err(error) = self.call_with_policy(call, &waiting) {
             tracing::info!(
-                "the primary did not confirm the session close; the session will go silent \
-                 instead: {error}"
+                "the primary did not confirm the session close; this client stops renewing the \
+                 session instead, so that it times out: {error}"
             );
         }
         self.closing.store(true, Ordering::Release);

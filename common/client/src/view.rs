@@ -442,7 +442,8 @@ impl Shared {
         }
     }
 
-    /// Records that `host` now streams the views, and logs a change of peer.
+    /// Records that `host` now streams the cluster configuration to this client, and logs a change
+    /// of peer.
     fn record_followed(&self, host: &Host) {
         let previous = self.lock().followed.replace(host.clone());
         if let Some(previous) = previous.filter(|it| it != host) {

@@ -27,7 +27,7 @@ const DAY_MAX: u64 = 8_000 * 365;
 pub struct Day(pub u64);
 
 impl Day {
-    /// Reads the wall clock.
+    /// Returns the current day according to the wall clock.
     pub fn today() -> Self {
         Day(std::time::UNIX_EPOCH
             .elapsed()
@@ -37,7 +37,8 @@ impl Day {
     }
 }
 
-/// Creates the CA of `key`. Hosts that trust its `predecessor` will accept it too.
+/// Creates the CA of `key`. `predecessor` is the key of the CA that it replaces, if any. Hosts that
+/// trust that CA will accept it too.
 pub fn create(key: &Key, predecessor: Option<&Key>) -> Result<Authority, KeyError> {
     let endorse = |old| {
         parameters(key)

@@ -68,7 +68,7 @@ impl KeyDir {
             .ok_or_else(|| KeyError::Damaged(self.0.join(HOST_KEY)))
     }
 
-    /// Generates a token, which leaves the unused ones valid.
+    /// Generates and returns a new token for joining a pool. Earlier unused tokens stay valid.
     pub fn new_token(&self) -> Result<Token, KeyError> {
         let key = self.ensure_host_key()?.fingerprint();
         let earlier = match self.secrets() {
@@ -151,7 +151,8 @@ impl KeyDir {
         }
     }
 
-    /// Returns the trust in the pool that this host has joined.
+    /// Returns the trust settings with which this host verifies the servers of its pool, or `None`
+    /// if it has joined none.
     pub fn trust(&self) -> Result<Option<Trust>, KeyError> {
         self.read(AUTHORITY)
     }

@@ -78,7 +78,7 @@ pub struct Configs<T>([Arc<T>; 3]);
 pub type ServerConfigs = Configs<ServerConfig>;
 
 impl<T> Configs<T> {
-    /// Returns the configuration for `protocol`.
+    /// Returns the TLS configuration for `protocol`.
     pub fn get(&self, protocol: Protocol) -> Arc<T> {
         Arc::clone(&self.0[protocol as usize])
     }

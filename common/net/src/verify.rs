@@ -26,7 +26,7 @@ pub struct Trust {
 }
 
 impl Trust {
-    /// Accepts the peers of a secured pool.
+    /// Creates a trust policy that accepts the peers of the pool with the settings `security`.
     pub fn in_pool(security: &Security) -> Self {
         let authority = security
             .authorities
@@ -44,7 +44,7 @@ impl Trust {
         }
     }
 
-    /// Accepts one host.
+    /// Creates a trust policy that accepts only the host whose key has the fingerprint `key`.
     pub fn in_key(key: Fingerprint) -> Self {
         Trust {
             authority: None,

@@ -44,7 +44,7 @@ pub struct LocalEntries {
 }
 
 impl LocalEntries {
-    /// Counts one more entry.
+    /// Counts one more directory entry of `kind`.
     pub fn add(&mut self, kind: NewKind) {
         let count = match kind {
             NewKind::Directory => &mut self.directories,

@@ -16,7 +16,8 @@ pub enum DiskAccess {
 }
 
 impl DiskAccess {
-    /// Announces this access to `len` bytes of `file`. Fails with EIO if it needs a simulated bad block.
+    /// Reports a disk access to `len` bytes at `offset` of `file` to the simulator, if one is
+    /// installed. Fails with EIO if it needs a simulated bad block.
     #[inline]
     pub fn begin(self, file: impl AsFd, offset: u64, len: u64) -> Result<(), Errno> {
         simulator().map_or(Ok(()), |it| {

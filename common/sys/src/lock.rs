@@ -58,14 +58,14 @@ impl<T> RwLock<T> {
         RwLock(sync::RwLock::new(value))
     }
 
-    /// Blocks until no thread writes.
+    /// Acquires the lock for shared reading. Blocks while a thread holds it for writing.
     #[inline]
     pub fn read(&self) -> RwLockReadGuard<'_, T> {
         preemption_point();
         self.0.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Blocks until no other thread reads or writes.
+    /// Acquires the lock for exclusive writing. Blocks while another thread holds it.
     #[inline]
     pub fn write(&self) -> RwLockWriteGuard<'_, T> {
         preemption_point();

@@ -107,7 +107,7 @@ impl Write for &TcpStream {
     }
 }
 
-/// Opens a port. Up to `backlog` connections wait to be accepted.
+/// Listens for TCP connections on `address`. Up to `backlog` connections wait to be accepted.
 pub fn listen(address: SocketAddr, backlog: i32) -> io::Result<Box<dyn Listener>> {
     match simulator() {
         Some(simulator) => simulator.listen(address),

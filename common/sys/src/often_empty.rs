@@ -7,7 +7,8 @@ use crate::{Mutex, MutexGuard};
 
 /// State that may have nothing to tell its readers.
 pub trait MayBeEmpty {
-    /// Returns whether readers need not look at this state.
+    /// Returns whether this mutex-protected value is empty, so that callers of `lock_unless_empty`
+    /// can skip taking the lock.
     fn is_empty(&self) -> bool;
 }
 

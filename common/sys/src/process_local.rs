@@ -15,7 +15,7 @@ pub struct ProcessLocal<T: 'static> {
 }
 
 impl<T> ProcessLocal<T> {
-    /// Declares the variable.
+    /// Declares a per-process variable whose value `create` initializes.
     pub const fn new(create: fn() -> T) -> Self {
         ProcessLocal {
             create,

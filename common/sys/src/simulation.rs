@@ -27,7 +27,7 @@ pub enum Incident {
 }
 
 impl Incident {
-    /// Tells the simulator, if there is one.
+    /// Reports this incident to the simulator. Does nothing if none is installed.
     pub fn report(self) {
         if let Some(simulator) = simulator() {
             simulator.record(self);
@@ -39,34 +39,35 @@ impl Incident {
 pub trait Simulator: Sync {
     /// Gives the simulator a chance to run other threads before this call returns.
     fn preempt(&self);
-    /// Implements [`is_planted`].
+    /// Returns whether the simulator has turned on the deliberately planted bug named `bug`.
     fn is_planted(&self, bug: &str) -> bool;
-    /// Implements [`Incident::report`].
+    /// Receives an `incident` that the simulated code has reported through [`Incident::report`].
     fn record(&self, incident: Incident);
-    /// Implements [`crate::since_boot`].
+    /// Returns the simulated time since boot, for [`crate::since_boot`].
     fn since_boot(&self) -> Duration;
-    /// Implements [`crate::file_clock`].
+    /// Returns the simulated time with which files are stamped, for [`crate::file_clock`].
     fn file_clock(&self) -> Duration;
     /// Replaces the times that the real kernel has stamped on a file.
     fn file_times(&self, real: crate::FileTimes) -> crate::FileTimes;
-    /// Implements [`crate::DiskAccess::begin`].
+    /// Simulates a disk `access` to the range `bytes` of `file`. Fails with EIO if it needs a
+    /// simulated bad block.
     fn access_disk(
         &self,
         access: crate::DiskAccess,
         file: BorrowedFd<'_>,
         bytes: Range<u64>,
     ) -> rustix::io::Result<()>;
-    /// Implements [`crate::status_of_thread`].
+    /// Returns the simulated content of `/proc/THREAD/status` for `thread`.
     fn status_of_thread(&self, thread: u32) -> io::Result<String>;
-    /// Implements [`crate::start_of_process`].
+    /// Returns the simulated start time of `process`, measured since boot.
     fn start_of_process(&self, process: u32) -> Option<Duration>;
-    /// Implements [`crate::title_of_process`].
+    /// Returns the first word of the simulated command line of `process`.
     fn title_of_process(&self, process: u32) -> io::Result<String>;
-    /// Implements [`crate::net::listen`].
+    /// Listens on `address` in the simulated network.
     fn listen(&self, address: SocketAddr) -> io::Result<Box<dyn Listener>>;
-    /// Implements [`crate::net::TcpStream::connect`].
+    /// Connects to `to` in the simulated network, waiting at most `timeout`.
     fn connect(&self, to: SocketAddr, timeout: Duration) -> io::Result<Box<dyn Stream>>;
-    /// Implements [`crate::net::connect_async`].
+    /// Starts an asynchronous connection to `to` in the simulated network.
     fn connect_async(&self, to: SocketAddr, timeout: Option<Duration>) -> Connecting;
 }
 

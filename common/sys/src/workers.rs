@@ -60,7 +60,7 @@ pub fn spawn(job: impl FnOnce() + Send + 'static) {
     }
 }
 
-/// Runs `work` once per `interval`, until it breaks. Its runs never overlap.
+/// Runs `work` once per `interval`, until it returns `ControlFlow::Break`. Its runs never overlap.
 pub fn every(interval: Duration, mut work: impl FnMut() -> ControlFlow<()> + Send + 'static) {
     let earliest = POOL.origin.elapsed() + interval / 2;
     let periods = earliest.as_millis() / interval.as_millis() + 1;

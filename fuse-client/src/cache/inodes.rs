@@ -138,7 +138,8 @@ struct CachedAttrs {
 }
 
 impl Inodes {
-    /// Creates an inode table that contains the mount's root directory, and the inodes in `store`.
+    /// Creates an inode table that contains the mount's root directory, and the inodes that a
+    /// previous client process has saved in the shared memory `store`.
     pub fn new(root: Gfid, attribute_timeout: Duration, store: Store) -> Self {
         let inodes = Inodes {
             store,

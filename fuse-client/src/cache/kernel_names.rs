@@ -78,7 +78,8 @@ struct Times {
 }
 
 impl KernelNames {
-    /// Creates the table for a mount whose kernel keeps a dentry for `entry_timeout`.
+    /// Creates the table that tracks the kernel's cached dentries, for a mount whose kernel keeps a
+    /// dentry for `entry_timeout`.
     pub fn new(entry_timeout: Duration, store: Store) -> Self {
         KernelNames {
             entry_timeout,
@@ -110,13 +111,14 @@ impl KernelNames {
         }
     }
 
-    /// Returns the gfid last seen under a name. It may be stale or belong to a colliding name, so the
-    /// brick may reject it.
+    /// Returns the gfid last seen under `name` in the directory `parent`. It may be stale or belong
+    /// to a colliding name, so the brick may reject it.
     pub fn gfid(&self, parent: Gfid, name: &[u8]) -> Option<Gfid> {
         self.gfids.get(&name_hash(parent, name)).copied()
     }
 
-    /// Records the gfid under a name, or that it is unknown.
+    /// Records that `name` in the directory `parent` refers to `gfid`, or that its target is
+    /// unknown if `gfid` is `None`.
     pub fn set_gfid(&mut self, parent: Gfid, name: &[u8], gfid: Option<Gfid>) {
         let key = name_hash(parent, name);
         let Some(gfid) = gfid else {
@@ -159,13 +161,14 @@ impl KernelNames {
         old
     }
 
-    /// Records that a name does not exist.
+    /// Records that the directory entry at `place` does not exist.
     pub fn remove(&mut self, place: Place<'_>) {
         self.set_gfid(place.parent, place.name, None);
         self.take_file(place);
     }
 
-    /// Records that the kernel moves each dentry in `moves` to the place beside it. An exchange has two.
+    /// Records a rename of the kernel's cached dentries. Each item of `moves` is a dentry and its
+    /// destination. An exchange (RENAME_EXCHANGE) has two items.
     pub fn rename(&mut self, moves: &[(Renamed<'_>, Place<'_>)], now: Instant) {
         let files = Vec::from_iter(moves.iter().map(|((from, _), _)| {
             self.set_gfid(from.parent, from.name, None);
@@ -190,7 +193,8 @@ impl KernelNames {
         }
     }
 
-    /// Returns where the kernel has `directory`. The mount's root has no location.
+    /// Returns the parent and name under which the kernel has cached `directory`, or `None` if
+    /// there are none, as for the mount's root.
     pub fn location(&self, directory: NodeId) -> Option<DirLocation> {
         self.directories.get(&directory).map(location_of)
     }

@@ -92,7 +92,8 @@ impl ChangeLogs {
         self.loss.get().map_or(Ok(()), |_| Err(FsError::Io))
     }
 
-    /// Makes the senders look for recalls.
+    /// Wakes the sender thread of each write-behind log, so that it checks whether the primary has
+    /// recalled the right to change a directory locally (a delegation).
     pub fn wake(&self) {
         for log in self.all() {
             let _state = log.state.lock();
@@ -117,7 +118,8 @@ impl ChangeLog {
         Ok(())
     }
 
-    /// Blocks until the present entries up to `number` are acknowledged or lost.
+    /// Blocks until the entries of this write-behind log up to the sequence number `number` have
+    /// been acknowledged by the primary or lost.
     fn flush(&self, caller: Caller, number: u64) -> FsResult<()> {
         let Some(number) = self.state.lock().entries.hurry(number) else {
             return Ok(());
@@ -177,7 +179,8 @@ pub(super) struct ChangeLogger<'a> {
 }
 
 impl Fs {
-    /// Returns the interface of the change logs.
+    /// Returns the accessor for the mount's write-behind logs, which hold changes that are
+    /// acknowledged to applications before they are sent.
     pub(super) fn change_logger(&self) -> ChangeLogger<'_> {
         ChangeLogger { fs: self }
     }
@@ -196,7 +199,8 @@ impl ChangeLogger<'_> {
         })?
     }
 
-    /// Returns whether `session` holds the delegation of `directory`.
+    /// Returns whether `session` holds the delegation of `directory`: the right to change it
+    /// without waiting for the primary.
     pub(super) fn is_delegated(self, session: &Session, directory: Gfid) -> bool {
         self.log_of(session).is_some()
             && session
@@ -206,8 +210,8 @@ impl ChangeLogger<'_> {
                 .contains(&LeaseKey::write(directory))
     }
 
-    /// Logs `call` and returns its predicted reply, or else passes it to `send` when the log allows
-    /// that.
+    /// Adds `call` to the write-behind log and returns its predicted reply. If the call cannot be
+    /// logged, sends it through `send` instead, after the logged changes that must precede it.
     pub(super) fn log_or_send<'a>(
         self,
         session: &Session,

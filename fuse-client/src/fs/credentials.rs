@@ -14,8 +14,9 @@ fn numbers<'a>(status: &'a str, field: &str) -> impl Iterator<Item = u32> + use<
         .flat_map(str::parse)
 }
 
-/// Returns whether [`with_ids`] can identify the callers on this host. It cannot see out of a PID namespace,
-/// nor the users for whom the kernel's NFS and SMB servers act.
+/// Returns whether `/proc` shows the uid and gid of every process that may access the mount. It
+/// does not show processes outside this PID namespace, nor the users for whom the kernel's NFS and
+/// SMB servers act.
 pub fn proc_shows_all_callers() -> bool {
     const INITIAL_PID_NAMESPACE: u64 = 0xEFFF_FFFC;
     // At boot, a volume is mounted before the server that exports it starts.
@@ -115,7 +116,8 @@ pub(super) fn system_call_of(thread: u32) -> Option<libc::c_long> {
     blocked_call(thread).map(|it| it.0)
 }
 
-/// Like [`system_call_of`], with the arguments.
+/// Returns the number and the arguments of the system call in which `thread` waits for its FUSE
+/// request, or `None` if `/proc` does not show them.
 fn blocked_call(thread: u32) -> Option<(libc::c_long, Vec<u64>)> {
     const POLLS_MAX: usize = 100;
     const POLL_INTERVAL: std::time::Duration = std::time::Duration::from_micros(100);

@@ -19,7 +19,7 @@ pub(super) struct Homes<'a> {
 }
 
 impl Fs {
-    /// Returns the interface that locates objects.
+    /// Returns the accessor that finds out which replica set stores a file or directory.
     pub(super) fn homes(&self) -> Homes<'_> {
         Homes { fs: self }
     }

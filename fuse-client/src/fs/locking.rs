@@ -46,7 +46,7 @@ pub(super) struct LockChecker<'a> {
 }
 
 impl Fs {
-    /// Returns the interface that fences the holders of lost file locks.
+    /// Returns the accessor that checks for lost file locks, and fails their holders' requests.
     pub(super) fn lock_checker(&self) -> LockChecker<'_> {
         LockChecker { fs: self }
     }

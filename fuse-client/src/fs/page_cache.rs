@@ -33,7 +33,7 @@ pub struct CachedPages<'a> {
 }
 
 impl Fs {
-    /// Returns the client's knowledge of the kernel's page cache.
+    /// Returns the accessor for what the client knows about the kernel's page cache.
     pub fn cached_pages(&self) -> CachedPages<'_> {
         CachedPages { fs: self }
     }

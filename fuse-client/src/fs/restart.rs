@@ -165,12 +165,13 @@ impl Fs {
         self.inodes.gfid(self.inodes.node(found.ok()?)).ok()
     }
 
-    /// Returns the records that outlive this process.
+    /// Returns the shared-memory store of the mount's state, which survives a restart of this
+    /// client process.
     pub fn store(&self) -> Store {
         self.router.open_table().store()
     }
 
-    /// Returns the mounted directory.
+    /// Returns the gfid of the mount's root directory.
     pub(crate) fn root(&self) -> Option<Gfid> {
         self.inodes.gfid(NodeId::ROOT).ok()
     }

@@ -64,7 +64,7 @@ struct Cached {
 }
 
 impl SnapshotInodes {
-    /// Loads the inodes that an earlier client process has recorded in `store`.
+    /// Loads the snapshot inodes that an earlier client process has recorded in `store`.
     pub fn inherit(store: Store) -> Self {
         let known = store
             .inherit::<SnapshotInode>()
@@ -289,7 +289,7 @@ impl SnapshotReader<'_> {
     }
 
     /// Returns the attributes of `node`, and how long the kernel may cache them. The root of a
-    /// secondary keeps one inode number through all rounds.
+    /// geo-replication secondary keeps its inode number across transfers.
     pub(super) fn getattr(self, caller: Caller, node: NodeId) -> FsResult<(Attrs, Duration)> {
         let inode = self.fs.snapshot_inodes.get(node)?.0;
         let ino = inode
@@ -310,7 +310,7 @@ impl SnapshotReader<'_> {
     }
 
     /// Returns the snapshots to list in the `.snaps` directory `snaps`: those that may contain its
-    /// parent directory. The snapshots that geo-replication takes for its rounds are hidden.
+    /// parent directory. The snapshots that geo-replication takes for its transfers are hidden.
     fn snapshots_of(self, caller: Caller, snaps: &SnapshotInode) -> FsResult<Vec<Snapshot>> {
         if self.fs.router.shown_round().is_some() {
             return self.snapshots_on_secondary(caller, snaps);
@@ -430,8 +430,9 @@ impl SnapshotReader<'_> {
         })
     }
 
-    /// Returns the header of `inode`, and fetches it into `cached` if it is missing there. The
-    /// header of a `.snaps` directory is made up, with the time of the newest snapshot.
+    /// Returns the header (attributes, xattrs and symlink target) of the snapshot inode `inode`,
+    /// and fetches it into `cached` if it is missing there. The header of a `.snaps` directory is
+    /// made up, with the time of the newest snapshot.
     fn load_header(
         self,
         caller: Caller,
@@ -513,7 +514,8 @@ impl SnapshotReader<'_> {
     }
 }
 
-/// Builds the request for `what` of the object `gfid` in the snapshot with the given folder.
+/// Builds the request that reads the part `what` of the object `gfid` from a snapshot. The first
+/// argument identifies the snapshot.
 fn read_of(FolderId { number, id }: FolderId, gfid: Option<Gfid>, what: What) -> SnapshotRead {
     SnapshotRead {
         number,

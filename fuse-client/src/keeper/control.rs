@@ -55,7 +55,7 @@ pub(super) fn group() -> u8 {
         .unwrap_or(0)
 }
 
-/// Returns the directory of this user's sockets.
+/// Returns the directory that holds the control sockets of this user's mounts.
 pub fn directory() -> PathBuf {
     let base = || match rustix::process::geteuid().as_raw() {
         0 => "/run".into(),
@@ -139,10 +139,11 @@ fn ask(
     }
 }
 
-/// Moves the mount of `socket` to the executable `program`.
+/// Asks the mount with the control socket `socket` to restart its client process from the
+/// executable `program`.
 ///
 /// # Errors
-/// The keeper's reason, or that of the connection.
+/// Fails if the connection fails, or the mount's supervising process (keeper) reports an error.
 pub fn restart(socket: &Path, program: &File) -> io::Result<()> {
     ask(socket, *b"R\0", &[program.as_fd()], RESTART_TIMEOUT).map(drop)
 }
@@ -185,8 +186,9 @@ impl Group {
         .map(Some)
     }
 
-    /// Asks the mount with the control socket `socket` to hand over to this keeper group, so that
-    /// the mount survives the death of the processes in all other groups.
+    /// Asks the mount with the control socket `socket` to hand over to this keeper group (the
+    /// supervising processes of this container), so that the mount survives the death of the
+    /// processes in all other groups.
     ///
     /// # Errors
     /// Fails if that would still lose buffered writes, or the mount.

@@ -21,7 +21,8 @@ const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(1);
 static PIPE: OnceLock<PipeReader> = OnceLock::new();
 static IS_COPYING: AtomicBool = AtomicBool::new(false);
 
-/// Starts the relay. It opens `log` for each write, and so follows a rotation.
+/// Redirects this process's standard error through a pipe to the file `log`. The file is opened for
+/// each write, so that logging follows a log rotation.
 pub fn start(log: PathBuf) -> io::Result<()> {
     let (reader, writer) = io::pipe()?;
     rustix::io::ioctl_fionbio(&writer, true)?;
@@ -50,7 +51,8 @@ pub fn start(log: PathBuf) -> io::Result<()> {
     mortar_sys::spawn("log", relay).map(drop)
 }
 
-/// Waits briefly for the last lines, before this process ends.
+/// Waits briefly until the pending lines of standard error have reached the log file. Call it
+/// before this process exits.
 pub fn flush() {
     let is_pending =
         || wait_for_any(PIPE.get().map(AsFd::as_fd), Duration::ZERO) || IS_COPYING.load(SeqCst);

@@ -200,7 +200,8 @@ impl Memory {
         Store::check(&self.words[RECORDS_AT / 8..])
     }
 
-    /// Takes over the records. Only the worker may call this, and only once.
+    /// Opens the mount's saved state in the shared memory. Only the process that serves the mount
+    /// (the worker) may call this, and only once. Fails if the saved state is incomplete.
     pub fn store(&self) -> Result<Store, Incomplete> {
         Store::open(&self.words[RECORDS_AT / 8..])
     }
@@ -220,7 +221,7 @@ impl Memory {
         (unsafe { &*words.as_ptr().cast() }, data)
     }
 
-    /// Maps the pages of a cell that a message of `len` bytes needs.
+    /// Maps the pages of the receive buffer `at` that a message of `len` bytes needs.
     pub fn prefault_cell(&self, at: usize, len: usize) {
         let words = self
             .cell_words(at)
@@ -231,7 +232,7 @@ impl Memory {
             .for_each(|word| word.store(word.load(SeqCst), SeqCst));
     }
 
-    /// Frees the memory of a cell that has held a large message.
+    /// Frees the memory of the receive buffer `at` after it has held a large FUSE message.
     pub fn shrink_cell(&self, at: usize) {
         if self.cell(at).0.used_bytes.load(SeqCst) > PAGE_BYTES_MAX as u64 {
             // A failure only wastes memory.

@@ -45,7 +45,7 @@ impl Process {
         })
     }
 
-    /// Returns a descriptor that is readable after the exit.
+    /// Returns a descriptor that becomes readable when the process exits, if one is available.
     pub fn exit_event(&self) -> Option<BorrowedFd<'_>> {
         self.pidfd.as_ref().map(AsFd::as_fd)
     }

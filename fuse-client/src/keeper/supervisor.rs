@@ -58,7 +58,12 @@ pub fn run(estate: Estate) -> io::Result<()> {
     let is_terminated = Arc::new(AtomicBool::new(false));
     signal_hook::flag::register(libc::SIGTERM, is_terminated.clone())?;
     let mut listener = Listener::bind(&estate.launch.device)
-        .inspect_err(|it| info!("'mount.mortar --restart' cannot reach this mount: {it}"))
+        .inspect_err(|it| {
+            info!(
+                "'mount.mortar --restart' cannot reach this mount, because its control socket \
+                 cannot be bound: {it}"
+            )
+        })
         .ok();
     let worker = Process::new(memory.header().worker.load(SeqCst) as u32);
     let mut keeper = Keeper {
@@ -95,7 +100,10 @@ pub fn run(estate: Estate) -> io::Result<()> {
                 .estate
                 .command(Role::Keeper, &keeper.estate.program)
                 .exec();
-            warn!("the keeper stays at its release: {error}");
+            warn!(
+                "the keeper (the mount's supervising process) stays at its release, because it \
+                 cannot execute the new binary: {error}"
+            );
         }
     }
     drop(listener);
@@ -113,7 +121,8 @@ pub fn run(estate: Estate) -> io::Result<()> {
 }
 
 impl Keeper {
-    /// Replaces a dead worker when that is due. Returns `false` once the mount has ended.
+    /// Runs one step of supervision: restarts the mount's client process (worker) if it has died
+    /// and the restart is due. Returns `false` once the mount has ended.
     fn supervise(&mut self) -> bool {
         let (memory, is_dead) = (
             self.estate.memory,
@@ -200,7 +209,10 @@ impl Keeper {
             .previous_program
             .take_if(|_| self.failures.calls_for_rollback())
         {
-            warn!("the new client keeps failing; returning to the previous executable");
+            warn!(
+                "the new client keeps failing; returning to the previous executable, which served \
+                 this mount before the restart"
+            );
             self.estate.program = previous;
         }
     }
@@ -231,7 +243,7 @@ impl Keeper {
         {
             Ok(child) => self.worker = Process::new(child.id()),
             Err(error) => {
-                warn!("cannot start a client process: {error}");
+                warn!("cannot start a client process to serve the mount, will retry: {error}");
                 self.schedule_start(Death::AtStart);
             }
         }
@@ -243,7 +255,8 @@ impl Keeper {
             && self.start.elapsed() >= age
     }
 
-    /// Supervises until `is_done`, and returns whether that came in time.
+    /// Keeps supervising the mount's client process until `is_done` returns `true`. Returns `false`
+    /// if `timeout` elapses or the mount ends first.
     fn wait_until(&mut self, timeout: Duration, is_done: impl Fn(&Self) -> bool) -> bool {
         let began = now();
         while self.supervise() && began.elapsed() < timeout {
@@ -315,7 +328,7 @@ impl Keeper {
         self.check_candidate(&program)
             .map_err(|why| format!("{why}; its client continues"))?;
         self.command_worker(Stage::Retiring, Stage::Retired)?;
-        info!("restarting the client process on request");
+        info!("restarting the client process on request; the volume stays mounted");
         // An executable on probation is nothing to return to.
         self.previous_program
             .get_or_insert(std::mem::replace(&mut self.estate.program, program));

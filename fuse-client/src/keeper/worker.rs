@@ -106,7 +106,10 @@ fn watch_keeper(estate: Arc<Estate>, mut child: Option<Child>) -> io::Result<()>
             if estate.is_over() {
                 return;
             }
-            tracing::warn!("the keeper process has died; restarting it");
+            tracing::warn!(
+                "the keeper process has died; restarting it (the keeper supervises the mount and \
+                 restarts its client after a crash)"
+            );
             started = mortar_sys::now();
             child = start_keeper(&estate)
                 .inspect_err(|it| tracing::warn!("cannot start a keeper: {it}"))

@@ -62,8 +62,8 @@ thread_local! {
     static IS_CATCHING: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
 }
 
-/// Makes a panic outside a request handler abort the process, before unwinding can erase its
-/// records.
+/// Makes a panic outside a request handler abort the process, before unwinding can erase the state
+/// saved for a client restart.
 pub fn abort_on_other_panics() {
     let log = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -123,7 +123,8 @@ impl Handler {
         Handler { ids, ..self }
     }
 
-    /// Executes an operation whose reply needs nothing but its result.
+    /// Executes `op` on `node` and returns its reply. For operations whose reply can be sent at
+    /// once, without a cache invalidation or other follow-up.
     fn execute(&self, caller: Caller, node: NodeId, op: &Operation<'_>) -> Reply {
         let fs = &self.fs;
         let new = |mode, rdev, target| NewNode { mode, rdev, target };

@@ -88,7 +88,7 @@ pub trait Responder: Send + 'static {
         None
     }
 
-    /// Tells the loop that the worker thread is about to return to it.
+    /// Notifies the FUSE request loop that this worker thread is about to read requests again.
     fn announce_return(&self) {}
 
     /// Sends `reply` to the kernel from the worker thread that has read the request. That thread

@@ -11,7 +11,8 @@ use super::request::Operation;
 use crate::fs::{Fs, FsResult};
 use crate::options::WritePolicy;
 
-/// Fails with EROFS if `op` is not allowed. Under `worm`, makes a create exclusive.
+/// Fails with EROFS if the volume is read-only or the mount's write `policy` forbids `op`. Under
+/// the mount option `worm` (write once, read many), also adds O_EXCL to a create.
 pub(super) fn check_write(fs: &Fs, policy: WritePolicy, op: &mut Operation<'_>) -> FsResult<()> {
     let is_worm = policy == WritePolicy::Once;
     let is_refused = match op {

@@ -200,7 +200,8 @@ fn settings(options: &MountOptions, view: &ViewWatch) -> Settings {
     }
 }
 
-/// Waits for the first registry view. After a power failure, a client may boot before its servers.
+/// Waits up to `timeout` for the first cluster configuration, and returns the volume's state in it.
+/// The wait is needed because a client may boot before its servers after a power failure.
 fn wait_for_pool(view: &ViewWatch, timeout: Duration) -> Result<Volume, String> {
     // With a timeout of 0, a healthy pool could not be mounted.
     let timeout = timeout.max(Duration::from_secs(1));

@@ -65,7 +65,7 @@ fn options_of(launch: &Launch) -> Result<MountOptions, String> {
     })
 }
 
-/// Checks that this executable could serve the mount.
+/// Checks that this executable could take over the running mount that `estate` describes.
 pub fn check(estate: &Estate) -> Result<(), String> {
     estate.memory.check().map_err(|it| it.to_string())?;
     match connect::dialer(&options_of(&estate.launch)?)?.is_plaintext()
@@ -76,7 +76,7 @@ pub fn check(estate: &Estate) -> Result<(), String> {
     }
 }
 
-/// Continues the mount's log. Returns the mount's options.
+/// Resumes logging to the mount's log file in a restarted process, and returns the mount's options.
 pub fn start_log(estate: &Estate) -> Result<MountOptions, String> {
     let options = options_of(&estate.launch)?;
     if let Some(log) = &estate.launch.log_file {
@@ -123,7 +123,7 @@ pub fn serve(estate: &Estate, options: &MountOptions) -> io::Result<()> {
     memory.enter(Stage::Serving);
     tracing::info!(
         replayed = unanswered.len(),
-        "mount.mortar {release} has taken over the mount on {at}"
+        "mount.mortar {release} has taken over the mount on {at} from the previous client process"
     );
     serving.run()?;
     tracing::info!("{at} is unmounted");

@@ -167,7 +167,8 @@ impl LeaseCache {
         }
     }
 
-    /// Returns the keys of `reply` that no later recall has overtaken, sorted.
+    /// Returns the lease keys that `reply` grants, sorted, without those that the primary has
+    /// recalled since.
     fn valid_grants(&self, reply: &LeaseReply) -> Vec<LeaseKey> {
         if self.seen - reply.last_recall > RECALLS_KEPT as u64 {
             return Vec::new();
@@ -187,7 +188,7 @@ impl LeaseCache {
         keys
     }
 
-    /// Ends the lease and drops all keys.
+    /// Ends this client's lease, and drops everything that is cached under it.
     pub fn reset(&mut self, now_ms: u64) {
         self.generation += 1;
         self.until_ms = 0;
@@ -332,8 +333,9 @@ impl LeaseCache {
             .filter(move |it| *it != file)
     }
 
-    /// Returns the attributes of `file` that are cached under a lease, and the tenure of their
-    /// lease key. Returns `None` if none are cached, or this mount is changing the file.
+    /// Returns the attributes of `file` that are cached under a lease, and a value that identifies
+    /// the current grant of their lease key (its tenure). Returns `None` if none are cached, or
+    /// this mount is changing the file.
     pub fn unchanged(&self, file: Gfid, now_ms: u64) -> Option<(&Object, KeyTenure)> {
         let is_changing = self.overlay.objects.contains_key(&file)
             || self.is_dirty(file)
@@ -387,7 +389,8 @@ impl LeaseCache {
         (object.gfid == Some(gfid) && is_current).then_some((object, until_ms))
     }
 
-    /// Drops the attributes of a directory unless they are exact.
+    /// Drops the cached attributes of `directory` if they may be inexact, that is, if they have
+    /// their own expiry time.
     pub fn drop_inexact(&mut self, directory: Gfid) {
         let scope = LeaseKey::object(directory).scope;
         if self
@@ -490,7 +493,7 @@ impl LeaseCache {
     }
 
     /// Returns whether this client has no buffered writes, no opens that the primary does not know,
-    /// and no directory delegations.
+    /// and no directory delegations (rights to change a directory locally).
     pub fn is_settled(&self) -> bool {
         self.dirty.is_empty() && self.opens.is_empty() && self.overlay.delegated.is_empty()
     }

@@ -63,7 +63,8 @@ impl Directory {
         }
     }
 
-    /// Returns the state of `name` if its own key is held. `Some(None)` means absent.
+    /// Returns the cached target of the entry `name` if this client holds a lease on that name
+    /// itself, and otherwise `None`. `Some(None)` means that the entry does not exist.
     pub fn granted(&self, name: &[u8]) -> Option<Option<Target>> {
         let item = LeaseKey::name(self.gfid, name).item;
         let known = self.names.get(&item).filter(|it| *it.name == *name)?;
@@ -103,7 +104,8 @@ impl Directory {
         }
     }
 
-    /// Returns whether the directory is known to have no names other than these `items`.
+    /// Returns whether the directory's complete listing is cached, and the lease key item of every
+    /// name in it is among `items`.
     pub fn has_only(&self, items: &HashSet<u64>) -> bool {
         self.coverage == Coverage::Everything
             && self
@@ -180,7 +182,8 @@ impl Directory {
         }
     }
 
-    /// Answers `request`, without attributes, if the whole listing is cached.
+    /// Returns the page for the READDIR `request`, without attributes, or `None` unless the
+    /// directory's whole listing is cached.
     pub fn page(&self, request: &ReadDir) -> Option<ReadDirPage> {
         if self.coverage != Coverage::Everything || !self.unknown.is_empty() {
             return None;

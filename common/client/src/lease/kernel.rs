@@ -166,8 +166,8 @@ impl KernelView {
         }
     }
 
-    /// Queues the task for a recall that another session has caused. `target` is the cached target of
-    /// a recalled name.
+    /// Queues the kernel cache invalidation for a lease `recall` that another client's change has
+    /// caused. If a name is recalled, `target` is the object that the cache has for it.
     pub(super) fn recall(&mut self, recall: &Recall, target: Option<Target>, now_ms: u64) {
         let key = LeaseKey::of(recall);
         if recall.indirect && self.locked.contains(&key) {

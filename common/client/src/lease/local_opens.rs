@@ -69,7 +69,8 @@ impl LocalOpens {
             .any(|it| it.is_none_or(|it| it == gfid))
     }
 
-    /// Forgets an open that was closed or registered.
+    /// Forgets the local open `id`, which was made without a request, once it is closed or has been
+    /// registered at the primary.
     pub fn remove(&mut self, id: LocalOpenId) {
         self.opens.remove(&id);
     }
@@ -90,7 +91,8 @@ impl LocalOpens {
         self.changing.push(file);
     }
 
-    /// Ends a [`LocalOpens::begin_change`].
+    /// Allows local opens (those without a request) again after the change that
+    /// [`LocalOpens::begin_change`] has announced for `file`, or for all files if it is `None`.
     pub fn end_change(&mut self, file: Option<Gfid>) {
         if let Some(at) = self.changing.iter().position(|it| *it == file) {
             self.changing.swap_remove(at);

@@ -122,11 +122,13 @@ pub trait CallbackHandler: Send + Sync {
     /// Returns the id of this mount's session with `set`, the target of an open file's migration.
     /// Returns `None` if that session is not open yet.
     fn session_with(&self, set: SetIndex) -> Option<u64>;
-    /// Blocks until the kernel has carried out `task`, or until the task has expired.
+    /// Blocks until the kernel has carried out `task`, a cache invalidation for a lease recall, or
+    /// until the task has expired.
     fn invalidate(&self, task: &KernelTask);
     /// Sends the buffered changes to `file`, and waits a limited time for them.
     fn flush(&self, file: Gfid);
-    /// Begins to return the delegations that have been recalled.
+    /// Starts to give back the directory delegations (rights to change a directory locally) that
+    /// the primary has recalled.
     fn return_delegations(&self);
 }
 

@@ -250,7 +250,8 @@ impl Session {
         tracing::info!(set = self.set.0, "resumed the session after a timeout");
     }
 
-    /// Fences the holders of the `broken` locks, which the primary has given to other mounts.
+    /// Flags the `broken` locks, which the primary has given to other mounts, as lost.
+    /// Modifications by the processes that held them then fail with EIO.
     fn fence_holders(&self, broken: &[HeldLock]) {
         let lost = self.mount.open_table.lose_broken_locks(broken);
         if lost.locks == 0 {

@@ -94,7 +94,8 @@ impl SessionIncarnation {
         self.number
     }
 
-    /// Returns the epoch in which a lock was last taken or released.
+    /// Returns the replica set's epoch in which this session last took or released a file lock, if
+    /// any.
     pub fn locked_in(&self) -> Option<EpochRef> {
         self.slots_to_report()?.kept.locked_in
     }
@@ -231,7 +232,7 @@ impl SessionIncarnation {
 }
 
 impl Slots {
-    /// Returns the number of slots that no new request can take.
+    /// Returns how many of the session's request slots are unavailable to new requests.
     fn in_use(&self) -> u32 {
         let reusable = self
             .abandoned
@@ -268,7 +269,7 @@ impl Slots {
 }
 
 impl SlotGuard {
-    /// Returns the incarnation that has the slot.
+    /// Returns the session incarnation to which this request slot belongs.
     pub fn incarnation(&self) -> &Arc<SessionIncarnation> {
         &self.incarnation
     }

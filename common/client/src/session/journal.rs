@@ -33,7 +33,8 @@ struct State {
 }
 
 impl Journal {
-    /// Creates the journal of the FUSE request with this id.
+    /// Creates the journal of the FUSE request `fuse_request`. The journal saves the request's call
+    /// in `store`, so that a restarted client process can retransmit it.
     #[inline]
     pub fn new(fuse_request: u64, store: Store) -> Self {
         Journal {
@@ -47,7 +48,8 @@ impl Journal {
         }
     }
 
-    /// Continues a dead process's journal, before `session` sends anything. Its next call is a retransmission.
+    /// Restores the journal of a FUSE request from `call`, which a dead client process has saved.
+    /// The request's next call is then a retransmission. Call it before `session` sends anything.
     pub fn inherit(mut call: Kept<mount::Call>, session: Option<&Session>) -> Self {
         let inherited = session
             .zip(call.request.as_ref())
@@ -73,7 +75,8 @@ impl Journal {
         self.state.lock().inherited.is_some()
     }
 
-    /// Makes a successor fail the request. This is for errors that are reported only once.
+    /// Saves `error`, so that a restarted client process fails this FUSE request with it. Used for
+    /// errors that are reported only once, and would otherwise be lost in a crash.
     pub fn record_error(&self, error: FsError) {
         self.state.lock().record.set(&mount::Call {
             fuse_request: self.fuse_request,
@@ -99,7 +102,8 @@ impl Journal {
         *request = call.request.unwrap_or_default();
     }
 
-    /// Records that the call has had no effect, so that a successor starts over.
+    /// Records that the call has had no effect, so that a restarted client process serves the FUSE
+    /// request from the start.
     pub(super) fn clear(&self) {
         self.state.lock().record.clear();
     }

@@ -41,7 +41,7 @@ impl Drop for Changing<'_> {
 }
 
 impl Session {
-    /// Locks the cache. The guard must not be held while waiting.
+    /// Locks and returns the session's lease cache. The guard must not be held while waiting.
     pub fn lease_cache(&self) -> MutexGuard<'_, LeaseCache> {
         self.lease_cache.lock()
     }
@@ -60,7 +60,8 @@ impl Session {
         self.stamp_lease_in(self.route.epoch(), request)
     }
 
-    /// Implements [`Session::stamp_lease`] for a request to the primary of `epoch`.
+    /// Adds the recall acknowledgement and the lease renewal to `request`, which goes to the
+    /// primary of `epoch`. Returns the ticket for the reply, as [`Session::stamp_lease`] does.
     pub(super) fn stamp_lease_in(&self, epoch: u64, request: &mut Request) -> Option<Ticket> {
         let mut ticket =
             (self.mount.caching == Caching::Leases).then(|| self.lease_cache().ticket(now_ms()))?;
@@ -78,7 +79,7 @@ impl Session {
         Some(ticket)
     }
 
-    /// Passes the successful `reply` of a primary to the cache.
+    /// Updates the lease cache from a primary's successful `reply` to `request`.
     pub(super) fn update_lease(&self, ticket: Option<Ticket>, request: &Request, reply: &Reply) {
         if let Some(ticket) = ticket {
             let facts = facts_of(request, &reply.results);
@@ -104,7 +105,9 @@ impl Session {
             .then_some((open, object))
     }
 
-    /// Suspends local opens for `call`, and registers those of the files that it may free.
+    /// Prepares the open files for the modifying `call`. Suspends local opens (those made without a
+    /// request) until the returned guard is dropped, and registers at the primary the local opens
+    /// of files that the call may free.
     pub(super) fn prepare_change(
         &self,
         call: &Call<'_>,

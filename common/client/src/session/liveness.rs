@@ -81,8 +81,9 @@ impl Liveness {
 
     /// Returns whether the session must look for its primary itself, possibly through a relay.
     ///
-    /// Silence is no reason for an idle session. After a failure, the keepalives of all idle clients
-    /// would overload the remaining hosts, and so prolong the silence.
+    /// An idle session does not do so merely because heartbeats go unanswered. After a failure, the
+    /// keepalives of all idle clients would overload the remaining hosts, and so prolong the
+    /// silence.
     pub fn needs_keepalives(&self, activity: Activity, now_ms: u64) -> bool {
         self.is_in_trouble || activity == Activity::Busy && now_ms >= self.busy_until_ms
     }

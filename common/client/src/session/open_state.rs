@@ -627,8 +627,8 @@ impl OpenObject {
         self.set == set || migration.and_then(|it| it.target_from(self.set)) == Some(set)
     }
 
-    /// Fences the holders of the file's locks. The records stay, so that a close releases any lock
-    /// that a primary still has.
+    /// Flags the file's locks as lost, so that their holders' modifications fail. The locks stay in
+    /// the table, so that a close releases any lock that a primary still has.
     fn flag_locks_lost(&self, suspects: &Suspects) {
         for lock in &self.locks {
             suspects.lose(lock);

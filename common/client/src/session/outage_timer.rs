@@ -62,7 +62,8 @@ impl OutageTimer {
         )
     }
 
-    /// Returns whether a pause of this host may be missing from [`OutageTimer::elapsed`].
+    /// Returns whether [`OutageTimer::elapsed`] may understate the outage, because it may have
+    /// missed a time in which this host was paused.
     pub fn has_lost_clock(&self) -> bool {
         self.has_lost_clock
     }

@@ -51,7 +51,8 @@ pub trait Precondition: fmt::Debug + Sync {
     /// The error with which the call fails.
     fn check(&self) -> Result<(), FsError>;
 
-    /// Returns the service locks under which the call makes its change. The primary checks those.
+    /// Returns the service locks (those of `mortar lock`) under which the call makes its change.
+    /// The primary checks those.
     fn service_locks(&self) -> Vec<ServiceLockRef>;
 
     /// Returns for how long after a successful check the primary may still accept the change.

@@ -121,7 +121,8 @@ impl BrickSearch {
         self.rejection = Some(problem);
     }
 
-    /// Returns when this was first called, which is after the first failed round.
+    /// Returns when this request began to wait for a serving brick. The first call sets that time;
+    /// it is made after every brick has failed once.
     pub fn waiting_since(&mut self) -> Instant {
         *self.waiting_since.get_or_insert_with(mortar_sys::now)
     }
@@ -314,7 +315,8 @@ impl Route {
         state.outage.elapsed(None, mortar_sys::now_ms())
     }
 
-    /// Returns whether [`Route::time_outage`] may have missed a pause of this host.
+    /// Returns whether [`Route::time_outage`] may understate the outage, because it may have missed
+    /// a time in which this host was paused.
     pub fn has_lost_clock(&self) -> bool {
         self.lock().outage.has_lost_clock()
     }

@@ -16,7 +16,8 @@ impl ViewWatch {
         &self.shared.channels.dialer
     }
 
-    /// Returns whether all bootstrap hosts were asked for a view, and one has denied access.
+    /// Returns whether all bootstrap hosts were asked for the cluster configuration, and one has
+    /// denied access.
     pub fn is_denied(&self) -> bool {
         self.shared.lock().is_denied()
     }
@@ -31,7 +32,7 @@ pub(super) async fn refresh(dialer: &Dialer, host: &Host) -> Result<(), String> 
         .map_err(|why| format!("cannot join the pool of {host}: {why}"))
 }
 
-/// Returns once `dialer` has switched to TLS.
+/// Polls `host` for new credentials until `dialer` has switched to TLS or a refresh fails.
 pub(super) async fn wait_for_key(dialer: &Dialer, host: &Host) {
     while refresh(dialer, host).await.is_ok() && dialer.is_plaintext() {
         tokio::time::sleep(KEY_POLL_INTERVAL).await;

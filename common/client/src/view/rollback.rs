@@ -30,7 +30,10 @@ pub(super) async fn follow(shared: &Shared, pool: &mut PoolClient<Channel>, sent
             && reply.get_ref().refusal.is_empty()
             && reply.get_ref().index == sent.index
         {
-            tracing::warn!("the registry was rolled back: following its volume options");
+            tracing::warn!(
+                "the registry was rolled back: following its volume options, although this \
+                 cluster configuration is older than the one that the client had"
+            );
             let mut state = shared.lock();
             state.newest = (sent.generation, sent.index);
             shared.publish(state, sent.clone());

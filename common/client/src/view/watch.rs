@@ -154,7 +154,10 @@ async fn watch_host(shared: &Shared, host: &Host, absent: OnAbsent) -> Result<()
                     .filter(|_| is_newest && !is_plaintext)
                     && let Err(error) = dialer.follow(security)
                 {
-                    tracing::warn!("cannot store the pool's new CA: {error}");
+                    tracing::warn!(
+                        "cannot store the pool's new CA certificate in this host's key directory: \
+                         {error}"
+                    );
                 }
                 // Heartbeats use the peer's own address, which may differ from a bootstrap address.
                 if let Some(peer) = view.peers.get(&identity.peer) {

@@ -37,7 +37,8 @@ impl Dialer {
         Ok(dialer)
     }
 
-    /// Redeems the host's token at `peer`, and adopts what has changed in the key directory.
+    /// Updates this dialer's credentials: redeems the host's enrollment token at `peer`, and
+    /// reloads the key directory.
     ///
     /// # Errors
     /// A message, if the dialer has no usable credentials afterwards.
@@ -49,7 +50,8 @@ impl Dialer {
         }
     }
 
-    /// Follows a change of the pool's peers or CA. `security` must have arrived over TLS.
+    /// Updates the peers and the CA that this dialer trusts from the pool's `security` settings,
+    /// which must have arrived over TLS.
     pub fn follow(&self, security: &Security) -> Result<(), KeyError> {
         let (Some(dir), Some(old)) = (&self.dir, self.credentials()) else {
             return Ok(());
@@ -71,8 +73,8 @@ impl Dialer {
         }
     }
 
-    /// Pins the CA that the server on `channel` has now. Programs that watch no registry view follow a
-    /// rotation this way.
+    /// Pins the CA that the server on `channel` has now. Programs that do not watch the cluster
+    /// configuration follow a CA rotation this way.
     pub async fn follow_authority(&self, channel: Channel) {
         if self.is_plaintext() {
             return;
@@ -86,7 +88,9 @@ impl Dialer {
             ..Security::default()
         };
         if let Err(error) = self.follow(&security) {
-            tracing::warn!("cannot store the pool's new CA: {error}");
+            tracing::warn!(
+                "cannot store the pool's new CA certificate in this host's key directory: {error}"
+            );
         }
     }
 

@@ -99,8 +99,8 @@ impl Records {
         }
     }
 
-    /// Reports bytes as written only once the kernel has their records. After a timeout, the next call
-    /// continues with those records.
+    /// Encrypts `parts` and writes them to `tcp`. Returns the number of bytes whose TLS records the
+    /// kernel has accepted. After a timeout, the next call continues with those records.
     pub(super) fn write(&self, mut tcp: &TcpStream, parts: &[IoSlice<'_>]) -> io::Result<usize> {
         let output = &mut *self.output.lock();
         if output.records.is_empty() {

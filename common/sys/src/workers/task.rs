@@ -25,7 +25,7 @@ struct State {
 }
 
 impl Task {
-    /// Sets the work, and schedules its first run.
+    /// Sets `work` as the function that this background task runs, and schedules its first run.
     pub fn start(&self, work: impl FnMut() + Send + 'static) {
         self.lock().work = Some(Box::new(work));
         self.schedule(Duration::ZERO);
@@ -39,7 +39,7 @@ impl Task {
         }
     }
 
-    /// Waits for the current run, and drops the work.
+    /// Cancels this background task: waits for a run in progress, and drops the task's function.
     pub fn cancel(&self) {
         let work = self.lock_between_runs().work.take();
         drop(work);

@@ -64,11 +64,13 @@ impl Inodes {
         self.shard(node).get(&node)?.cached.as_ref()?.reported
     }
 
-    /// Returns whether the attributes last sent for `node` do not show the kernel that its cached
-    /// pages are outdated. If so, the caller must drop the pages before it replies, which makes the
-    /// kernel discard the reply.
+    /// Returns whether the kernel cannot tell from the attributes last sent that its cached pages
+    /// of `node` are outdated. If so, the caller must drop the pages before it replies, which makes
+    /// the kernel discard the reply.
     ///
-    /// A permission check needs new permissions at once. For I/O, they go into the next reply instead.
+    /// If the reply also carries new permissions, the result depends on `purpose`: it is `false`
+    /// for a permission check, which needs them at once. For I/O, they go into the next reply
+    /// instead.
     pub fn begin_unnoticed_refresh(&self, node: NodeId, purpose: AttrPurpose) -> bool {
         let mut is_unnoticed = false;
         self.update_reported(node, |it| {
@@ -105,7 +107,8 @@ impl Inodes {
         }
     }
 
-    /// Records that the kernel's size is at least `size`, and that no page has padding below it.
+    /// Records that the kernel's cached size of `node` is at least `size`, and that no cached page
+    /// has zero padding from an earlier EOF below that offset.
     pub fn record_size_raised(&self, node: NodeId, size: u64) {
         self.update_reported(node, |it| {
             (it.size, it.settled_size) = (it.size.max(size), it.settled_size.max(size))

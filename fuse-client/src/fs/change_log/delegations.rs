@@ -63,7 +63,8 @@ pub struct Delegations {
 
 impl Delegation {
     /// Returns `hints`, the primary's advice on where to place new files and subdirectories of
-    /// `directory`, updated for the entries that this mount has created there under its delegation.
+    /// `directory`, updated for the entries that this mount has created there under its delegation
+    /// (the right to change the directory without waiting for the primary).
     fn correct(&self, directory: Gfid, hints: Begins) -> Begins {
         let policy = self
             .terms
@@ -95,9 +96,10 @@ fn target_bytes_max(terms: &DelegationTerms) -> u32 {
     }
 }
 
-/// Returns whether another subdirectory is certain to stay within the link limit in the
-/// delegation's `terms`. The link count of `parent` already includes the new subdirectory, or is 1
-/// if the volume does not count subdirectories.
+/// Returns whether another subdirectory is certain to stay within the link limit in `terms`, the
+/// conditions under which the primary lets this mount change the directory locally. The link count
+/// of `parent` already includes the new subdirectory, or is 1 if the volume does not count
+/// subdirectories.
 fn fits_subdirectory(terms: &DelegationTerms, parent: &Object) -> bool {
     match (terms.links_max, terms.links) {
         (0, _) => true,
@@ -107,8 +109,9 @@ fn fits_subdirectory(terms: &DelegationTerms, parent: &Object) -> bool {
 }
 
 impl Delegations {
-    /// Schedules all directory delegations to be given back to the primary, including those that a
-    /// previous client process of this mount has held.
+    /// Schedules all directory delegations (rights to change a directory without waiting for the
+    /// primary) to be given back to the primary, including those that a previous client process of
+    /// this mount has held.
     pub fn surrender(&mut self, overlay: &mut Overlay) {
         self.answered.get_or_insert(overlay.total_recalls);
         overlay.total_recalls += 1;
@@ -146,8 +149,9 @@ impl Delegations {
         }
     }
 
-    /// Records that this mount is about to request the delegation of `directory`. Call it before
-    /// the request is sent, because a recall may overtake the grant.
+    /// Records that this mount is about to request the delegation of `directory`, the right to
+    /// change it without waiting for the primary. Call it before the request is sent, because a
+    /// recall may overtake the grant.
     pub fn record_request(&mut self, directory: Gfid, overlay: &mut Overlay) -> &mut Self {
         self.answered.get_or_insert(overlay.total_recalls);
         overlay.delegated.insert(LeaseKey::write(directory));
@@ -193,9 +197,9 @@ impl Delegations {
     }
 
     /// Checks a create that is about to be logged against the limits of its parent directory's
-    /// delegation, and completes its predicted attributes. A new directory is delegated too.
-    /// Returns `None` if the parent is not delegated or a limit is reached. Accepts any other kind
-    /// of change as it is.
+    /// delegation (the right to change it without waiting for the primary), and completes its
+    /// predicted attributes. A new directory is delegated too. Returns `None` if the parent is not
+    /// delegated or a limit is reached. Accepts any other kind of change as it is.
     pub fn admit(&mut self, change: &mut Prediction, overlay: &mut Overlay) -> Option<()> {
         let (Op::Create(_), [object, parent]) = (&change.op, &mut change.objects[..]) else {
             return Some(());
@@ -239,9 +243,10 @@ impl Delegations {
         Some(())
     }
 
-    /// Records that `change`, the log entry `number`, uses the delegations of its directories.
-    /// Returns a guard that keeps the delegation of its first directory from being given back, or
-    /// `None` if that delegation is not held.
+    /// Records that `change`, the log entry `number`, uses the delegations of its directories (the
+    /// rights to change them without waiting for the primary). Returns a guard that keeps the
+    /// delegation of its first directory from being given back, or `None` if that delegation is not
+    /// held.
     pub fn record_use(&mut self, change: &Prediction, number: u64, now_ms: u64) -> Option<Arc<()>> {
         for directory in change.directories.into_iter().chain(change.objects[0].gfid) {
             self.held
@@ -251,9 +256,9 @@ impl Delegations {
         Some(self.held.get(&change.directories[0])?.pin.clone())
     }
 
-    /// Returns the request that gives idle or recalled directory delegations back to the primary,
-    /// or `None` if none can be given back now. Makes the log `entries` that hold up a return due
-    /// at once.
+    /// Returns the request that gives idle or recalled directory delegations (rights to change a
+    /// directory locally) back to the primary, or `None` if none can be given back now. Log
+    /// `entries` that must be sent before a delegation is given back become due at once.
     pub fn next_return(
         &mut self,
         entries: &mut Entries,
@@ -301,8 +306,8 @@ impl Delegations {
         )
     }
 
-    /// Returns whether this mount holds a directory delegation that it no longer uses, and has yet
-    /// to give back to the primary.
+    /// Returns whether this mount holds a directory delegation (the right to change a directory
+    /// locally) that it no longer uses, and has yet to give back to the primary.
     pub fn has_recalled(&self, overlay: &Overlay) -> bool {
         self.held.len() > overlay.delegated.len()
     }

@@ -147,7 +147,7 @@ impl Entries {
         self.retired + self.queue.len() as u64
     }
 
-    /// Returns a number that grows with each change.
+    /// Returns a counter that grows with each change added to the write-behind log.
     pub fn version(&self) -> u64 {
         self.changes
     }
@@ -163,7 +163,8 @@ impl Entries {
         )
     }
 
-    /// Appends `change`, which writes `data`. Returns the number of its entry.
+    /// Appends `change` and the `data` that it writes to the write-behind log. Returns the sequence
+    /// number of its log entry.
     pub fn add(
         &mut self,
         change: &Prediction,
@@ -235,12 +236,14 @@ impl Entries {
         Some(number)
     }
 
-    /// Returns whether the entry `number` is acknowledged or lost.
+    /// Returns whether the write-behind log entry `number` is no longer pending, because the
+    /// primary has acknowledged it or it was lost.
     pub fn is_past(&self, number: u64) -> bool {
         number <= self.retired
     }
 
-    /// Returns when the next batch is to be sent, unless one is in flight.
+    /// Returns the time in ms at which the next batch of logged changes is to be sent, or `None` if
+    /// none is waiting or a batch is in flight.
     pub fn due_ms(&self) -> Option<u64> {
         let first = self.queue.front().filter(|_| self.sent == 0)?;
         let is_urgent = !self.is_past(self.awaited)
@@ -253,7 +256,8 @@ impl Entries {
         })
     }
 
-    /// Returns the next batch if it is due. It is in flight until [`Entries::acknowledge`] or [`Entries::discard`].
+    /// Returns the next batch of logged changes if it is due. It is in flight until
+    /// [`Entries::acknowledge`] or [`Entries::discard`].
     pub fn take_due(&mut self, now_ms: u64) -> Option<Batch> {
         self.due_ms().filter(|it| *it <= now_ms)?;
         // The application is probably still writing the last file.
@@ -289,7 +293,8 @@ impl Entries {
         self.queue.front().map(|it| &it.place)
     }
 
-    /// Removes the batch in flight, and returns the number of its last entry.
+    /// Removes the in-flight batch from the write-behind log after the primary has acknowledged it.
+    /// Returns the sequence number of the batch's last entry.
     pub fn acknowledge(&mut self, now_ms: u64) -> u64 {
         self.retired += self.queue.drain(..std::mem::take(&mut self.sent)).count() as u64;
         (self.bytes, self.retired_ms) = (self.bytes - std::mem::take(&mut self.sent_bytes), now_ms);
@@ -303,7 +308,8 @@ impl Entries {
         self.retired
     }
 
-    /// Removes all entries, and returns the number of the last.
+    /// Discards all entries of the write-behind log, and returns the sequence number of the last
+    /// one.
     pub fn discard(&mut self, now_ms: u64) -> u64 {
         (self.sent, self.sent_bytes) = (self.queue.len(), self.bytes);
         self.acknowledge(now_ms)

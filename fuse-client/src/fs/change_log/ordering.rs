@@ -73,7 +73,8 @@ fn last_entry_for(op: &Op, overlay: &Overlay) -> Option<u64> {
 }
 
 impl ChangeLog {
-    /// Passes `call` to `send` once the entries that must precede it are acknowledged.
+    /// Sends `call` through `send` and returns the reply. First waits until the primary has
+    /// acknowledged the write-behind log entries that must precede the call.
     pub(super) fn send_in_order<'a>(
         &self,
         call: Call<'a>,
@@ -153,9 +154,9 @@ impl ChangeLog {
 }
 
 impl ChangeLogger<'_> {
-    /// Waits for the logs that must precede `op`. An unlock or an fsync waits for all logs. A link,
-    /// rename or removal may publish earlier changes, so it waits for the logs of the other replica
-    /// sets.
+    /// Waits until the write-behind logs whose changes must precede `op` have been sent. Each
+    /// replica set has one log. An unlock or an fsync waits for all logs. A link, rename or removal
+    /// may make earlier changes visible, so it waits for the logs of the other replica sets.
     pub(in crate::fs) fn flush_before(self, caller: Caller, op: &Op) -> FsResult<()> {
         if self.fs.settings.write_behind != WriteBehind::Full {
             return Ok(());
@@ -190,7 +191,7 @@ impl ChangeLogger<'_> {
         Ok(())
     }
 
-    /// Returns whether the log of `session` has entries that the primary may lack.
+    /// Returns whether the write-behind log of `session` has entries that the primary may lack.
     pub(in crate::fs) fn has_unsent_entries(self, session: &Session) -> bool {
         self.log_of(session)
             .is_some_and(|it| it.state.lock().entries.oldest().is_some())
@@ -230,7 +231,8 @@ impl ChangeLogger<'_> {
 }
 
 impl ChangeLogs {
-    /// Blocks until the present entries of all logs are acknowledged or lost.
+    /// Blocks until every change that is now in a write-behind log has been acknowledged by its
+    /// primary or lost.
     pub(in crate::fs) fn flush(&self, caller: Caller) -> FsResult<()> {
         let logs = self.all();
         let awaited = Vec::from_iter(

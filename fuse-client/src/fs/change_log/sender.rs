@@ -101,8 +101,8 @@ impl ChangeLog {
 }
 
 impl ChangeLogger<'_> {
-    /// Creates the log of `session` and starts its thread. Does nothing without
-    /// `write-behind=full`.
+    /// Creates the write-behind log of `session`, and starts the thread that sends it. Does nothing
+    /// without `write-behind=full`.
     pub(in crate::fs) fn start(fs: &Arc<Fs>, session: &Arc<Session>) -> std::io::Result<()> {
         if fs.settings.write_behind != WriteBehind::Full {
             return Ok(());
@@ -129,8 +129,8 @@ impl ChangeLogger<'_> {
         Ok(())
     }
 
-    /// Sends `batch` and removes it from `log`. If that fails, discards the whole log and records
-    /// the loss.
+    /// Sends `batch` to the primary and removes it from the write-behind `log`. If that fails,
+    /// discards the whole log and records the loss.
     fn send_entries(self, log: &ChangeLog, batch: Batch) {
         let session = &log.session;
         let caller = Caller::default();
@@ -219,20 +219,23 @@ impl ChangeLogger<'_> {
                 .chain([&first.name[..]]),
         );
         tracing::error!(
-            "write-behind=full: the changes from '{}' on may be lost, because {cause}. All further changes fail with EIO: \
-             unmount, mount again, and repeat the work since the last fsync",
+            "write-behind=full: the changes from '{}' on (the path of the oldest affected change) \
+             may be lost, because {cause}. All further changes fail with EIO: unmount, mount \
+             again, and repeat the work since the last fsync",
             String::from_utf8_lossy(&names.join(&b'/')).escape_debug()
         );
     }
 
-    /// Records the loss of the entries that an earlier client process has left unsent.
+    /// Records as lost the write-behind log entries that a previous client process of this mount
+    /// has left unsent.
     pub(in crate::fs) fn inherit_losses(self) {
         self.fs.store().inherit::<Backlog>().for_each(|it| {
             self.record_lost_changes(&it, "an earlier client process has not sent them")
         });
     }
 
-    /// Sends the logs before the sessions close, or reports their loss after `timeout`.
+    /// Flushes the write-behind logs before the mount's sessions close. Changes that are still
+    /// unsent after `timeout` are reported as lost.
     pub(in crate::fs) fn stop(self, timeout: Duration) {
         if self
             .fs
@@ -251,8 +254,8 @@ impl ChangeLogger<'_> {
 
 impl ChangeLogs {
     /// Suspends the logging of new changes for the time `pause`, and waits until the logged changes
-    /// are sent and all directory delegations are given back. Fails if that is not done by
-    /// `deadline`.
+    /// are sent and all directory delegations (rights to change a directory locally) are given
+    /// back. Fails if that is not done by `deadline`.
     pub(in crate::fs) fn drain(&self, pause: Duration, deadline: Instant) -> FsResult<()> {
         self.suspended_until_ms
             .store(now_ms() + pause.as_millis() as u64, Ordering::SeqCst);

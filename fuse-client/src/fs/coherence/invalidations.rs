@@ -127,7 +127,8 @@ impl fmt::Debug for InvalidationQueue {
 }
 
 impl InvalidationQueue {
-    /// Creates a queue that is kept in `store`.
+    /// Creates a queue of kernel cache invalidations. It is saved in the shared memory `store`, so
+    /// that it survives a crash of the client process.
     pub fn new(store: Store) -> std::sync::Arc<Self> {
         InvalidationQueue {
             store,

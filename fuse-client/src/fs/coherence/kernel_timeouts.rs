@@ -33,8 +33,8 @@ impl Drop for LockedName {
 }
 
 impl Fs {
-    /// Returns the timeout for `attrs`, which were current at `sent_at`. The inode must be in the
-    /// table.
+    /// Returns how long the kernel may cache `attrs`, the attributes of `gfid` as of `sent_at`. The
+    /// inode must be in the table.
     pub(in crate::fs) fn attr_timeout(
         &self,
         gfid: Gfid,
@@ -63,8 +63,8 @@ impl Fs {
         })
     }
 
-    /// Returns the timeout for attributes in the reply to SETATTR or LINK. The kernel applies those
-    /// even if an invalidation has overtaken them.
+    /// Returns how long the kernel may cache the attributes in the reply to SETATTR or LINK. The
+    /// kernel applies those even if an invalidation has overtaken them.
     pub(in crate::fs) fn changed_attr_timeout(&self, gfid: Gfid, sent_at: Instant) -> Duration {
         match self.uses_leases(gfid) || self.cached_pages().must_see_readers(gfid) {
             true => Duration::ZERO,
@@ -76,7 +76,8 @@ impl Fs {
         self.session_of(gfid).is_ok_and(|it| it.leased().is_some())
     }
 
-    /// Returns the timeout for the dentry `name`, which referred to `gfid` at `sent_at`.
+    /// Returns how long the kernel may cache the dentry `name` in `parent`, which referred to
+    /// `gfid` at `sent_at`.
     pub(in crate::fs) fn entry_timeout(
         &self,
         (parent, name): (Gfid, &[u8]),

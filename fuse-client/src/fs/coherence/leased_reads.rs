@@ -44,8 +44,9 @@ impl Fs {
         Some((self.inodes.unexpired_attrs(node)?.0, sent_at))
     }
 
-    /// Answers `lookup` without a request for the name, if possible. May fetch the directory's
-    /// listing.
+    /// Answers `lookup` from the entries cached under a lease, without a LOOKUP request to the
+    /// primary. May fetch the directory's listing for that. Returns `None` if the caller must send
+    /// the lookup.
     pub(in crate::fs) fn leased_lookup(
         &self,
         caller: Caller,

@@ -22,10 +22,11 @@ pub trait RecallNotifier: std::fmt::Debug + Send + Sync {
     fn recall_attributes(&self, node: NodeId) -> bool;
     /// Invalidates a dentry. Blocks while its directory is locked.
     fn recall_dentry(&self, parent: NodeId, name: &[u8]);
-    /// Raises the size of an inode to include the byte at `offset`. Blocks while its page is
-    /// locked.
+    /// Raises the kernel's cached size of the file `node` to include the byte at `offset`. Blocks
+    /// while its page is locked.
     fn extend_to(&self, node: NodeId, offset: u64);
-    /// Returns whether a call of `extend_to` is blocked. It has then raised the size.
+    /// Returns whether a call of `extend_to`, which raises the kernel's cached size of a file, is
+    /// blocked on a locked page. The new size is then already in effect.
     fn is_extension_blocked(&self) -> bool;
 }
 
@@ -51,7 +52,8 @@ struct Kernel {
 }
 
 impl Recalls {
-    /// Starts to pass recalls to the kernel through `notifier`.
+    /// Starts to turn the primaries' lease recalls into kernel cache invalidations, which are sent
+    /// through `notifier`.
     ///
     /// # Errors
     /// Fails if a thread cannot be spawned.
@@ -72,12 +74,14 @@ impl Recalls {
         Ok(())
     }
 
-    /// Returns the notifier, once recalls have started.
+    /// Returns the notifier that invalidates the kernel's caches on a lease recall, or `None` if
+    /// recall handling has not started yet.
     pub(in crate::fs) fn notifier(&self) -> Option<&dyn RecallNotifier> {
         self.kernel.get().map(|it| &*it.notifier)
     }
 
-    /// Blocks until the kernel has carried out `task`, or until the task has expired.
+    /// Blocks until the kernel has carried out `task`, a cache invalidation for a lease recall, or
+    /// until the task has expired.
     pub(in crate::fs) fn run_task(&self, task: &KernelTask, inodes: &Inodes) {
         let Some(kernel) = self.kernel.get() else {
             return;

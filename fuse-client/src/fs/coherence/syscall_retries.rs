@@ -97,7 +97,8 @@ impl SyscallRetries {
         self.session_losses.load(Ordering::SeqCst)
     }
 
-    /// Calls `update` with the record of `thread`, which may be new, and the time.
+    /// Calls `update` with the tracked state of the current system call of `thread` and the current
+    /// time, and returns its result. Creates that state if it is missing.
     pub fn record<T>(&self, thread: u32, update: impl FnOnce(&mut Syscall, Instant) -> T) -> T {
         let mut threads = self.threads.lock();
         let now = mortar_sys::now();
@@ -167,7 +168,8 @@ impl SyscallRetries {
         self.with(thread, |it, now| it.take_retry_of(file, now))
     }
 
-    /// Records the arrival of a request of `thread` that may belong to a retry.
+    /// Records the arrival of a FUSE request of `thread`, which may be part of the kernel's retry
+    /// of a system call after ESTALE.
     pub fn begin_request(&self, thread: u32) {
         self.with(thread, |it, now| it.served_since = Some(now));
     }
@@ -215,7 +217,8 @@ impl Syscall {
             .is_some_and(|it| now < it.last + RETRY_WINDOW)
     }
 
-    /// Implements [`SyscallRetries::end_request`].
+    /// Records the reply to a FUSE request of this system call, so that the time spent serving it
+    /// does not shorten the window in which a retry after ESTALE is recognized.
     pub fn end_request(&mut self) {
         self.skip_served_time(mortar_sys::now());
     }
@@ -257,8 +260,9 @@ impl Syscall {
         }
     }
 
-    /// Ends a retry, and returns whether it has just resolved a path to `file`. Such an access needs no
-    /// check for a stale dentry. A retry without any lookup, as through `/proc/self/fd`, also qualifies.
+    /// Marks the kernel's retry of a system call after ESTALE as ended, and returns whether that
+    /// retry has just resolved a path to `file`. Such an access needs no check for a stale dentry.
+    /// A retry without any lookup, as through `/proc/self/fd`, also qualifies.
     fn take_retry_of(&mut self, file: NodeId, now: Instant) -> bool {
         self.take_retry(Cause::StaleFile, now)
             .is_some_and(|it| it.absent.is_none() && it.found.front().is_none_or(|it| *it == file))
@@ -306,13 +310,16 @@ impl Syscall {
         self.progress = Some(Progress::Created(file));
     }
 
-    /// Records a successful lookup, which began when `session_losses` sessions had been lost.
+    /// Records a successful lookup in this system call. If the kernel is retrying the call after
+    /// ESTALE, remembers `session_losses`, the number of sessions that the mount had lost when the
+    /// lookup began. Otherwise resets the call's tracked progress.
     pub fn looked_up(&mut self, session_losses: u64) {
         let is_retrying = matches!(self.progress, Some(Progress::Retrying(_)));
         self.progress = is_retrying.then_some(Progress::Retrying(session_losses));
     }
 
-    /// Records that the system call has resolved its path.
+    /// Records that the system call has resolved its path, and resets the progress that was tracked
+    /// for a retry after ESTALE.
     pub fn resolved(&mut self) {
         self.progress = None;
     }

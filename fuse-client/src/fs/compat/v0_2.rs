@@ -23,8 +23,8 @@ pub(in crate::fs) fn is_unfinished_copy(
         && !router.layout().is_some_and(|it| it.moves_directories())
 }
 
-/// Returns whether a search has failed with `error` because the brick cannot search. The object
-/// then counts as not found.
+/// Returns whether `error`, from a search for an object, means that the brick runs an older release
+/// that does not support searches. The object then counts as not found.
 pub(in crate::fs) fn cannot_search(error: FsError) -> bool {
     error == FsError::Invalid
 }

@@ -42,7 +42,8 @@ pub(in crate::fs) struct DanglingPointers<'a> {
 }
 
 impl Fs {
-    /// Returns the interface for directory entries whose object is lost.
+    /// Returns the accessor that handles dangling directory entries, whose objects were lost with
+    /// another replica set.
     pub(in crate::fs) fn dangling_pointers(&self) -> DanglingPointers<'_> {
         DanglingPointers { fs: self }
     }

@@ -43,8 +43,8 @@ impl Homes<'_> {
         bound.unwrap_or_else(|| self.reported_home(gfid))
     }
 
-    /// Returns `true` only if `gfid` is in the first replica set, whether it is open or not. This
-    /// spares a volume of one set the lock of the open table.
+    /// Returns `true` only if `gfid` is in the first replica set, whether it is open or not. With
+    /// this fast path, a volume of one set need not lock the table of open files.
     fn is_surely_in_first_set(self, gfid: Gfid) -> bool {
         self.fs.router.uses_only_first_set() && self.reported_home(gfid) == SetIndex::default()
     }
@@ -87,7 +87,8 @@ impl Homes<'_> {
         }
     }
 
-    /// Asks the replica set `set` for `gfid`, and waits for it if it is down.
+    /// Asks the replica set `set` whether it stores `gfid`, and returns the object's location, or
+    /// `None` if it is not there. Blocks while the set is down.
     pub(super) fn find_in(
         self,
         caller: Caller,
@@ -158,7 +159,10 @@ impl Homes<'_> {
         let Some(transfer) = table.change_home(gfid, (from, found.set), found.open) else {
             return Ok(());
         };
-        tracing::debug!(%gfid, set = found.set.0, ?transfer, "an open file has migrated");
+        tracing::debug!(
+            %gfid, set = found.set.0, ?transfer,
+            "an open file has migrated to another replica set; its I/O now goes there"
+        );
         self.fs.inodes.migrated(gfid, home);
         self.fs.inodes.update_attrs(&found.object, found.sent_at);
         let files = self.fs.handles.files_of(gfid);

@@ -35,7 +35,8 @@ struct SetSpaceState {
 }
 
 impl PlacementState {
-    /// Counts `bytes` that this mount writes or allocates, which outdate the cached free space.
+    /// Adds `bytes` to the amount that this mount has written or allocated. That amount tells when
+    /// the cached free space of the replica sets is outdated.
     pub fn count_written(&self, bytes: u64) {
         self.written.fetch_add(bytes, Ordering::Relaxed);
     }
@@ -58,7 +59,7 @@ pub(in crate::fs) struct Placer<'a> {
 }
 
 impl Fs {
-    /// Returns the interface that places new objects.
+    /// Returns the accessor that chooses the replica set for each new file or directory.
     pub(in crate::fs) fn placer(&self) -> Placer<'_> {
         Placer { fs: self }
     }

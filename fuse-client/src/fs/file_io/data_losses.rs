@@ -110,8 +110,9 @@ impl UnsyncedChanges {
 
     /// Records an unsynced change in the replica set `set` that concerns `gfid`. `losses_before` is
     /// the set's count of possible data losses before the change, or `None` if the change is
-    /// already lost. `partner` is given if the change only created the other end of a cross-set
-    /// directory entry: the object of a directory, or the directory of an object.
+    /// already lost. `partner` is given if the change only created the other end of a directory
+    /// entry whose object is in another set than its directory. It is then the object if `gfid` is
+    /// the directory, and the directory if `gfid` is the object.
     fn record(&self, gfid: Gfid, set: SetIndex, losses_before: Option<u64>, partner: Option<Gfid>) {
         let mut table = self.lock();
         let key = (gfid.ino(), set);
@@ -140,14 +141,15 @@ impl UnsyncedChanges {
         );
     }
 
-    /// Returns the objects in `set` that are tied to `gfid` by a new, unsynced cross-set directory
-    /// entry. Returns `None` if `gfid` has no record for that set, other unsynced changes there, or
-    /// too many such objects to list.
+    /// Returns the objects in `set` that are tied to `gfid` by a new, unsynced directory entry
+    /// whose object is in another replica set than its directory. Returns `None` if `gfid` has no
+    /// record for that set, other unsynced changes there, or too many such objects to list.
     fn partners(&self, gfid: Gfid, set: SetIndex) -> Option<Vec<Gfid>> {
         self.lock().get(gfid, set)?.partners.clone()
     }
 
-    /// Records that `gfid` no longer depends on its `partner` in `set`.
+    /// Records that an fsync of `gfid` no longer depends on `partner` in the replica set `set`. The
+    /// two are a directory and an object listed in it, stored in different sets.
     fn forget_partner(&self, gfid: Gfid, set: SetIndex, partner: Gfid) {
         let mut table = self.lock();
         let key = (gfid.ino(), set);
@@ -233,7 +235,7 @@ pub(in crate::fs) struct LossTracker<'a> {
 }
 
 impl Fs {
-    /// Returns the interface that tracks unsynced changes.
+    /// Returns the accessor that tracks unsynced changes, so that fsync can report their loss.
     pub(in crate::fs) fn loss_tracker(&self) -> LossTracker<'_> {
         LossTracker { fs: self }
     }

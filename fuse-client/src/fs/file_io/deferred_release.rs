@@ -56,7 +56,8 @@ fn release_loop(fs: &Weak<Fs>, session: &Weak<Session>) {
     }
 }
 
-/// Releases `gfids`, which the caller has marked as being released.
+/// Tells the primary of `session` that this mount has closed the files `gfids`. The caller must
+/// have marked them as being released.
 fn release(fs: &Fs, session: &Session, gfids: &[Gfid]) {
     let send = |gfids: &[Gfid]| {
         let release = |gfid: &Gfid| Op {
@@ -84,9 +85,9 @@ struct Outcome {
     unsure: Vec<Gfid>,
 }
 
-/// Releases `gfids` through `send`, which returns the errno of each release that was executed. A
-/// request stops at a file that the primary does not know. `follow` finds out whether that file has
-/// migrated.
+/// Reports the final close of the files `gfids` to the primary, and returns the outcome. `send`
+/// sends one request and returns the errno of each close that was executed. A request stops at a
+/// file that the primary does not know; `follow` then finds out whether that file has migrated.
 fn release_all(
     mut gfids: &[Gfid],
     send: impl Fn(&[Gfid]) -> Result<Vec<i32>, FsError>,

@@ -32,7 +32,8 @@ impl HandleRecord {
         mount::Handle::clone(&self.kept.lock())
     }
 
-    /// Returns the record of a handle that no other thread knows yet.
+    /// Returns the stored state of this file handle. No other thread may have a reference to the
+    /// handle yet.
     pub(super) fn unshared(&mut self) -> &mount::Handle {
         self.kept.get_mut()
     }
@@ -42,7 +43,8 @@ impl HandleRecord {
         self.write_errno.load(Ordering::SeqCst)
     }
 
-    /// Erases the record of a closed handle. Its locks must have been released.
+    /// Erases the saved state of a closed file handle from shared memory. Its locks must have been
+    /// released.
     pub fn erase(&self) {
         self.kept.lock().take_record();
     }
@@ -52,7 +54,7 @@ impl HandleRecord {
         self.kept.lock().number
     }
 
-    /// Returns the replica set whose losses are tracked.
+    /// Returns the replica set whose losses of unsynced data an fsync of this handle reports.
     pub fn set(&self) -> SetIndex {
         SetIndex(self.get().loss_set)
     }
@@ -90,7 +92,7 @@ impl HandleRecord {
         }
     }
 
-    /// Makes the next fsync fail.
+    /// Records that unsynced data may have been lost, so that the next fsync of this handle fails.
     pub fn record_loss(&self) {
         self.kept.lock().update(|it| it.has_unreported_loss = true);
     }

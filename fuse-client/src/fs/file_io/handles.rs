@@ -302,7 +302,8 @@ impl Files {
 }
 
 impl Handles {
-    /// Creates a table that is kept in `store`.
+    /// Creates the table of open file and directory handles. It is saved in the shared memory
+    /// `store`, so that it survives a crash of the client process.
     pub fn new(store: Store) -> Self {
         Handles {
             store,
@@ -310,13 +311,17 @@ impl Handles {
         }
     }
 
-    /// Numbers and stores a new handle of `object`. Only a file has `flags`. `losses` counts the events so
-    /// far in which the replica set may have lost unsynced data; fsync reports only later ones.
+    /// Allocates a handle number for `object`, and returns the handle's state, which is saved for a
+    /// client restart. `flags` are the open(2) flags, or `None` for a directory. `losses` counts
+    /// the events so far in which the replica set may have lost unsynced data; fsync reports only
+    /// later ones.
     pub fn new_record(&self, object: Gfid, flags: Option<i32>, losses: LossCount) -> HandleRecord {
         self.record_with(object, flags, losses, mount::Handle::default())
     }
 
-    /// Like [`Handles::new_record`], with the other fields of the record from `rest`.
+    /// Allocates a handle number for `object` and returns the handle's saved state, like
+    /// [`Handles::new_record`]. The fields that the other arguments do not set are taken from
+    /// `rest`.
     pub fn record_with(
         &self,
         object: Gfid,

@@ -104,14 +104,15 @@ pub(super) struct SmallFileReader<'a> {
 }
 
 impl Fs {
-    /// Returns the interface that reads small files in batches.
+    /// Returns the accessor that prefetches several small files in one request.
     pub(super) fn small_file_reader(&self) -> SmallFileReader<'_> {
         SmallFileReader { fs: self }
     }
 }
 
 impl SmallFileReader<'_> {
-    /// Answers `read` from an earlier batch. Drops the data once its end is read.
+    /// Returns the data for `read` if it was prefetched together with another small file. Frees the
+    /// prefetched data once a read reaches its end.
     pub(super) fn take_read_ahead(self, read: &Read) -> Option<Bytes> {
         let file = read.gfid?;
         let session = self.fs.session_of(read.gfid?).ok()?;
@@ -189,7 +190,8 @@ impl SmallFileReader<'_> {
         Ok(Some(reply))
     }
 
-    /// Returns the files to read together with `read`, and reserves room for them in the cache.
+    /// Returns the small files to prefetch in the same request as `read`, and reserves space for
+    /// them in the cache.
     fn choose_batch(self, read: &Read) -> Option<Vec<(Gfid, Version)>> {
         let file = read.gfid.filter(|_| read.offset == 0)?;
         let session = self.fs.session_of(file).ok()?;

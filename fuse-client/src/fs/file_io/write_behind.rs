@@ -84,7 +84,7 @@ impl WriteBuffers {
         self.state.lock()
     }
 
-    /// Clears `may_have_files` if no file has a buffer.
+    /// Clears the flag `may_have_files` if no file in `state` has a write-behind buffer.
     fn record_if_empty(&self, state: &State) {
         if state.files.is_empty() {
             self.may_have_files.store(false, Ordering::SeqCst);
@@ -148,14 +148,15 @@ pub(in crate::fs) struct BufferWriter<'a> {
 }
 
 impl Fs {
-    /// Returns the interface that buffers changes.
+    /// Returns the accessor that adds writes and attribute changes to the write-behind buffers.
     pub(in crate::fs) fn buffer_writer(self: &Arc<Self>) -> BufferWriter<'_> {
         BufferWriter { fs: self }
     }
 }
 
 impl BufferWriter<'_> {
-    /// Buffers `change` if that is allowed. Returns `false` if the caller must send it.
+    /// Adds `change` to the write-behind buffer of the file `gfid` if that is allowed. Returns
+    /// `false` if the caller must send it.
     pub(super) fn add(self, caller: Caller, gfid: Gfid, change: Change<'_>) -> FsResult<bool> {
         if self.fs.settings.write_behind == WriteBehind::Never
             || InFlight::replayed_change().is_some()
@@ -351,15 +352,15 @@ pub struct BufferFlusher<'a> {
 }
 
 impl Fs {
-    /// Returns the interface that flushes buffered changes.
+    /// Returns the accessor that flushes the write-behind buffers to the bricks.
     pub fn buffer_flusher(&self) -> BufferFlusher<'_> {
         BufferFlusher { fs: self }
     }
 }
 
 impl BufferFlusher<'_> {
-    /// Buffers nothing for the time `pause`, because this process is about to end. Flushes all
-    /// files.
+    /// Flushes the buffered writes of all files, and suspends buffering for the time `pause`,
+    /// because this process is about to exit.
     ///
     /// # Errors
     /// Fails if that takes longer than `timeout`.

@@ -24,7 +24,8 @@ use crate::fs::file_io::handles::{File, OpenPurpose};
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl LockChecker<'_> {
-    /// Fails with EIO if a page that was dirtied through `file` must not be stored.
+    /// Checks a page writeback through the handle `file`. Fails with EIO if the handle's dirty
+    /// pages are being discarded, or the process that opened it has lost a file lock.
     pub(super) fn check_mapping(self, caller: Caller, file: &File) -> FsResult<()> {
         if file.discards.load(Ordering::SeqCst) > 0 {
             return Err(FsError::Io);

@@ -30,8 +30,8 @@ pub(in crate::fs) struct Origin {
 }
 
 impl Origin {
-    /// Returns an origin that names only `thread` itself, without searching `/proc` for its process
-    /// or for the service locks under which it runs.
+    /// Returns a description of a request's origin that names only `thread`. Does not search
+    /// `/proc` for the thread's process, or for the `mortar lock` locks under which it runs.
     pub fn of_thread(thread: u32) -> Origin {
         Origin {
             process: thread,
@@ -49,7 +49,8 @@ pub(in crate::fs) struct Callers {
 }
 
 impl Callers {
-    /// Returns whether `/proc` can describe a caller.
+    /// Returns whether `/proc` shows the processes that access the mount, so that their service
+    /// locks (those of `mortar lock`) can be found.
     pub(super) fn are_visible(&self) -> bool {
         *self.are_visible.get_or_init(is_proc_ours)
     }
@@ -102,7 +103,8 @@ impl Callers {
         Some(origin)
     }
 
-    /// Returns the origin of `caller`. One that `/proc` does not show has no service locks.
+    /// Returns the process of `caller` and the service locks (those of `mortar lock`) under which
+    /// it runs. A caller that `/proc` does not show gets no service locks.
     pub(in crate::fs) fn origin_of(&self, caller: Caller) -> Origin {
         let thread = caller.pid;
         let unknown = || Origin::of_thread(thread);
@@ -118,8 +120,9 @@ impl Callers {
         })
     }
 
-    /// Returns whether a primary may refuse a change of `caller` because a service lock has ended.
-    /// Such a change must not be acknowledged before it is sent.
+    /// Returns whether a primary may refuse a change of `caller` because a service lock (that of
+    /// `mortar lock`) under which it runs has ended. Such a change must not be acknowledged before
+    /// it is sent.
     pub(in crate::fs) fn is_under_service_lock(&self, caller: Caller) -> bool {
         !self.origin_of(caller).service_locks.is_empty()
     }
@@ -157,8 +160,8 @@ impl Callers {
 }
 
 impl Handles {
-    /// Returns whether the kernel may still write back pages that were dirtied under
-    /// `service_lock`.
+    /// Returns whether the kernel may still write back pages that were dirtied by a command running
+    /// under `service_lock`, a lock of `mortar lock`.
     pub(in crate::fs) fn may_have_pages_of(&self, service_lock: ServiceLockRef) -> bool {
         let files = self.all_files();
         files.iter().any(|it| {

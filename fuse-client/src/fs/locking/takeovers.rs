@@ -147,7 +147,8 @@ pub(in crate::fs) struct TakeoverFence<'a> {
 }
 
 impl Fs {
-    /// Returns the interface that fences programs after a takeover.
+    /// Returns the accessor that blocks the changes of running programs after an outage in which
+    /// another host may have taken over their work.
     pub(in crate::fs) fn takeover_fence(&self) -> TakeoverFence<'_> {
         TakeoverFence { fs: self }
     }

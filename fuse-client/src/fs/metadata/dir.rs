@@ -475,7 +475,7 @@ fn stale_to_not_found(error: FsError) -> FsError {
 }
 
 /// Returns the version of a directory's listing, or 0 if it has none. Each replica set has its own
-/// counters, so the version includes the directory's `home`.
+/// counters, so the version includes `home`, which identifies the set that stores the directory.
 fn listing_version(data_counter: u64, home: u32) -> u64 {
     match data_counter {
         0 => 0,

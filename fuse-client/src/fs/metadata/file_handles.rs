@@ -29,7 +29,8 @@ struct Found {
 }
 
 impl Fs {
-    /// Handles a LOOKUP of "." in `node`, which the inode table may not have.
+    /// Handles a FUSE LOOKUP of "." and returns the entry of `node` itself. The inode need not be
+    /// in the inode table.
     pub(super) fn lookup_self(&self, caller: Caller, node: NodeId) -> FsResult<Entry> {
         if let Ok(gfid) = self.inodes.gfid(node) {
             return self.anonymous_entry(caller, gfid);
@@ -69,8 +70,8 @@ impl Fs {
         Err(FsError::Stale)
     }
 
-    /// Sends `query` to each replica set in turn, starting with `first`. Waits for the sets that
-    /// are down only if no other has the object.
+    /// Searches the replica sets in turn for the object of `query`, starting with `first`, and
+    /// returns it if one has it. Waits for the sets that are down only if no other has the object.
     fn query_sets(
         &self,
         caller: Caller,

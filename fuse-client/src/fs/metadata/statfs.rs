@@ -119,7 +119,8 @@ fn add_statfs(one: StatFs, other: StatFs) -> StatFs {
     }
 }
 
-/// Shows a quota's limits and usage. No more is available than the volume has.
+/// Returns the statfs figures `sizes` with the limits and usage of `quota` in place of the
+/// volume's. The available space is capped at that of the volume.
 fn limit_statfs(mut sizes: StatFs, quota: QuotaSpace) -> StatFs {
     let (used, unit) = (quota.used.unwrap_or_default(), sizes.block_size.max(1));
     if let Some(bytes) = quota.bytes {

@@ -103,7 +103,8 @@ impl EofZeroRanges {
         self.update(|it| it.ranges.add(eof_padding(size)));
     }
 
-    /// Implements [`Self::record_eof`] for a file that is just being opened, and has no record yet.
+    /// Records the EOF `size`, after which the kernel pads the last cached page with zeros. For a
+    /// file that is just being opened, and has no padding recorded yet.
     pub fn record_first_eof(&mut self, size: u64) {
         self.last_page.mark_cached_unshared();
         self.state.get_mut().ranges.add(eof_padding(size));
@@ -132,12 +133,15 @@ impl EofZeroRanges {
         self.lock().has_padded_page = false;
     }
 
-    /// Treats the rest of the page at `size` as padding, whatever READs return, until [`Self::end_growth`].
+    /// Marks the bytes from the old EOF `size` to the end of its page as the kernel's zero padding
+    /// while the file grows. The mark holds until [`Self::end_growth`], whatever READs return.
     pub fn begin_growth(&self, size: u64) {
         self.update(|it| it.growing_from.push(size));
     }
 
-    /// Ends a [`Self::begin_growth`]. The page must have been invalidated since the size was raised.
+    /// Ends the period, begun by [`Self::begin_growth`], in which the rest of the page at the old
+    /// EOF `size` counts as zero padding. The page must have been invalidated since the file size
+    /// was raised.
     pub fn end_growth(&self, size: u64) {
         self.update(|state| {
             if let Some(at) = state.growing_from.iter().position(|it| *it == size) {
@@ -183,7 +187,8 @@ impl EofZeroRanges {
     }
 }
 
-/// Returns the range from `size` to the next page boundary.
+/// Returns the byte range from the EOF `size` to the next page boundary, which the kernel pads with
+/// zeros.
 pub fn eof_padding(size: u64) -> Range<u64> {
     size..size.next_multiple_of(page_bytes() as u64)
 }

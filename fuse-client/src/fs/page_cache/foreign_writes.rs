@@ -75,7 +75,8 @@ impl CachedPages<'_> {
             && (self.is_open_and_disturbed(gfid) || may_be_mapped())
     }
 
-    /// Returns whether `PageRefresher::refresh` must precede the reply that reports `attrs`.
+    /// Returns whether the kernel's cached pages and size of `node` must be refreshed
+    /// (`PageRefresher::refresh`) before a reply reports `attrs`.
     pub(crate) fn must_refresh(self, node: NodeId, attrs: &Attrs, purpose: AttrPurpose) -> bool {
         self.fs.inodes.gfid(node).is_ok_and(|gfid| {
             (self.is_open_and_disturbed(gfid) || self.would_expose_padding(gfid, attrs))

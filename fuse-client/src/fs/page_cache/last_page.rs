@@ -66,7 +66,8 @@ impl LastPage {
         self.lock().may_be_cached = true;
     }
 
-    /// Implements [`Self::mark_cached`] before other threads know the file.
+    /// Records that the kernel may cache the file's zero-padded last page, like
+    /// [`Self::mark_cached`], while no other thread can access the file.
     pub fn mark_cached_unshared(&mut self) {
         self.state.get_mut().may_be_cached = true;
     }
@@ -80,7 +81,7 @@ impl LastPage {
         state.record_reader(thread);
     }
 
-    /// Returns the number of READs so far.
+    /// Returns how many FUSE READ requests for this file have been recorded.
     pub fn reads(&self) -> u64 {
         self.lock().reads
     }
@@ -127,17 +128,19 @@ impl LastPage {
         self.lock().record_reader(thread);
     }
 
-    /// Records an append at the kernel's `offset`, until [`LastPage::end_append`].
+    /// Marks an append as in flight until [`LastPage::end_append`]. `offset` is the offset that the
+    /// kernel has given the write.
     pub fn begin_append(&self, offset: u64) {
         self.lock().appending.push(offset);
     }
 
-    /// Records a write with `O_APPEND`.
+    /// Records that this mount has written to the open file with `O_APPEND`.
     pub fn mark_appended(&self) {
         self.lock().has_appends = true;
     }
 
-    /// Ends a [`LastPage::begin_append`].
+    /// Records that the append at `offset`, registered by [`LastPage::begin_append`], is no longer
+    /// in flight.
     pub fn end_append(&self, offset: u64) {
         let appending = &mut self.lock().appending;
         if let Some(at) = appending.iter().position(|it| *it == offset) {
@@ -167,7 +170,8 @@ impl LastPage {
         self.size_raised.notify_all();
     }
 
-    /// Returns whether a size is being passed to the kernel.
+    /// Returns whether a notification that raises the kernel's cached size of the file is in
+    /// progress.
     pub fn is_raising_size(&self) -> bool {
         self.lock().raising_to.is_some()
     }
@@ -191,7 +195,8 @@ impl LastPage {
         std::mem::take(&mut state.may_be_cached) || state.may_be_held
     }
 
-    /// Blocks until no thread can return the padding of a page that has just been invalidated.
+    /// Blocks until no reading thread can still return the zeros after the old EOF from the file's
+    /// last page, which has just been invalidated.
     pub fn wait_for_readers(&self) {
         self.wait_for_readers_by(Sample::if_runnable);
     }

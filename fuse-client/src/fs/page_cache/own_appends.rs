@@ -41,8 +41,8 @@ impl Drop for RunningAppend {
 }
 
 impl CachedPages<'_> {
-    /// Returns the padding state of `gfid`, if the file is open and the kernel may have pages of
-    /// it.
+    /// Returns the ranges of `gfid` that the kernel has padded with zeros after EOF, if the file is
+    /// open and the kernel may have pages of it.
     pub(super) fn zeros_of_cached_file(self, gfid: Gfid) -> Option<Arc<EofZeroRanges>> {
         let file = self.fs.handles.files_of(gfid).pop()?;
         let may_have_pages = self.fs.inodes.may_have_pages(self.fs.inodes.node(gfid));

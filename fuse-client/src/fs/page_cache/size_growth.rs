@@ -40,7 +40,8 @@ pub struct Growth {
 }
 
 impl PageRefresher<'_> {
-    /// Drops the pages of `node` and raises its size in the background. Then calls `then`.
+    /// Invalidates the kernel's cached pages of the grown file `node`, and raises the kernel's size
+    /// of it as `growth` specifies. Works in the background, and calls `then` when done.
     pub(crate) fn grow(self, node: NodeId, growth: Growth, then: Completion) {
         self.try_to_grow(node, growth, REPEATS_MAX, then);
     }
@@ -70,8 +71,8 @@ impl PageRefresher<'_> {
         zeros.forget_padded_page();
     }
 
-    /// Makes one attempt at [`Self::grow`], and up to `repeats` more if a READ overlaps the
-    /// invalidation.
+    /// Invalidates the kernel's pages of the grown file `node`, raises its size, and calls `then`.
+    /// Retries up to `repeats` times if a READ overlaps the invalidation.
     fn try_to_grow(self, node: NodeId, growth: Growth, repeats: u32, then: Completion) {
         let Ok(gfid) = self.fs.inodes.gfid(node) else {
             return then();

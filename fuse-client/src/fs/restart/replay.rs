@@ -58,7 +58,8 @@ pub enum Progress {
 }
 
 impl InFlight {
-    /// Creates the state of the new request `id`.
+    /// Creates the state of the FUSE request `id`, from which a restarted client process can
+    /// continue it. The state is saved in `store`.
     pub fn new(id: u64, store: Store) -> Arc<Self> {
         Arc::new(InFlight {
             journal: Journal::new(id, store),
@@ -99,7 +100,7 @@ impl InFlight {
     /// `data` is the offset and the payload of a write.
     ///
     /// # Errors
-    /// The error with which the predecessor was about to reply.
+    /// The error with which the previous client process was about to reply.
     #[inline]
     pub fn retransmit(&self, handles: [Option<u64>; 2], data: (u64, &[u8])) -> FsResult<Progress> {
         self.replay.as_ref().map_or(Ok(Progress::Fresh), |it| {

@@ -12,8 +12,8 @@ use crate::cache::NodeId;
 use crate::fs::FsResult;
 
 impl SnapshotReader<'_> {
-    /// Reads `what` of the known inode `node` from its snapshot. Returns the answer and its
-    /// payload.
+    /// Reads the part `what` of the snapshot inode `node` from the bricks. Returns the reply and
+    /// its payload. The inode must already be in the table.
     pub(super) fn ask_about(
         self,
         caller: Caller,

@@ -149,8 +149,9 @@ impl SnapshotReader<'_> {
         Ok(entries)
     }
 
-    /// Fetches the headers of `entries`, with one request to each replica set. Errors are ignored:
-    /// the kernel looks up an entry that is listed without attributes.
+    /// Fetches the attributes of `entries`, the directory entries of a snapshot, with one request
+    /// to each replica set. Errors are ignored: the kernel looks up an entry that is listed without
+    /// attributes.
     fn fetch_headers(self, caller: Caller, folder: FolderId, entries: &mut [Listed]) {
         let mut by_set = BTreeMap::<_, Vec<_>>::new();
         entries

@@ -29,9 +29,9 @@ const HARMLESS: [(u32, u32); 8] = [
     (5, 2),
 ];
 
-/// Returns whether nobody can repair `inode`. That holds for every snapshot except those that a
-/// geo-replication secondary shows as its root: a repair at the primary site reaches these with the
-/// next transfer.
+/// Returns whether `inode` is in a snapshot whose content can never be corrected. That holds for
+/// every snapshot except those that a geo-replication secondary shows as its root: a correction at
+/// the primary site reaches these with the next transfer.
 fn is_frozen(inode: &SnapshotInode) -> bool {
     inode.anchor != secondary::ANCHOR
 }

@@ -42,7 +42,8 @@ pub(super) fn timeout_in(directory: &SnapshotInode) -> Duration {
     }
 }
 
-/// Returns the gfid of the directory at `path` in the snapshot of `round`.
+/// Returns the gfid of the directory at `path` in `round`, the snapshot of one geo-replication
+/// transfer.
 pub fn resolve_in_round(router: &Router, round: FolderId, path: &[Vec<u8>]) -> FsResult<Gfid> {
     path.iter().try_fold(Gfid::ROOT, |parent, name| {
         let read = read_of(round, Some(parent), What::Name(name.clone().into()));
@@ -58,8 +59,9 @@ pub fn resolve_in_round(router: &Router, round: FolderId, path: &[Vec<u8>]) -> F
 }
 
 impl SnapshotReader<'_> {
-    /// Returns the inode of the mounted directory in the newest complete round, or `None` if the
-    /// volume is not a secondary. When a round is new, removes the roots of the deleted rounds.
+    /// Returns the inode of the mounted directory in the snapshot of the newest complete
+    /// geo-replication transfer, or `None` if the volume is not a secondary. When that snapshot is
+    /// new, removes the root inodes of the deleted ones.
     pub(super) fn round_root(self) -> Option<NodeId> {
         let FolderId { number, id } = self.fs.router.shown_round()?;
         let above = SnapshotInode {
@@ -88,7 +90,7 @@ impl SnapshotReader<'_> {
 
     /// Returns the snapshots to list in the `.snaps` directory `snaps`: those that contain its
     /// parent directory. Each snapshot is asked, because the live directory may be in the middle of
-    /// a round.
+    /// a geo-replication transfer.
     pub(super) fn snapshots_on_secondary(
         self,
         caller: Caller,

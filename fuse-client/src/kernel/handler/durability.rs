@@ -90,7 +90,8 @@ fn referenced_by(reply: &Reply) -> Option<NodeId> {
 }
 
 impl Handler {
-    /// Calls `execute` for `op` on `node`, and syncs what the mount's options demand.
+    /// Runs `execute` for `op` on `node` and returns its reply. Also flushes the changes to stable
+    /// storage where the mount's options, such as `sync`, require it.
     pub(super) fn execute_durably(
         &self,
         caller: Caller,
@@ -159,7 +160,8 @@ impl Handler {
         Ok(())
     }
 
-    /// Opens `node`. With `sync`, a truncation is durable.
+    /// Opens the file `node`. Under the mount option `sync`, also flushes an O_TRUNC truncation to
+    /// stable storage.
     pub(super) fn open_durably(
         &self,
         caller: Caller,
@@ -177,7 +179,8 @@ impl Handler {
         Ok(opened)
     }
 
-    /// With `sync`, makes the `outcome` of a fallocate or a copy into `node` durable.
+    /// Flushes a fallocate or a copy into `node` to stable storage if the mount option `sync` is
+    /// set. Returns `outcome`, the result of that change, unless the flush fails.
     pub(super) fn sync_range_change<T>(
         &self,
         caller: Caller,

@@ -60,7 +60,8 @@ pub struct AppendGuard {
 }
 
 impl AppendOrder {
-    /// Queues the chunk of request `unique`. Chunks must be registered in the kernel's order.
+    /// Queues `chunk`, the FUSE WRITE request `unique` of a direct append. The requests of an
+    /// append must be registered in the order in which the kernel sent them.
     pub fn register(&self, unique: u64, chunk: AppendChunk) {
         let mut state = self.lock();
         let append = state.appends.entry(chunk.node).or_default();

@@ -69,7 +69,8 @@ impl Channel {
         }
     }
 
-    /// Writes `message` such that the kernel fails with EFAULT when it reaches the data.
+    /// Writes `message` to /dev/fuse with a null address in place of its data. The kernel processes
+    /// the header, and then fails with EFAULT when it copies the data.
     pub fn send_with_unreadable_data(&self, message: &Outgoing) {
         let part = |base: *const u8, iov_len| libc::iovec {
             iov_base: base.cast_mut().cast(),

@@ -76,8 +76,9 @@ impl RecallNotifier for Recaller {
     }
 }
 
-/// Returns a notifier on `device`. Both loops use it for recalls, because the fuser crate does not
-/// report whether the kernel has an inode.
+/// Returns a notifier that sends kernel cache invalidations on `device`. Both FUSE loops (built-in
+/// and fuser) use it for lease recalls, because the fuser crate does not report whether the kernel
+/// has an inode.
 pub fn recall_notifier(device: OwnedFd) -> Arc<dyn RecallNotifier> {
     Arc::new(Recaller {
         notifier: Notifier(Arc::new(Channel::new(device))),

@@ -70,7 +70,8 @@ impl ReaderRole {
         })
     }
 
-    /// Blocks until the calling thread is the reader.
+    /// Blocks until the calling thread becomes the one thread that reads /dev/fuse, and returns the
+    /// guard for that role.
     pub fn acquire(&self) -> io::Result<Reader<'_>> {
         while self.is_taken.swap(true, SeqCst) {
             retry_on_intr(|| {

@@ -136,7 +136,9 @@ impl<S: RequestHandler> Shared<S> {
                 let opcode = decode::opcode_of(bytes);
                 tracing::error!(
                     opcode,
-                    "a FUSE request keeps killing the client, and fails with EIO"
+                    "a FUSE request keeps killing the client, and fails with EIO: the client \
+                     process has crashed repeatedly while serving this request, so it is not \
+                     replayed again"
                 );
             }
             Some((self.register(&message), ticket))

@@ -29,7 +29,8 @@ impl HostsWithoutHeartbeats {
         Some(RETRY_DELAY)
     }
 
-    /// Removes `host`, which has accepted a stream.
+    /// Removes `host` from the hosts that lack heartbeat support, after it has accepted a heartbeat
+    /// stream.
     pub fn remove(&self, host: &Host) {
         self.0.lock().remove(host);
     }

@@ -11,8 +11,9 @@ use super::{HeldLock, LostLocks, OpenObject, OpenTable, Stage, State, Suspects};
 use crate::records::Store;
 
 impl OpenTable {
-    /// Creates a table that is kept in `store`. An inherited open is released unless it gets a
-    /// handle.
+    /// Creates the table of the mount's open files and locks, which is saved in `store`. An open
+    /// inherited from the previous client process is released unless a file handle is restored for
+    /// it.
     pub fn new(store: Store) -> Self {
         let mut state = State {
             store,
@@ -40,7 +41,7 @@ impl OpenTable {
         }
     }
 
-    /// Returns the records of the mount.
+    /// Returns the shared-memory store in which the mount's state is saved for a client restart.
     pub fn store(&self) -> Store {
         self.store
     }

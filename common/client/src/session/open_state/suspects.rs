@@ -59,7 +59,7 @@ impl Suspects {
         self.insert(lock.holder, self.store.insert(&lock.holder));
     }
 
-    /// Fences the holder of `lock`, which is lost.
+    /// Records that `lock` is lost, so that further modifications by its holder fail.
     pub(super) fn lose(&self, lock: &HeldLock) {
         self.add(lock);
         let mut state = self.state.lock();
@@ -80,7 +80,7 @@ impl Suspects {
         let _ = flag.0.set(self.store.insert(&mount::LostLocks { handle }));
     }
 
-    /// Records a loss that concerns every process.
+    /// Records the current time as that of a lock loss which affects every process on the mount.
     pub fn record_loss(&self) {
         self.last_loss_ms
             .fetch_max(mortar_sys::now_ms(), Ordering::AcqRel);

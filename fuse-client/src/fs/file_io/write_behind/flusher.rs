@@ -23,7 +23,8 @@ const IDLE_MS: u64 = 5_000;
 const TICK_MS: u64 = 10;
 
 impl<'a> BufferWriter<'a> {
-    /// Spawns a thread unless one is idle. Returns whether any is running.
+    /// Spawns a thread that flushes buffered writes, unless such a thread is idle. Returns whether
+    /// at least one is running.
     pub(super) fn ensure_flusher(self, state: &mut State) -> bool {
         if state.idle_threads == 0 && state.threads < THREADS_MAX {
             let fs = self.fs.clone();
@@ -34,7 +35,8 @@ impl<'a> BufferWriter<'a> {
         state.threads > 0
     }
 
-    /// Sends the batches that are due, until the thread has been idle for [`IDLE_MS`].
+    /// Sends the batches of buffered writes that are due, until the thread has been idle for
+    /// [`IDLE_MS`].
     fn run_flusher(self) {
         let mut state = self.fs.write_buffers.lock();
         let mut worked_ms = now_ms();

@@ -26,6 +26,7 @@ mod tests;
 use std::path::Path;
 use std::sync::Arc;
 
+use brickd_repair::heal::record::DirtyBatch;
 use brickd_repair::heal::{
     CompareScope, DirtyRecords, DirtySpans, HealLog, LogTrust, PageCacheId, UnsyncedChanges,
     Verdict,
@@ -360,16 +361,8 @@ impl HealTracker {
                 Arc::clone(log)
             }
             None => {
-                let log = Arc::new(HealLog::create(
-                    Arc::clone(&self.store) as Arc<dyn Store>,
-                    brick_id,
-                    epoch,
-                    &self.page_cache_id,
-                    recent,
-                )?);
-                if !fully_tracked {
-                    log.require_comparison(CompareScope::DirtySpans)?;
-                }
+                let comparison = (!fully_tracked).then_some(CompareScope::DirtySpans);
+                let log = self.create_heal_log(brick_id, epoch, recent, comparison)?;
                 partner.has_log_since_common_stop = self.stopped_in == Some(epoch);
                 partner.comparison_for_restart = log
                     .with_records(DirtyRecords::comparison_generation)
@@ -414,8 +407,7 @@ impl HealTracker {
         let store = Arc::clone(&self.store) as Arc<dyn Store>;
         // Dirty time spans are meaningless for a replica that was never in sync.
         let scope = last_in_sync.map_or(CompareScope::All, |_| CompareScope::DirtySpans);
-        let (known, writer) = (Arc::clone(&store), &self.page_cache_id);
-        let loaded = HealLog::load(known, brick_id, writer, last_in_sync, scope)?;
+        let loaded = HealLog::load(store, brick_id, &self.page_cache_id, last_in_sync, scope)?;
         let log = match loaded {
             Some((log, LogTrust::Complete)) => Arc::new(log),
             Some((log, LogTrust::MaybeIncomplete(why))) => {
@@ -429,19 +421,35 @@ impl HealTracker {
             }
             None => {
                 let epoch = last_in_sync.unwrap_or_default();
-                let log = HealLog::create(
-                    store,
-                    brick_id,
-                    epoch,
-                    &self.page_cache_id,
-                    DirtyRecords::new(),
-                )?;
-                log.require_comparison(scope)?;
-                Arc::new(log)
+                self.create_heal_log(brick_id, epoch, DirtyRecords::new(), Some(scope))?
             }
         };
         partner.heal_log = Some(Arc::clone(&log));
         Ok(log)
+    }
+
+    /// Durably creates the heal log of the replica `brick_id`, which was last in sync in `epoch`.
+    /// If `records` may lack changes, `comparison` names the objects that the heal must compare.
+    ///
+    /// Both are stored in one atomic write. After a crash, a log without its comparison would count
+    /// as complete, and a replica that lacks files would rejoin as in sync.
+    fn create_heal_log(
+        &self,
+        brick_id: BrickId,
+        epoch: EpochRef,
+        mut records: DirtyRecords,
+        mut comparison: Option<CompareScope>,
+    ) -> Result<Arc<HealLog>, BrickError> {
+        let late = comparison.take_if(|_| mortar_sys::is_planted("require-comparison-late"));
+        if let Some(scope) = comparison {
+            records.require_comparison(scope, &mut DirtyBatch::default());
+        }
+        let store = Arc::clone(&self.store) as Arc<dyn Store>;
+        let log = HealLog::create(store, brick_id, epoch, &self.page_cache_id, records)?;
+        if let Some(scope) = late {
+            log.require_comparison(scope)?;
+        }
+        Ok(Arc::new(log))
     }
 
     /// Records that this primary starts healing the replica `brick_id`. Each change after `number`

@@ -22,6 +22,7 @@ mod lost_hosts;
 mod merges;
 mod merges_in_use;
 mod migrations;
+mod new_replicas;
 mod open_files;
 mod overwrites;
 mod quotas;
@@ -153,6 +154,7 @@ pub fn all() -> impl Iterator<Item = &'static Scenario> {
         merges::ALL,
         merges_in_use::ALL,
         migrations::ALL,
+        new_replicas::ALL,
         open_files::ALL,
         overwrites::ALL,
         quotas::ALL,

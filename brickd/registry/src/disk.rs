@@ -234,12 +234,19 @@ impl Disk {
 }
 
 fn describe_open_error(error: DatabaseError) -> String {
-    match error {
-        DatabaseError::Storage(StorageError::Corrupted(_)) => format!(
+    let is_damaged = match &error {
+        DatabaseError::Storage(StorageError::Corrupted(_)) => true,
+        DatabaseError::Storage(StorageError::Io(error)) => {
+            error.kind() == io::ErrorKind::InvalidData
+        }
+        _ => false,
+    };
+    match is_damaged {
+        true => format!(
             "{error}. Move this host's data directory away, start brickd, and run 'mortar peer \
              probe' for it on another peer; its bricks keep their data"
         ),
-        error => error.to_string(),
+        false => error.to_string(),
     }
 }
 

@@ -175,7 +175,13 @@ impl Registry {
         mortar_common::private::directory(&config.data_dir)
             .map_err(|error| RegistryError::storage(&config.data_dir, error))?;
         // A lost Raft log must never be recreated under the same peer id.
-        let identity = match config.data_dir.join(FILE).exists() {
+        let database = config.data_dir.join(FILE);
+        let has_log = match std::fs::metadata(&database) {
+            Ok(metadata) => metadata.len() > 0,
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => false,
+            Err(error) => return Err(RegistryError::storage(&database, error)),
+        };
+        let identity = match has_log {
             true => Identity::load_or_create(&config.data_dir)?,
             false => Identity::renew(&config.data_dir)?,
         };

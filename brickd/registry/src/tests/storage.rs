@@ -88,7 +88,8 @@ async fn a_corrupt_database_gives_a_descriptive_error() {
         "{error}"
     );
     std::fs::write(&path, [7; 9000]).unwrap();
-    assert!(Disk::open(&path).is_err());
+    let error = Disk::open(&path).err().unwrap();
+    assert!(error.contains("data directory away"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

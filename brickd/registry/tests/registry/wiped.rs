@@ -355,3 +355,15 @@ async fn a_peer_rejoins_after_all_members_it_knew_have_left() {
     assert_eq!(outcome.await.refusal, "");
     kill_all(hosts).await;
 }
+
+/// Raft must never see one id with two logs.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_host_with_an_empty_database_is_a_new_peer() {
+    let host = Host::new(Timing::default()).await;
+    let id = host.id();
+    let stopped = host.kill().await;
+    std::fs::write(stopped.0.path().join("registry.redb"), "").unwrap();
+    let host = Host::restart(stopped).await;
+    assert_ne!(host.id(), id);
+    host.kill().await;
+}

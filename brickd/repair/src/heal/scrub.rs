@@ -170,6 +170,20 @@ impl Scrub {
         }
     }
 
+    /// Drops the findings about objects for which `is_removed` returns `true`. Does nothing while
+    /// the scrub runs.
+    pub fn forget_removed(&self, is_removed: impl Fn(Gfid) -> bool) {
+        if !self.has_ended() {
+            return;
+        }
+        let mut removed = Vec::from_iter(self.findings().listed.iter().map(|it| it.gfid));
+        removed.retain(|gfid| is_removed(*gfid));
+        let mut findings = self.findings();
+        let listed = findings.listed.len();
+        findings.listed.retain(|it| !removed.contains(&it.gfid));
+        findings.total -= (listed - findings.listed.len()) as u64;
+    }
+
     /// Returns the number of differences found that the administrator must resolve.
     pub fn finding_count(&self) -> u64 {
         self.findings().total

@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use brickd_options::{RebalanceThrottle, SelfHeal};
+use brickd_repair::heal::query::if_exists;
 use brickd_repair::heal::{
     CompareScope, HealControl, HealError, HealLog, HealPort, Healer, Progress,
 };
@@ -312,6 +313,8 @@ impl HealDriver<'_> {
             let names: Vec<String> = others
                 .map(|brick| self.replica.ports.name_of(brick))
                 .collect();
+            let store = &self.replica.store;
+            scrub.forget_removed(|gfid| matches!(if_exists(store.object(gfid)), Ok(None)));
             let (entries, total) = scrub.entries(&names.join(", "), |gfids| {
                 self.replica.store.paths_of(gfids)
             });

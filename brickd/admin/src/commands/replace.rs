@@ -97,6 +97,8 @@ impl AdminService {
                     .replace_with_overlap(&outgoing, &incoming, limits)
                     .await?);
         }
+        // A new primary would not know of the damage.
+        done.extend(self.damage_warning(&outgoing).await);
         if let Err(refusal) = self.stop_and_evict(&outgoing).await {
             return Err(self
                 .roll_back_replacement(&outgoing, &incoming, refusal)
@@ -116,7 +118,6 @@ impl AdminService {
             // The change may have been applied, so the new brick directory must stay.
             Err(ProposeError::Unknown(why)) => return Err(Refusal(why)),
         }
-        done.extend(self.damage_warning(&outgoing).await);
         match self.release_outgoing_dir(&outgoing, false).await {
             Ok(()) => Ok(done),
             Err(why) => Ok(format!("{done}; {}", outgoing.release_failed_message(&why))),
@@ -146,6 +147,7 @@ impl AdminService {
             ResetBrickStep::ResetBrickStart => {
                 self.check_safe_to_remove(&outgoing, &[outgoing.brick.id])
                     .await?;
+                let warning = self.damage_warning(&outgoing).await.unwrap_or_default();
                 self.stop_and_evict(&outgoing).await?;
                 // The administrator may empty the directory next, so the brick must have closed it.
                 let _ = tokio::time::timeout(
@@ -153,7 +155,6 @@ impl AdminService {
                     self.wait_for_brick_shutdown(&outgoing),
                 )
                 .await;
-                let warning = self.damage_warning(&outgoing).await.unwrap_or_default();
                 Ok(format!("reset-brick start operation successful{warning}"))
             }
             ResetBrickStep::ResetBrickCommit => {

@@ -103,7 +103,7 @@ pub(super) async fn of(command: &VolumeCommand, session: &Session<'_>) -> Option
             [brick, _, "commit", "force"] => ask(
                 "volume reset-brick",
                 format!(
-                    "What {brick} holds now no longer counts: it is rebuilt from the in-sync replicas."
+                    "What {brick} holds now no longer counts: it is rebuilt from the in-sync replicas. Keep a disk that you have swapped out until the heal has ended."
                 ),
             ),
             _ => None,

@@ -26,8 +26,10 @@ scenarios! {
     a_power_loss_of_the_backup_undoes_no_write {}
     a_truncation_is_repaired_after_a_restart {}
     a_kill_cuts_off_no_append {}
+    a_damaged_file_does_not_hasten_a_replacement {}
+    a_file_that_is_cut_while_it_grows_keeps_its_synced_data {}
     a_lost_directory_that_is_still_open_is_not_empty {}
-    a_snapshot_shows_a_file_that_the_primary_has_lost {}
+    a_snapshot_shows_a_file_that_the_primary_has_lost { seeds: 3 }
     a_file_that_is_cut_during_a_blackout_keeps_its_synced_data {}
     a_removed_directory_leaves_nothing_on_a_replica_that_had_lost_it {}
     a_kill_after_a_truncation_is_no_damage {}
@@ -438,15 +440,75 @@ fn a_lost_directory_that_is_still_open_is_not_empty(world: &World, _: &mut Rando
 /// The snapshot has saved the names of the directory, and reads the file by its gfid.
 fn a_snapshot_shows_a_file_that_the_primary_has_lost(world: &World, _: &mut Random) {
     let ([app, other, _], pool) = (world.apps(), &world.pool);
-    app.store("/top/f", b"data").unwrap();
+    app.mkdir("/top/d").unwrap();
+    app.store("/top/d/f", b"data").unwrap();
     pool.mortar("snapshot create s v no-timestamp").unwrap();
-    app.store("/top/later", b"").unwrap();
+    app.rename("/top/d/f", "/top/d/g").unwrap();
     sleep(Duration::from_secs(5));
     let primary = pool.replicas_of(0).swap_remove(0);
-    NameDamage::Cleared.inflict(&primary.path, &primary.path.join("top/f"));
+    NameDamage::Cleared.inflict(&primary.path, &primary.path.join("top/d/g"));
     pool.run("stop v");
     pool.run("start v");
-    assert_eq!(other.load("/top/.snaps/s/f").unwrap(), b"data");
+    assert_eq!(other.load("/top/.snaps/s/d/f").unwrap(), b"data");
     pool.wait_healed();
     crate::snapshots::delete_all(world);
+}
+
+/// The old brick has the only intact copy of another file, which nobody has read.
+fn a_damaged_file_does_not_hasten_a_replacement(world: &World, _: &mut Random) {
+    let ([app, other, _], pool) = (world.apps(), &world.pool);
+    let data = content(1, 300_000);
+    for path in ["/top/lost", "/top/intact"] {
+        app.store(path, &data).unwrap();
+    }
+    sleep(Duration::from_secs(5));
+    let [old, backup] = [0, 1].map(|it| pool.replicas_of(0).swap_remove(it));
+    for (replica, path) in [
+        (&old, "top/lost"),
+        (&backup, "top/lost"),
+        (&backup, "top/intact"),
+    ] {
+        corrupt(&replica.path.join(path), 200_000);
+    }
+    assert_fails(other.load("/top/lost"), FsError::Io);
+    let reply = pool.run(&format!("replace-brick v {old} {old}-new commit force"));
+    assert!(other.load("/top/intact").unwrap() == data);
+    assert!(reply.contains("remove the 1 damaged files"), "{reply}");
+    app.remove("/top/lost").unwrap();
+    eventually("the old brick has left", || {
+        match pool.replicas_of(0).len() {
+            2 => Ok(()),
+            count => Err(format!("{count} replicas")),
+        }
+    });
+    pool.wait_healed();
+    pool.scrub();
+    for replica in pool.replicas_of(0) {
+        assert!(fs::read(replica.path.join("top/intact")).unwrap() == data);
+    }
+}
+
+/// The intact replica is longer than its checksums record, and so does not verify its blocks.
+fn a_file_that_is_cut_while_it_grows_keeps_its_synced_data(world: &World, _: &mut Random) {
+    let ([app, other, _], pool) = (world.apps(), &world.pool);
+    let (data, synced) = (content(1, 20_000), 10_000);
+    let file = app.open("/top/log", O_CREAT | O_RDWR).unwrap();
+    file.write(0, &data[..synced]).unwrap();
+    file.fsync().unwrap();
+    for offset in (synced..data.len()).step_by(1_000) {
+        file.write(offset as u64, &data[offset..offset + 1_000])
+            .unwrap();
+        sleep(Duration::from_millis(250));
+    }
+    file.close().unwrap();
+    let replicas = pool.replicas_of(0);
+    let path = replicas[0].path.join("top/log");
+    let on_primary = fs::File::options().write(true).open(path);
+    on_primary.unwrap().set_len(1_000).unwrap();
+    world.sync_disks();
+    replicas.iter().for_each(|it| pool.power_off(it.host));
+    replicas.iter().for_each(|it| pool.start(it.host));
+    pool.wait_healed();
+    let seen = other.load("/top/log").unwrap();
+    assert!(seen.starts_with(&data[..synced]), "{} bytes", seen.len());
 }

@@ -90,10 +90,7 @@ impl AdminService {
         }
         // Two voters can decide only between two replicas.
         let has_room = extra.is_empty() && (volume.replica < 2 || view.peers.len() != 2);
-        Ok(is_healthy
-            && has_room
-            && !self.has_peer_below(LEVEL_MIGRATIONS).await
-            && !matches!(self.damage_of(volume, set).await, Damage::Files(_)))
+        Ok(is_healthy && has_room && !self.has_peer_below(LEVEL_MIGRATIONS).await)
     }
 
     /// Adds the initialized brick `incoming` to the replica set of `outgoing` as an extra replica.
@@ -138,9 +135,20 @@ impl AdminService {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+        let damage = match outgoing.volume.set(index) {
+            Some(set) => self.damage_of(&outgoing.volume, set).await,
+            None => Damage::Unknown,
+        };
+        let obstacle = match damage {
+            Damage::Files(count) => format!(
+                ". First replace or remove the {count} damaged files that 'mortar volume heal \
+                 {name} info' lists"
+            ),
+            Damage::Absent | Damage::Unknown => String::new(),
+        };
         Ok(format!(
             ". {} stays in use until {} is healed and the set's other bricks are in sync, and is then \
-             removed: keep its disk until 'mortar volume info {name}' no longer lists it",
+             removed: keep its disk until 'mortar volume info {name}' no longer lists it{obstacle}",
             outgoing.spec, incoming.spec
         ))
     }

@@ -141,8 +141,8 @@ pub(super) struct Directories {
     queued: Mutex<BTreeSet<Gfid>>,
     /// When a missing object next makes the brick verify its [`LinkDir`]s.
     link_dirs_due_ms: AtomicU64,
-    /// Whether a handle has led to an object without a gfid since then.
-    has_stray_handle: AtomicBool,
+    /// How often a handle has led to an object without a gfid since they were last verified.
+    stray_handles: AtomicU64,
 }
 
 /// A change of one directory entry.
@@ -309,7 +309,7 @@ impl OpenBrick {
     /// has lost its gfid xattr.
     pub(in crate::brick) fn note_stray_handle(&self) {
         let directories = &self.digests.directories;
-        directories.has_stray_handle.store(true, Ordering::Relaxed);
+        directories.stray_handles.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Checks that "not found" can be trusted after a lookup by gfid. Fails if the object may have
@@ -321,7 +321,9 @@ impl OpenBrick {
         {
             return Ok(());
         }
-        let has_stray = directories.has_stray_handle.load(Ordering::Relaxed);
+        let strays = &directories.stray_handles;
+        let seen = strays.load(Ordering::Relaxed);
+        let has_stray = seen > 0;
         if has_stray || self.now_ms() >= directories.link_dirs_due_ms.load(Ordering::Relaxed) {
             for gfid in LinkDir::all().map(LinkDir::gfid) {
                 if has_stray && let Ok(inode) = self.cached_inode(gfid) {
@@ -333,7 +335,8 @@ impl OpenBrick {
                 }
             }
             // Until now, a concurrent request has verified them too, and not trusted the old result.
-            directories.has_stray_handle.store(false, Ordering::Relaxed);
+            // A stray handle that was met meanwhile needs another verification.
+            let _ = strays.compare_exchange(seen, 0, Ordering::Relaxed, Ordering::Relaxed);
             let due_ms = self.now_ms() + LOOKUP_INTERVAL_MS;
             directories
                 .link_dirs_due_ms

@@ -6,7 +6,7 @@
 use std::ops::Range;
 
 use mortar_common::Gfid;
-use mortar_proto::data::{BlockState, Presence, RawBlock};
+use mortar_proto::data::{BlockState, Presence, RawBlock, RawBlocks};
 use mortar_sys::{MutexGuard, is_planted};
 use rustix::fs::{Mode, OFlags, Timespec, Timestamps, UTIME_OMIT};
 use rustix::io::Errno;
@@ -67,8 +67,7 @@ impl OpenBrick {
     }
 
     /// Copies `tail`, the byte range missing at the end of the file `on_disk`, from an up-to-date
-    /// replica. Stops at the first piece that no such replica has with valid checksums. Keeps the
-    /// file's mtime.
+    /// replica, as far as such a replica has it. Keeps the file's mtime.
     fn copy_tail(&self, on_disk: &DiskInode, tail: Range<u64>) -> Result<(), Errno> {
         let gfid = on_disk.stored.gfid;
         let handle = HandleName::of(gfid);
@@ -86,36 +85,53 @@ impl OpenBrick {
         };
         for piece in pieces(blocks_of(&tail), FETCH_BYTES_MAX / BLOCK_BYTES) {
             let bytes = bytes_of(&piece, tail.end);
-            let Some(blocks) = self.fetch_verified(gfid, &bytes, tail.end) else {
+            let missing = bytes.start.max(tail.start)..bytes.end;
+            let data = self.fetch_prefix(gfid, &bytes);
+            let end = missing.end.min(bytes.start + data.len() as u64);
+            if end <= missing.start {
                 break;
-            };
-            for (index, block) in piece.zip(blocks) {
-                if block.data.iter().any(|byte| *byte != 0) {
-                    durable::write_all(&file, index * BLOCK_BYTES, &block.data)?;
-                }
             }
-            rustix::fs::ftruncate(&file, bytes.end)?;
+            let data = &data[(missing.start - bytes.start) as usize..(end - bytes.start) as usize];
+            if data.iter().any(|byte| *byte != 0) {
+                durable::write_all(&file, missing.start, data)?;
+            }
+            rustix::fs::ftruncate(&file, end)?;
             rustix::fs::futimens(&file, &times)?;
-            tracing::debug!(%gfid, ?bytes,
-                "restored the end of a file from another replica, after a power loss had cut it \
-                 off");
+            tracing::debug!(%gfid, missing.start, end, "took back bytes that a power loss had cut off");
+            if end < missing.end {
+                break;
+            }
         }
         Ok(())
     }
 
-    /// Fetches the blocks in the range `bytes` of the file `gfid` from an up-to-date replica.
-    /// Returns `None` unless such a replica has the file with exactly `size` bytes, and all those
-    /// blocks match their checksums there.
-    fn fetch_verified(&self, gfid: Gfid, bytes: &Range<u64>, size: u64) -> Option<Vec<RawBlock>> {
-        let donors = self.digests.donors.lock().clone()?;
-        let donations = donors.fetch(gfid, bytes.clone(), Standing::Current);
-        let mut copies = donations.into_iter().map(|donation| donation.blocks);
-        let whole = copies.find(|copy| {
-            let verified = copy.blocks.iter();
-            let verified = verified.filter(|it| it.state() == BlockState::BlockVerified);
-            let len: usize = verified.map(|it| it.data.len()).sum();
-            copy.size == size && len as u64 == bytes.end - bytes.start
-        });
-        whole.map(|copy| copy.blocks)
+    /// Returns the longest prefix of the range `bytes` of the file `gfid` that an up-to-date replica
+    /// can supply. The range begins at a block boundary.
+    fn fetch_prefix(&self, gfid: Gfid, bytes: &Range<u64>) -> Vec<u8> {
+        let donors = self.digests.donors.lock().clone();
+        let donations = donors.map(|it| it.fetch(gfid, bytes.clone(), Standing::Current));
+        let prefixes = donations
+            .iter()
+            .flatten()
+            .map(|it| usable_prefix(&it.blocks));
+        prefixes.max_by_key(Vec::len).unwrap_or_default()
     }
+}
+
+/// Returns the data of the leading blocks of `copy` that are not known to be damaged. A replica that
+/// has lost power too may lack the checksums of a file that was growing.
+fn usable_prefix(copy: &RawBlocks) -> Vec<u8> {
+    let is_usable = |block: &&RawBlock| match block.state() {
+        BlockState::BlockVerified => true,
+        BlockState::BlockUnverified => !copy.has_page_cache && !is_planted("take-verified-tail"),
+        BlockState::BlockUnreadable => false,
+    };
+    let mut data = Vec::new();
+    for block in copy.blocks.iter().take_while(is_usable) {
+        data.extend_from_slice(&block.data);
+        if block.data.len() as u64 != BLOCK_BYTES {
+            break;
+        }
+    }
+    data
 }

@@ -66,7 +66,11 @@ impl HealTracker {
         };
         let known: Vec<String> = bricks.iter().flat_map(names).collect();
         let ended = self.store.record_files().and_then(|written| {
-            let mut left = written.iter().filter(|name| !known.contains(name));
+            // A heal log is named by a brick id. Other records share the directory.
+            let is_heal_log = |name: &str| u64::from_str_radix(name, 16).is_ok();
+            let mut left = written
+                .iter()
+                .filter(|name| is_heal_log(name) && !known.contains(name));
             left.try_for_each(|name| self.store.replace_records(name, &[]))
         });
         if let Err(failure) = ended {

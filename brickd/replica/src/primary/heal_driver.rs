@@ -171,6 +171,12 @@ impl HealDriver<'_> {
             marks = marks.with_records(|marks| marks.len()),
             "heal started"
         );
+        if let Err(failure) = self.replica.snapshots().apply_distrust() {
+            tracing::debug!(
+                ?failure,
+                "cannot mark the snapshots as damaged now; their next use will"
+            );
+        }
         let port = DriverPort::new(self.replica, target, marks, Arc::clone(run));
         let compares_all = port.heal_log().with_records(|it| it.scope()) == CompareScope::All;
         // A heal from a brick that has just been emptied would remove the last copy of its files.

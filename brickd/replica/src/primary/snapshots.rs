@@ -171,6 +171,15 @@ impl Snapshots<'_> {
         }
     }
 
+    /// Marks the snapshots as damaged now, if [`Self::distrust_history`] has asked for that. A heal
+    /// copies those marks to the other replicas, but not the request.
+    pub(crate) fn apply_distrust(self) -> Outcome<()> {
+        if !self.replica.store.read_records(DISTRUST_RECORD)?.is_empty() {
+            self.catalog()?;
+        }
+        Ok(())
+    }
+
     /// Returns the factor by which a small write may need more space than its own size. With a
     /// snapshot, a write of one page first saves a whole block.
     pub(super) fn write_amplification(self) -> u64 {

@@ -105,6 +105,8 @@ fn an_original_is_not_healed_from_a_backup_that_was_forced_beside_a_stale_replic
     let original = pool.while_stopped(&[stale.host], || {
         app.commit("second");
         let backup = pool.while_stopped(&[lone.host], || Backup::of(lone.path.clone()));
+        // A create that is sent to the stopped process has an unknown outcome, and fails.
+        sleep(Duration::from_secs(2));
         app.commit("only-original");
         world.sync_disks();
         pool.while_stopped(&[lone.host], || {
@@ -203,6 +205,8 @@ fn only_a_common_clean_stop_spares_the_comparison(world: &World, _: &mut Random)
     };
     let tamper = || std::fs::set_permissions(&places[1], PermissionsExt::from_mode(0o604)).unwrap();
     world.apps()[0].commit("f");
+    // A release that is in flight at the stop would reach only one replica.
+    sleep(Duration::from_secs(1));
     pool.run("stop v");
     sleep(Duration::from_secs(1));
     tamper();

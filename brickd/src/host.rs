@@ -361,7 +361,7 @@ impl BrickHost {
         // A concurrent shutdown stops the bricks that it has removed.
         stopped.retain(|replica| self.lock_running().remove(&replica.setting().me).is_some());
         for replica in stopped {
-            self.stop_brick(&replica);
+            self.stop_brick(view, &replica);
         }
         let mut outcome = ReconcileOutcome::Complete;
         for (volume, brick) in wanted {
@@ -416,7 +416,7 @@ impl BrickHost {
         bricks.filter(|(_, brick)| runs(brick)).collect()
     }
 
-    fn stop_brick(&self, replica: &Arc<Replica>) {
+    fn stop_brick(&self, view: &View, replica: &Arc<Replica>) {
         let setting = replica.setting();
         info!(volume = setting.volume_name, brick = %setting.brick_dir.display(), "stopping brick");
         replica.halt();
@@ -424,8 +424,13 @@ impl BrickHost {
             brick: setting.me.0,
             incarnation: setting.incarnation.0,
         };
-        self.links().broadcast_goodbye(goodbye);
-        self.handle_goodbye(goodbye); // Replicas on this host are not reached by any link.
+        // The other bricks of a stopped volume stop too. One that had not heard of that yet would
+        // take over, and the next start would need a heal.
+        let volume = view.volumes.get(&setting.volume_name);
+        if volume.is_none_or(|it| it.status() != VolumeStatus::VolumeStopped) {
+            self.links().broadcast_goodbye(goodbye);
+            self.handle_goodbye(goodbye); // Replicas on this host are not reached by any link.
+        }
         replica.finish_stop();
     }
 

@@ -21,7 +21,7 @@ scenarios! {
     an_original_is_not_healed_from_an_older_backup { seeds: 2 }
     an_original_is_not_healed_from_a_backup_that_was_forced_beside_a_stale_replica {}
     a_power_loss_during_an_eviction_damages_no_snapshot {}
-    only_a_common_clean_stop_spares_the_comparison {}
+    only_a_common_clean_stop_spares_the_comparison { seeds: 4 }
     a_restored_primary_reports_no_loss_after_its_heal { parts: &[QUICK_FAILBACK] }
 }
 

@@ -113,9 +113,9 @@ mod tests {
         let counter = OftenEmpty::<u64>::default();
         assert!(counter.lock_unless_empty().is_none());
         let mut writer = counter.lock();
+        assert!(!counter.is_empty.load(Ordering::SeqCst));
         std::thread::scope(|scope| {
             let reader = scope.spawn(|| counter.lock_unless_empty().map(|it| *it));
-            std::thread::sleep(std::time::Duration::from_millis(20));
             *writer = 7;
             drop(writer);
             assert_eq!(reader.join().unwrap(), Some(7));

@@ -71,6 +71,8 @@ struct Episodes<'a> {
     began: Duration,
     /// When an episode last began while no brick had a removed file left to free.
     all_freed_at: Duration,
+    /// The size of the largest file that waited to be freed when the running episode began.
+    largest_orphan: u64,
     /// Those of the previous episode.
     last_excuses: Excuses,
     faults: usize,
@@ -110,6 +112,7 @@ pub fn run(world: &World, theme: Theme, random: &mut Random) -> usize {
         number: 0,
         began: now(),
         all_freed_at: now(),
+        largest_orphan: 0,
         last_excuses: Excuses::default(),
         faults: 0,
         sets: world.plan.sets,
@@ -123,6 +126,7 @@ pub fn run(world: &World, theme: Theme, random: &mut Random) -> usize {
         if world.pool.orphans() == 0 {
             episodes.all_freed_at = episodes.began;
         }
+        episodes.largest_orphan = world.pool.largest_orphan();
         episodes.run_one();
     }
     episodes.tree.settle();

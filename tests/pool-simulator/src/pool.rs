@@ -344,6 +344,20 @@ impl Pool {
         self.count_entries(".mortar/orphan")
     }
 
+    /// Returns the largest size among the files that [`Pool::orphans`] counts.
+    pub fn largest_orphan(&self) -> u64 {
+        let entries = |directory| std::fs::read_dir(directory).into_iter().flatten().flatten();
+        let mut largest = 0;
+        for brick in self.brick_paths() {
+            for orphan in entries(brick.join(".mortar/orphan")) {
+                let buckets = entries(brick.join(".mortar/handle"));
+                let handles = buckets.flat_map(|it| it.path().join(orphan.file_name()).metadata());
+                largest = handles.map(|it| it.len()).fold(largest, u64::max);
+            }
+        }
+        largest
+    }
+
     fn count_entries(&self, directory: &str) -> usize {
         let listings = self
             .brick_paths()

@@ -46,7 +46,9 @@ impl Episodes<'_> {
             // Each restart of a set postpones the freeing, and makes it forget which files the snapshot lacks.
             let since = self.began.saturating_sub(FREE_TIME_MAX);
             let largest_file = self.tree.largest_file_since(since.min(self.all_freed_at));
-            let largest_file = largest_file.max(state.largest_file());
+            let largest_file = largest_file
+                .max(state.largest_file())
+                .max(self.largest_orphan);
             return self.snapshots.push(Snapshot {
                 name,
                 state,

@@ -292,7 +292,12 @@ impl Replica {
             }
             brick => {
                 let name = brick.map(name_of).unwrap_or_default();
-                (CopyReason::ReasonOther, awaited.describe(&name))
+                let mut words = awaited.describe(&name);
+                if awaited != Awaited::LostState && self.lock_core().is_rolled_back() {
+                    words += ". Warning: this brick has lost files or changes, so force it only if \
+                              no other brick of its set can be read";
+                }
+                (CopyReason::ReasonOther, words)
             }
         }
     }

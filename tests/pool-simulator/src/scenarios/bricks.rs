@@ -22,6 +22,7 @@ scenarios! {
     the_number_of_replicas_rises_and_falls {}
     nothing_is_healed_while_healing_is_disabled {}
     an_emptied_idle_backup_does_not_take_over {}
+    status_warns_against_forcing_a_brick_that_has_lost_files {}
 }
 
 const FILES: u64 = 24;
@@ -173,4 +174,24 @@ fn an_emptied_idle_backup_does_not_take_over(world: &World, _: &mut Random) {
     assert_eq!(app.load("/top/.snaps/s/saved").unwrap(), b"saved");
     pool.run(&format!("reset-brick v {backup} start"));
     pool.run(&format!("reset-brick v {backup} {backup} commit force"));
+}
+
+fn status_warns_against_forcing_a_brick_that_has_lost_files(world: &World, _: &mut Random) {
+    let pool = &world.pool;
+    world.apps()[0].commit("saved");
+    let [primary, backup] = [0, 1].map(|it| pool.replicas_of(0).swap_remove(it));
+    pool.while_stopped(&[backup.host], || pool.stop(primary.host));
+    pool.while_stopped(&[backup.host], || {
+        std::fs::remove_dir_all(backup.path.join("top")).unwrap();
+    });
+    eventually("the status warns", || {
+        let status = pool.mortar_on(backup.host, "volume status v")?;
+        match status.contains("this brick has lost files") {
+            true => Ok(()),
+            false => Err(status),
+        }
+    });
+    pool.start(primary.host);
+    pool.wait_healed();
+    assert_eq!(world.apps()[1].load("/top/saved").unwrap(), b"saved");
 }

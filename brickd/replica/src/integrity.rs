@@ -185,7 +185,7 @@ impl Integrity<'_> {
         if digests.has_queued_repairs() {
             self.run_alone(
                 |it| &it.is_repairing,
-                |it, digests| digests.retry_repairs(&|| it.serves()),
+                |it, digests| it.retry_repairs(digests),
             );
         }
         if !digests.damaged_directories().is_empty() && self.has_turn() {
@@ -222,6 +222,23 @@ impl Integrity<'_> {
             }
             flag(&replica.integrity_state).store(false, Ordering::SeqCst);
         });
+    }
+
+    /// Retries the repair of lost blocks. If a block's checksum is damaged, a donor must prove that
+    /// it has applied the same changes, which it cannot after an unclean stop. A primary then holds
+    /// off the file's changes, and copies the block from an in-sync replica.
+    fn retry_repairs(self, digests: BrickDigests<'_>) {
+        let rewrite = |gfid, range| {
+            let (role, epoch) = self.replica.role();
+            if role == Role::Primary
+                && epoch.in_sync.len() > 1
+                && !is_planted("retry-repairs-only-from-donors")
+                && let Err(failure) = self.replica.scrubs().read_and_repair(gfid, range)
+            {
+                tracing::debug!(%failure, %gfid, "cannot rewrite lost blocks; will retry");
+            }
+        };
+        digests.retry_repairs(&rewrite, &|| self.serves());
     }
 
     fn settle_doubt(self, digests: BrickDigests<'_>) {

@@ -257,10 +257,10 @@ impl BrickDigests<'_> {
         !self.0.inner.digests.repairs.lock().is_empty()
     }
 
-    /// Tries once more to repair recently damaged blocks from the other replicas. Stops when
-    /// `may_continue` returns `false`.
-    pub fn retry_repairs(self, may_continue: &dyn Fn() -> bool) {
-        self.0.inner.retry_repairs(may_continue);
+    /// Tries once more to repair recently damaged blocks from the other replicas, and then by
+    /// `rewrite`. Stops when `may_continue` returns `false`.
+    pub fn retry_repairs(self, rewrite: repair::Rewrite<'_>, may_continue: &dyn Fn() -> bool) {
+        self.0.inner.retry_repairs(rewrite, may_continue);
     }
 
     /// Enables or disables the verification of directories against their checksums. It must be

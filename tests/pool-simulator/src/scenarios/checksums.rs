@@ -26,6 +26,8 @@ scenarios! {
     a_power_loss_of_the_backup_undoes_no_write {}
     a_truncation_is_repaired_after_a_restart {}
     a_kill_cuts_off_no_append {}
+    a_damaged_checksum_does_not_stall_a_drain_after_a_kill { sets: 2 }
+    a_reset_keeps_the_only_intact_copy_as_a_stray {}
     a_damaged_file_does_not_hasten_a_replacement {}
     a_file_that_is_cut_while_it_grows_keeps_its_synced_data {}
     a_lost_directory_that_is_still_open_is_not_empty {}
@@ -191,6 +193,36 @@ fn a_truncation_is_repaired_after_a_restart(world: &World, random: &mut Random) 
     pool.wait_healed();
     pool.scrub();
     assert!(fs::read(image_in(&primary)).unwrap() == content(1, IMAGE_BYTES));
+}
+
+/// The kill raises the backup's data version of the file, so it cannot prove itself current.
+fn a_damaged_checksum_does_not_stall_a_drain_after_a_kill(world: &World, random: &mut Random) {
+    let (pool, data) = (&world.pool, content(1, IMAGE_BYTES));
+    world.apps()[0].store(IMAGE, &data).unwrap();
+    sleep(Duration::from_secs(5));
+    let set = world.set_of(IMAGE);
+    let [primary, backup] = [0, 1].map(|it| pool.replicas_of(set).swap_remove(it));
+    Damage::FlippedChecksum.inflict((primary.host, &primary.path), &image_in(&primary), random);
+    pool.while_killed(&[backup.host], || ());
+    pool.wait_healed();
+    world.remove_set(set);
+    assert!(read_image(world, 0, IMAGE_BYTES).unwrap() == data);
+}
+
+/// The directory is not emptied, and has the only intact copy of a block that nobody has read.
+fn a_reset_keeps_the_only_intact_copy_as_a_stray(world: &World, _: &mut Random) {
+    let (pool, [primary, backup]) = (&world.pool, store_image(world));
+    corrupt(&image_in(&primary), 200_000);
+    pool.run(&format!("reset-brick v {backup} start"));
+    pool.run(&format!("reset-brick v {backup} {backup} commit force"));
+    pool.wait_in_sync();
+    assert_fails(read_image(world, 0, IMAGE_BYTES), FsError::Io);
+    let strays = fs::read_dir(backup.path.join(".mortar/stray")).unwrap();
+    let mut copies = strays.flat_map(|it| fs::read(it.unwrap().path().join(&IMAGE[1..])));
+    let intact = copies.next().unwrap();
+    assert!(intact == content(1, IMAGE_BYTES));
+    world.apps()[0].remove(IMAGE).unwrap();
+    world.apps()[0].store(IMAGE, &intact).unwrap();
 }
 
 /// The digest on the disk still has the old size.

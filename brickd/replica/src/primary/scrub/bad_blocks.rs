@@ -42,7 +42,7 @@ impl Scrubs<'_> {
     /// # Errors
     /// Fails if the epoch changes or a replica does not reply. A local disk failure also takes the
     /// brick offline.
-    pub(in crate::primary) fn read_and_repair(
+    pub(crate) fn read_and_repair(
         self,
         gfid: Gfid,
         range: Range<u64>,

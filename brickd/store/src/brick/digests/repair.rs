@@ -30,6 +30,10 @@ use crate::steps::BLOCK_BYTES;
 const QUEUED_REPAIRS_MAX: usize = 1_024;
 const QUEUED_ATTEMPTS_MAX: u8 = 30;
 
+/// Tries to restore a lost range of a file by a replicated write of what an in-sync replica has.
+/// Only a primary can do that. It is called without any lock.
+pub type Rewrite<'a> = &'a dyn Fn(Gfid, Range<u64>);
+
 /// A block that fails its checksum, is unreadable, or is recorded as lost.
 struct Suspect {
     index: u64,
@@ -146,12 +150,12 @@ impl OpenBrick {
         }
     }
 
-    /// Tries once more to repair the lost blocks of each queued file from the other replicas. Stops
-    /// when `may_continue` returns `false`.
-    pub(super) fn retry_repairs(&self, may_continue: &dyn Fn() -> bool) {
+    /// Tries once more to repair the lost blocks of each queued file from the other replicas, and
+    /// then by `rewrite`. Stops when `may_continue` returns `false`.
+    pub(super) fn retry_repairs(&self, rewrite: Rewrite<'_>, may_continue: &dyn Fn() -> bool) {
         let files = Vec::from_iter(self.digests.repairs.lock().keys().copied());
         for gfid in files.into_iter().take_while(|_| may_continue()) {
-            let is_over = self.repair_losses(gfid).unwrap_or(true);
+            let is_over = self.repair_losses(gfid, rewrite).unwrap_or(true);
             let mut queued = self.digests.repairs.lock();
             match queued.get_mut(&gfid) {
                 Some(attempts @ 2..) if !is_over => *attempts -= 1,
@@ -162,7 +166,7 @@ impl OpenBrick {
 
     /// Tries to repair the byte ranges of the file `gfid` that are recorded as lost, and returns
     /// whether all were repaired. Stops at the first part that cannot be repaired.
-    fn repair_losses(&self, gfid: Gfid) -> Result<bool, Errno> {
+    fn repair_losses(&self, gfid: Gfid, rewrite: Rewrite<'_>) -> Result<bool, Errno> {
         let (inode, fd) = self.file(gfid)?;
         let file = File::new(&inode, &fd);
         let mut offset = 0;
@@ -171,8 +175,13 @@ impl OpenBrick {
                 return Ok(false);
             }
             offset = lost.end.min(lost.start.saturating_add(FETCH_BYTES_MAX));
-            let _changing = inode.changing.lock();
-            self.repair(file, lost.start..offset)?;
+            let piece = lost.start..offset;
+            let changing = inode.changing.lock();
+            self.repair(file, piece.clone())?;
+            drop(changing);
+            if file.losses().ranges()?.overlaps(&piece) {
+                rewrite(gfid, piece);
+            }
         }
         Ok(true)
     }

@@ -108,6 +108,7 @@ impl OpenBrick {
                 handles_max = handles_max.checked_sub(1).ok_or(Errno::TOOBIG)?;
                 if let Some(gfid) = gfid_of_name(name)
                     && self.lacks_entry(gfid)?
+                    && self.may_have_been_in_flight(gfid, synced_ms)?
                 {
                     leaks.push(gfid);
                 }
@@ -115,6 +116,20 @@ impl OpenBrick {
             })?;
         }
         Ok(leaks)
+    }
+
+    /// Returns whether the links of the file `gfid` may have changed since `synced_ms`, the time of
+    /// the last sync. If not, it has lost its name by damage, and its handle may be its only copy.
+    fn may_have_been_in_flight(&self, gfid: Gfid, synced_ms: u64) -> Result<bool, Errno> {
+        let stat = match self.stat_handle(&HandleName::of(gfid)) {
+            Err(Errno::NOENT) => return Ok(false),
+            stat => stat?,
+        };
+        let changed = Time {
+            secs: stat.st_ctime,
+            nanos: stat.st_ctime_nsec as u32,
+        };
+        Ok(millis(changed) + SLACK_MS >= synced_ms || mortar_sys::is_planted("sweep-old-files"))
     }
 
     fn free_leaks(&self, leaks: &[Gfid]) -> Result<(), Errno> {

@@ -402,6 +402,11 @@ impl StateFile {
         self.file.emptied
     }
 
+    /// Returns whether the replica knows that it is out of sync.
+    pub fn is_being_healed(&self) -> bool {
+        self.file.entered.is_some()
+    }
+
     /// Durably records that files were deleted directly from the brick directory. Also resets the
     /// last durable change number to 0, because the brick's content can no longer be trusted.
     pub fn record_external_deletion(&mut self, private: BorrowedFd<'_>) -> Result<(), Errno> {

@@ -26,6 +26,8 @@ scenarios! {
     a_power_loss_of_the_backup_undoes_no_write {}
     a_truncation_is_repaired_after_a_restart {}
     a_kill_cuts_off_no_append {}
+    a_crash_frees_no_file_that_has_long_lost_its_name { replicas: 1, ending: Ending::Damaged }
+    a_removal_frees_a_file_that_was_healed_without_its_name {}
     a_damaged_checksum_does_not_stall_a_drain_after_a_kill { sets: 2 }
     a_reset_keeps_the_only_intact_copy_as_a_stray {}
     a_damaged_file_does_not_hasten_a_replacement {}
@@ -223,6 +225,55 @@ fn a_reset_keeps_the_only_intact_copy_as_a_stray(world: &World, _: &mut Random) 
     assert!(intact == content(1, IMAGE_BYTES));
     world.apps()[0].remove(IMAGE).unwrap();
     world.apps()[0].store(IMAGE, &intact).unwrap();
+}
+
+/// The removal of a file of the same age makes the crash recovery examine its handle.
+fn a_crash_frees_no_file_that_has_long_lost_its_name(world: &World, _: &mut Random) {
+    let ([app, ..], brick) = (world.apps(), world.pool.replicas_of(0).swap_remove(0));
+    app.mkdir("/top/other").unwrap();
+    for path in [
+        "/top/lost",
+        "/top/other/removed",
+        "/top/other/1",
+        "/top/other/2",
+    ] {
+        app.store(path, path.as_bytes()).unwrap();
+    }
+    sleep(Duration::from_secs(35));
+    let gfid = damage::gfid_of(&brick.path.join("top/lost"));
+    NameDamage::Removed.inflict(&brick.path, &brick.path.join("top/lost"));
+    sleep(Duration::from_secs(70));
+    app.store("/top/other/1", b"").unwrap();
+    sleep(Duration::from_secs(35));
+    app.remove("/top/other/removed").unwrap();
+    world.pool.kill_and_restart(brick.host);
+    app.load("/top/other/2").unwrap();
+    let mut buckets = fs::read_dir(brick.path.join(".mortar/handle")).unwrap();
+    assert!(buckets.any(|it| it.unwrap().path().join(gfid.to_string()).exists()));
+}
+
+/// The crash recovery frees the backup's copy, and a scrub has it healed before the directory is.
+fn a_removal_frees_a_file_that_was_healed_without_its_name(world: &World, _: &mut Random) {
+    let ([app, ..], pool) = (world.apps(), &world.pool);
+    app.mkdir("/top/directory").unwrap();
+    for name in ["1", "2", "3"] {
+        app.store(&format!("/top/directory/{name}"), b"data")
+            .unwrap();
+    }
+    sleep(Duration::from_secs(5));
+    let backup = pool.replicas_of(0).swap_remove(1);
+    NameDamage::Removed.inflict(&backup.path, &backup.path.join("top/directory/1"));
+    sleep(Duration::from_secs(61));
+    pool.kill_and_restart(backup.host);
+    sleep(Duration::from_secs(2));
+    pool.run("bitrot v scrub ondemand");
+    sleep(Duration::from_secs(2));
+    app.empty("/top/directory")
+        .and_then(|()| app.remove("/top/directory"))
+        .unwrap();
+    eventually("the file is freed", || {
+        (pool.orphans() == 0).then_some(()).ok_or(())
+    });
 }
 
 /// The digest on the disk still has the old size.

@@ -59,6 +59,11 @@ impl OpenBrick {
                 })?;
             }
             Occupant::Object(_) => return Err(Errno::STALE),
+            Occupant::Nothing | Occupant::Stray
+                if !step.orphan && self.has_lost_name(gfid, stamp) =>
+            {
+                self.free_orphan(gfid)?
+            }
             Occupant::Nothing | Occupant::Stray => self.finish_removal(gfid)?,
         }
         match step.unseen {
@@ -86,6 +91,18 @@ impl OpenBrick {
             Some(Err(error)) => return Err(error),
         }
         Ok(())
+    }
+
+    /// Returns whether the file `gfid` has been without a name on this in-sync replica since before
+    /// the change `stamp`. A heal leaves it so if damage has removed its entry. The primary knows of
+    /// no such orphan, and would never free it.
+    fn has_lost_name(&self, gfid: Gfid, stamp: ChangeStamp) -> bool {
+        // A change that is applied again finds the counter of a later one.
+        let is_older =
+            |it: &crate::brick::inode_cache::CachedInode| it.state().attr_counter < stamp.number;
+        !self.state.lock().is_being_healed()
+            && self.cached_inode(gfid).is_ok_and(|it| is_older(&it))
+            && !mortar_sys::is_planted("keep-nameless-healed-files")
     }
 
     /// Completes an unlink whose directory entry is already gone, for example after a first attempt

@@ -94,7 +94,10 @@ impl Distributor {
         };
         let deferred = || self.sessions(|it| it.deferred_unlinks());
         let awaited = BTreeSet::from_iter(deferred());
-        while now_ms() < until_ms && deferred().iter().any(|it| awaited.contains(it)) {
+        while now_ms() < until_ms
+            && !self.replica.is_stopped()
+            && deferred().iter().any(|it| awaited.contains(it))
+        {
             if recovery::begin_if_due(self, IntentKind::UnlinkTarget) {
                 self.in_background(|this| recovery::recover(this, IntentKind::UnlinkTarget));
             }

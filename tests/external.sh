@@ -7,8 +7,9 @@ set -eu
 cd "$(dirname "$0")/.."
 
 PACKAGES="acl attr autofs btrfs-progs busybox-static chromium curl dbench debian-archive-keyring debootstrap
-    docker-compose docker.io fio fuse3 git iptables libfaketime lintian openssl postgresql procps python3 python3-venv
-    qemu-system-x86 rsync samba samba-testsuite samba-vfs-modules smbclient sqlite3 strace stress-ng systemd xfsprogs"
+    docker-compose docker.io fio fuse3 git iptables iputils-arping libfaketime lintian nfs-kernel-server openssl postgresql
+    procps python3 python3-venv qemu-system-x86 rsync samba samba-testsuite samba-vfs-modules smbclient sqlite3
+    strace stress-ng systemd xfsprogs"
 CRATES="pjdfstest@0.2.2 fsx@0.3.2"
 # A Python environment with the tools that drive GlusterFS's CLI.
 TOOLS=/opt/mortar-test-tools

@@ -11,7 +11,8 @@ use crate::cluster::{Cluster, program, run};
 const KERNEL: &str = "/opt/mortar-test-kernel";
 /// The modules that the guest needs, in the order of their dependencies.
 const MODULES: &str = "virtio virtio_ring virtio_pci_modern_dev virtio_pci_legacy_dev virtio_pci \
-    failover net_failover virtio_net fuse autofs4";
+    failover net_failover virtio_net fuse autofs4 macvlan sunrpc auth_rpcgss grace lockd nfs_acl nfsd \
+    netfs fscache dns_resolver nfs nfsv3 nfsv4";
 /// Full preemption exposes more races than Debian's default. With fixed addresses, QEMU translates
 /// a program only at its first start.
 const KERNEL_OPTIONS: &str = "console=ttyS0 quiet panic=-1 mitigations=off preempt=full norandmaps";
@@ -42,7 +43,7 @@ pub fn boot(cluster: &Cluster, populate: &str, init: &str, timeout: Duration) ->
     pack.env("CLIENT", program("mount-mortar"));
     run(pack, timeout).ok();
     let mut qemu = host.command("qemu-system-x86_64");
-    qemu.args(["-accel", "tcg", "-smp", "2", "-m", "512", "-no-reboot"])
+    qemu.args(["-accel", "tcg", "-smp", "2", "-m", "1024", "-no-reboot"])
         .args(["-nodefaults", "-display", "none", "-serial", "stdio"])
         .args(["-netdev", "user,id=net"])
         .args(["-device", "virtio-net-pci,netdev=net,romfile="])

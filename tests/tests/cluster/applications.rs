@@ -1,4 +1,5 @@
 //! Third-party applications on a mount, with and without a brick failure.
 
 mod developer_tools;
+mod nfs;
 mod workloads;

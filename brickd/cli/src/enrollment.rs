@@ -110,11 +110,6 @@ pub async fn enroll(args: &Enroll, global: &Global) -> Result<Report, Failure> {
     let token = read_token(&args.file)?.parse().map_err(|it| failed(&it))?;
     let dir = KeyDir::new(&global.key_dir);
     let path = dir.path().display();
-    if dir.pins_other_authority(&token).map_err(|it| failed(&it))? {
-        return Err(failed(&format!(
-            "{path} holds another CA than the token: use another --key-dir for a second pool, or remove its ca.pem"
-        )));
-    }
     let Some(host) = &global.host else {
         if args.name.is_some() {
             return Err(failed(

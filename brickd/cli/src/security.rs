@@ -26,7 +26,7 @@ pub fn token(global: &Global) -> Result<Report, Failure> {
     let token = dir.new_token().map_err(|it| failed(&it))?;
     if dir.trust().is_ok_and(|it| it.is_some()) {
         print_status(&format!(
-            "Note: this token adds the host again to the pool of {}. For a second pool, use another --key-dir.",
+            "Note: {} has joined a pool. This token adds it to that pool again, or as a client to a further one.",
             dir.path().display()
         ));
     }

@@ -116,7 +116,7 @@ impl Dialer {
         let cure = match &self.dir {
             _ if error.kind() == io::ErrorKind::TimedOut => return error,
             Some(dir) => format!(
-                "; if it is not in the secured pool of {}, use another key-dir, or join with a new token",
+                "; if it is in none of the secured pools of {}, join its pool with a new token, or use another key-dir",
                 dir.path().display()
             ),
             None => String::new(),

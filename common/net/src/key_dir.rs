@@ -7,7 +7,8 @@
 //! | `earlier-tokens` | those of the unused tokens before it |
 //! | `enrollment-token` | an enrollment token that the next connection redeems |
 //! | `require-tls` | empty; forbids plaintext before the CA is known |
-//! | `ca.pem` | the certificate of the pool's CA |
+//! | `ca.pem` | the certificate of the CA of the host's own pool, or of the first that it has joined |
+//! | `pool-FINGERPRINT.pem` | that of each further pool that it is a client of |
 //! | `ca-FINGERPRINT.key` | on a peer: the private key of a CA |
 
 use std::fs::{self, File};
@@ -28,6 +29,7 @@ const ENROLLMENT_TOKEN: &str = "enrollment-token";
 const TOKENS_MAX: usize = 4096;
 const REQUIRE_TLS: &str = "require-tls";
 const AUTHORITY: &str = "ca.pem";
+const FURTHER_AUTHORITY: [&str; 2] = ["pool-", ".pem"];
 
 /// A key directory, which several processes may share. The first write creates it.
 #[derive(Clone, Debug)]
@@ -110,13 +112,6 @@ impl KeyDir {
         self.read(ENROLLMENT_TOKEN)
     }
 
-    /// Returns whether redeeming `token` would replace the pinned CA.
-    pub fn pins_other_authority(&self, token: &EnrollmentToken) -> Result<bool, KeyError> {
-        Ok(self
-            .read::<String>(AUTHORITY)?
-            .is_some_and(|it| Fingerprint::of(it.as_bytes()) != token.authority))
-    }
-
     /// Stores or removes the enrollment token.
     pub fn set_enrollment_token(&self, token: Option<EnrollmentToken>) -> Result<(), KeyError> {
         token.map_or_else(
@@ -151,13 +146,66 @@ impl KeyDir {
         }
     }
 
-    /// Returns the trust settings with which this host verifies the servers of its pool, or `None`
+    /// Returns the trust settings with which this host verifies the servers of its pools, or `None`
     /// if it has joined none.
     pub fn trust(&self) -> Result<Option<Trust>, KeyError> {
-        self.read(AUTHORITY)
+        Ok(self.pinned()?.into_iter().map(|it| it.1).reduce(Trust::or))
     }
 
-    /// Stores or removes the certificate of the pool's CA.
+    /// Returns the name and the CA of each file that pins one.
+    fn pinned(&self) -> Result<Vec<(String, Trust)>, KeyError> {
+        let [prefix, suffix] = FURTHER_AUTHORITY;
+        // A directory that cannot be listed fails below, unless it is missing.
+        let entries = fs::read_dir(&self.0).into_iter().flatten().flatten();
+        let names = entries.flat_map(|it| it.file_name().into_string());
+        let mut names =
+            Vec::from_iter(names.filter(|it| it.starts_with(prefix) && it.ends_with(suffix)));
+        names.push(AUTHORITY.to_owned());
+        names.sort();
+        let read = |name: String| Ok(self.read(&name)?.map(|it| (name, it)));
+        names
+            .into_iter()
+            .map(read)
+            .filter_map(Result::transpose)
+            .collect()
+    }
+
+    /// Pins the CA `certificate` of a pool. It takes the place of that pool's `earlier` CAs, and
+    /// leaves those of other pools.
+    pub(crate) fn pin(&self, certificate: &str, earlier: &[Trust]) -> Result<(), KeyError> {
+        if self.repin(certificate, earlier)? {
+            return Ok(());
+        }
+        let [prefix, suffix] = FURTHER_AUTHORITY;
+        let further = format!(
+            "{prefix}{}{suffix}",
+            Fingerprint::of(certificate.as_bytes())
+        );
+        match self.read::<String>(AUTHORITY)? {
+            None => self.write(AUTHORITY, certificate),
+            Some(_) => self.write(&further, certificate),
+        }
+    }
+
+    /// Replaces the pinned ones among a pool's `earlier` CAs with `certificate`. Returns whether that
+    /// is pinned afterwards.
+    pub(crate) fn repin(&self, certificate: &str, earlier: &[Trust]) -> Result<bool, KeyError> {
+        let new: Trust = certificate.parse()?;
+        let is_of_pool = |pinned: &Trust| {
+            earlier
+                .iter()
+                .chain([&new])
+                .any(|it| it.has_same_authority(pinned))
+        };
+        let mut files = self.pinned()?.into_iter().filter(|it| is_of_pool(&it.1));
+        let Some((first, _)) = files.next() else {
+            return Ok(false);
+        };
+        self.write(&first, certificate)?;
+        files.try_for_each(|it| self.remove(&it.0)).map(|()| true)
+    }
+
+    /// Stores or removes the certificate of the CA of the host's own pool.
     pub fn set_authority(&self, certificate: Option<&str>) -> Result<(), KeyError> {
         certificate.map_or_else(|| self.remove(AUTHORITY), |it| self.write(AUTHORITY, it))
     }

@@ -17,11 +17,11 @@ use rustls::{
 
 use crate::{Fingerprint, KeyError};
 
-/// The servers that a caller accepts: those certified by the CA, and those with a listed key. The list
+/// The servers that a caller accepts: those certified by one of the CAs, and those with a listed key. The list
 /// covers a peer that has yet to fetch the CA's key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Trust {
-    authority: Option<CertificateDer<'static>>,
+    authorities: Vec<CertificateDer<'static>>,
     keys: Vec<Fingerprint>,
 }
 
@@ -39,7 +39,7 @@ impl Trust {
             .collect();
         keys.sort_by_key(|it| it.0);
         Trust {
-            authority: authority.and_then(|it| it.authority),
+            authorities: authority.map(|it| it.authorities).unwrap_or_default(),
             keys,
         }
     }
@@ -47,13 +47,26 @@ impl Trust {
     /// Creates a trust policy that accepts only the host whose key has the fingerprint `key`.
     pub fn in_key(key: Fingerprint) -> Self {
         Trust {
-            authority: None,
+            authorities: Vec::new(),
             keys: vec![key],
         }
     }
 
+    /// Returns a policy that also accepts the servers that the CAs of `other` certify.
+    pub(crate) fn or(mut self, other: Trust) -> Self {
+        self.authorities.extend(other.authorities);
+        self
+    }
+
+    /// Returns whether `other` has all CAs of this policy.
+    pub(crate) fn is_within(&self, other: &Trust) -> bool {
+        self.authorities
+            .iter()
+            .all(|it| other.authorities.contains(it))
+    }
+
     pub(crate) fn has_same_authority(&self, other: &Trust) -> bool {
-        self.authority == other.authority
+        self.authorities == other.authorities
     }
 
     fn verify(&self, leaf: &CertificateDer<'_>, chain: &[CertificateDer<'_>]) -> Result<(), Error> {
@@ -61,7 +74,7 @@ impl Trust {
             return Ok(());
         }
         let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(self.authority.clone());
+        roots.add_parsable_certificates(self.authorities.clone());
         let leaf = ParsedCertificate::try_from(leaf)?;
         let verify_at = |time| {
             verify_server_cert_signed_by_trust_anchor(&leaf, &roots, chain, time, algorithms().all)
@@ -85,7 +98,7 @@ impl FromStr for Trust {
         let authority = CertificateDer::from_pem_slice(pem.as_bytes())?;
         ParsedCertificate::try_from(&authority)?;
         Ok(Trust {
-            authority: Some(authority),
+            authorities: vec![authority],
             keys: Vec::new(),
         })
     }

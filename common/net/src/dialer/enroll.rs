@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use mortar_proto::control::security_client::SecurityClient;
 use mortar_proto::control::{Empty, RedeemTokenRequest};
-use mortar_proto::registry::Security;
+use mortar_proto::registry::{Authority, Security};
 use tonic::transport::{Channel, Endpoint};
 
 use super::{Credentials, Dialer, Mode};
@@ -61,16 +61,13 @@ impl Dialer {
             return Ok(());
         };
         self.secure(old.key.clone(), trust)?;
-        match security.authorities.last() {
-            Some(new)
-                if dir
-                    .trust()?
-                    .is_some_and(|it| it.has_same_authority(old_trust)) =>
-            {
-                dir.set_authority(Some(&new.certificate))
-            }
-            Some(_) | None => Ok(()),
-        }
+        let Some(new) = security.authorities.last() else {
+            return Ok(());
+        };
+        // With the CAs of several pools, `old_trust` equals no pinned one.
+        let mut earlier = trusts_of(&security.authorities);
+        earlier.push(old_trust.clone());
+        dir.repin(&new.certificate, &earlier).map(drop)
     }
 
     /// Pins the CA that the server on `channel` has now. Programs that do not watch the cluster
@@ -132,7 +129,7 @@ impl Dialer {
         if done.failed {
             return Err(done.message.into());
         }
-        dir.set_authority(Some(&certificate))?;
+        dir.pin(&certificate, &[])?;
         dir.set_enrollment_token(None)?;
         Ok(done.message)
     }
@@ -161,13 +158,14 @@ impl Dialer {
 
     async fn reload(&self, dir: &KeyDir, peer: &Endpoint) -> Result<(), tower::BoxError> {
         let mut refusal = None;
-        if let Some(token) = dir.enrollment_token()?
-            && !dir.pins_other_authority(&token)?
-            && let Err(problem) = Dialer::enroll(dir, token, None, peer).await
-            && dir.trust()?.is_none()
-        {
-            // The host may have been added with a token of its own.
-            refusal = Some(problem);
+        let mut has_enrolled = false;
+        if let Some(token) = dir.enrollment_token()? {
+            match Dialer::enroll(dir, token, None, peer).await {
+                Ok(_) => has_enrolled = true,
+                // The host may have been added with a token of its own.
+                Err(problem) if dir.trust()?.is_none() => refusal = Some(problem),
+                Err(_) => {}
+            }
         }
         let Some(key) = dir.host_key()? else {
             return refusal.map_or(Ok(()), Err);
@@ -185,12 +183,10 @@ impl Dialer {
         };
         let is_current = self.credentials().is_some_and(|it| {
             it.key.fingerprint() == key.fingerprint()
-                && it
-                    .trust
-                    .as_ref()
-                    .is_some_and(|it| it.has_same_authority(&trust))
+                && it.trust.as_ref().is_some_and(|it| it.is_within(&trust))
         });
-        if !is_current {
+        // A dialer that has not met its pool yet must also try a CA that has just been pinned.
+        if !is_current || has_enrolled {
             Dialer::secured(key.clone(), trust.clone())?
                 .channel(peer)
                 .await?;
@@ -218,13 +214,20 @@ async fn redeem(
     let vouched = vouched.ok_or("the pool does not know this host's token: run 'mortar token' here, and 'mortar client add' on a peer")?;
     let trust = vouched.certificate.parse()?;
     if let Err(error) = dir
-        .set_authority(Some(&vouched.certificate))
+        .pin(&vouched.certificate, &trusts_of(&reply.authorities))
         .and_then(|()| dir.remove_token())
         .and_then(|()| dir.set_enrollment_token(None))
     {
         tracing::info!("the pool's CA is not stored, so the next start fetches it again: {error}");
     }
     Ok(trust)
+}
+
+fn trusts_of(authorities: &[Authority]) -> Vec<Trust> {
+    authorities
+        .iter()
+        .flat_map(|it| it.certificate.parse())
+        .collect()
 }
 
 /// Opens a TLS channel to `peer` that presents `key` but does not verify the server. Nothing secret

@@ -99,10 +99,13 @@ fn stored_token_overrides_no_pin_addition_or_removal() {
     store_token();
     let other = authority::create(&Key::generate().unwrap(), None).unwrap();
     keys.set_authority(Some(&other.certificate)).unwrap();
-    client.mortar("--host gfs01 volume list").refused();
+    client.mount("gfs01:/v01", "").unmount();
     assert_eq!(keys.read("ca.pem").unwrap(), Some(other.certificate));
 
-    keys.set_authority(None).unwrap();
+    std::fs::remove_dir_all(keys.path()).unwrap();
+    peer.mortar("client token revoke t").ok();
+    peer.mortar("client remove client").ok();
+    store_token();
     peer.mortar("client token revoke t").ok();
     cluster.add_client("client", "v01=read-write");
     client.mount("gfs01:/v01", "").unmount();

@@ -57,7 +57,7 @@ install -D -m 644 -t "$tree/usr/share/doc/mortar" "$here"/monitoring/*
 gzip -9n <"$here/../CHANGELOG.md" >"$tree/usr/share/doc/mortar/NEWS.gz"
 install -D -m 755 -t "$tree/DEBIAN" "$here/debian/postinst" "$here/debian/prerm" "$here/debian/postrm"
 install -m 644 -t "$tree/DEBIAN" "$here/debian/triggers"
-echo /etc/logrotate.d/mortar >"$tree/DEBIAN/conffiles"
+printf "%s\n" /etc/logrotate.d/mortar /etc/needrestart/conf.d/mortar.conf >"$tree/DEBIAN/conffiles"
 # The oldest glibc version that provides all symbols that the binaries use.
 libc=$(objdump -T "$@" | grep -o 'GLIBC_[0-9.]*' | sort -Vu | tail -1 | cut -d_ -f2)
 pack mortar "$(dpkg --print-architecture)" <<EOF

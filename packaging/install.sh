@@ -43,10 +43,12 @@ remove() {
     rm -f "$root/usr/sbin/brickd" "$root/usr/bin/mortar" "$root/sbin/mount.mortar" \
         "$root/sbin/mount.fuse.mortar" "$bash_dir/mortar" "$zsh_dir/_mortar" "$fish_dir/mortar.fish" \
         "$unit_dir/brickd.service" "$root/etc/logrotate.d/mortar" "$man_dir/man1/mortar.1" \
-        "$man_dir"/man1/mortar-*.1 "$man_dir/man8/brickd.8" "$man_dir/man8/mount.mortar.8"
+        "$man_dir"/man1/mortar-*.1 "$man_dir/man8/brickd.8" "$man_dir/man8/mount.mortar.8" \
+        "$unit_dir/autofs.service.d/mortar.conf" "$root/etc/needrestart/conf.d/mortar.conf"
     rm -rf "$doc_dir" "$generator" "$root/usr/share/mortar"
     reload_units
-    echo "Mortar is removed; data in /var/lib/mortar and in brick directories is untouched."
+    echo "Mortar is removed. The brick directories, /var/lib/mortar with the registry and the keys, and"
+    echo "/var/log/mortar stay: remove them with 'rm -r' once no pool needs them."
 }
 
 [ -n "$root" ] || [ "$(id -u)" -eq 0 ] || fail "run it as root, or set DESTDIR"
@@ -71,7 +73,9 @@ ln -sf mount.mortar "$root/sbin/mount.fuse.mortar"
 install -D -m 644 "$here/brickd.service" "$unit_dir/brickd.service"
 install -D -m 644 "$here/logrotate" "$root/etc/logrotate.d/mortar"
 install -D -m 755 "$here/mortar-fstab-generator" "$generator"
-install -D -m 755 -t "$root/usr/share/mortar" "$here/prune-updatedb"
+install -D -m 755 -t "$root/usr/share/mortar" "$here/prune-updatedb" "$here/nfs-gateway"
+install -D -m 644 "$here/autofs-mortar.conf" "$unit_dir/autofs.service.d/mortar.conf"
+install -D -m 644 "$here/needrestart.conf" "$root/etc/needrestart/conf.d/mortar.conf"
 "$here/prune-updatedb" "$root/etc/updatedb.conf"
 # The pages link to each other, so they keep the layout of the source tree.
 install -D -m 644 -t "$doc_dir" "$here"/../README.md "$here"/../ARCHITECTURE.md "$here"/../CHANGELOG.md \

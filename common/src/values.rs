@@ -22,6 +22,27 @@ pub fn bytes(text: &str) -> Option<u64> {
     parser.parse_size(single_number(text)?).ok()
 }
 
+/// Parses a rate, and returns it in bytes per second. A size, with or without `/s`, means bytes. A
+/// link speed such as `100Mbit`, `100Mb/s` or `1Gbps` means bits, with decimal units.
+pub fn rate(text: &str) -> Option<u64> {
+    let text = text.trim();
+    let per_second = ["/s", "/S", "/sec", "ps"]
+        .iter()
+        .find_map(|it| text.strip_suffix(it));
+    let amount = per_second.unwrap_or(text);
+    let lower = keyword(amount);
+    let bits = match amount.strip_suffix('b').filter(|_| per_second.is_some()) {
+        None => lower.trim_end_matches('s').strip_suffix("bit"),
+        bits => bits,
+    };
+    match bits {
+        Some(bits) => parse_size::parse_size(single_number(bits)?)
+            .ok()
+            .map(|it| it.div_ceil(8)),
+        None => bytes(amount),
+    }
+}
+
 /// Parses a duration such as `500ms`, `20s`, `1.5min` or `1h30m`. A bare number means seconds, and
 /// `m` means minutes.
 pub fn duration(text: &str) -> Option<Duration> {
@@ -43,6 +64,24 @@ fn single_number(text: &str) -> Option<&str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_rate_is_in_bits_only_if_it_is_written_as_a_link_speed() {
+        for text in [
+            "100Mbit",
+            "100 Mbit/s",
+            "100Mbps",
+            "100mbps",
+            "100Mb/s",
+            "0.1Gbit",
+        ] {
+            assert_eq!(rate(text), Some(12_500_000), "{text}");
+        }
+        for text in ["100Mb", "100M", "100MB/s", "100MBps", "100 MiB/s"] {
+            assert_eq!(rate(text), Some(100 << 20), "{text}");
+        }
+        assert_eq!([rate("fast"), rate("1 0Mbit"), rate("/s")], [None; 3]);
+    }
 
     #[test]
     fn sizes_are_binary_in_every_spelling() {

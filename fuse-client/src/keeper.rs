@@ -6,6 +6,7 @@
 
 pub mod control;
 mod crash_loop;
+mod fallback;
 pub(crate) mod log_relay;
 pub(crate) mod memory;
 mod process;
@@ -161,6 +162,7 @@ fn command_for(role: Role, descriptors: [i32; 3], launch: &Launch) -> Command {
     command
         .arg0(line.next().unwrap_or_default())
         .args(line)
+        .env_remove(fallback::VARIABLE)
         .env(ROLE_VARIABLE, format!("{word} {device} {memory} {program}"));
     command
         .current_dir("/")

@@ -1,4 +1,5 @@
 # Alert rules for Prometheus. Load them with `rule_files` in prometheus.yml.
+# If it watches several pools, the targets of each need their own label `pool`.
 groups:
   - name: mortar
     rules:
@@ -24,7 +25,7 @@ groups:
           summary: "{{ $labels.instance }} has lost the registry quorum"
           description: "No replica can fail over. 'mortar registry status' shows the voters."
       - alert: MortarSetWithoutPrimary
-        expr: max by (volume, set) (mortar_brick_primary and mortar_brick_started == 1) == 0
+        expr: max by (pool, volume, set) (mortar_brick_primary and mortar_brick_started == 1) == 0
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -83,7 +84,7 @@ groups:
           summary: "The disk of {{ $labels.brick }} has less than 5 % free inodes"
           description: "File creation fails when the inodes run out. Each file uses one or two inodes."
       - alert: MortarQuotaNearlyFull
-        expr: sum by (volume, path, resource) (mortar_quota_used) >= max by (volume, path, resource) (mortar_quota_soft_limit)
+        expr: sum by (pool, volume, path, resource) (mortar_quota_used) >= max by (pool, volume, path, resource) (mortar_quota_soft_limit)
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -91,7 +92,7 @@ groups:
           description: "Writes fail at the hard limit. Remove files, or raise it with 'mortar volume quota {{ $labels.volume }}'."
 
       - alert: MortarQuotaNotEnforced
-        expr: max by (volume) (mortar_quotas_unenforced) > 0
+        expr: max by (pool, volume) (mortar_quotas_unenforced) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -99,15 +100,23 @@ groups:
           description: "'mortar doctor' names it. Set its limit again, or remove it."
 
       - alert: MortarSnapshotScheduleFails
-        expr: max by (volume) (mortar_snapshot_schedules_failing) > 0
+        expr: max by (pool, volume) (mortar_snapshot_schedules_failing) > 0
         for: 10m
         labels: { severity: warning }
         annotations:
           summary: "A snapshot schedule of volume {{ $labels.volume }} fails"
           description: "'mortar snapshot schedule list {{ $labels.volume }}' gives the cause and the cure."
 
+      - alert: MortarScheduleOverLimit
+        expr: max by (pool, volume) (mortar_snapshot_schedules_over_limit) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "A snapshot schedule of volume {{ $labels.volume }} exceeds its limit of space"
+          description: "Deleting its snapshots that are older than a day would not be enough. See 'mortar snapshot status volume {{ $labels.volume }}'."
+
       - alert: MortarSnapshotsFillDisk
-        expr: min by (volume) ((mortar_brick_disk_free_bytes - mortar_brick_disk_reserved_bytes or mortar_brick_disk_free_bytes) / (mortar_brick_disk_size_bytes > 0)) < 0.15 and sum by (volume) (mortar_snapshot_bytes) > 0.01 * min by (volume) (mortar_brick_disk_size_bytes > 0)
+        expr: min by (pool, volume) ((mortar_brick_disk_free_bytes - mortar_brick_disk_reserved_bytes or mortar_brick_disk_free_bytes) / (mortar_brick_disk_size_bytes > 0)) < 0.15 and sum by (pool, volume) (mortar_snapshot_bytes) > 0.01 * min by (pool, volume) (mortar_brick_disk_size_bytes > 0)
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -115,7 +124,7 @@ groups:
           description: "Removing files frees nothing. See 'mortar snapshot status volume {{ $labels.volume }}', and delete the oldest snapshots."
 
       - alert: MortarSnapshotDamaged
-        expr: max by (volume) (mortar_snapshots_damaged) > 0
+        expr: max by (pool, volume) (mortar_snapshots_damaged) > 0
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -123,7 +132,7 @@ groups:
           description: "'mortar snapshot list {{ $labels.volume }}' names them. Copy what you need, delete them, and take a new one."
 
       - alert: MortarRestoreStalled
-        expr: max by (volume) (mortar_snapshot_jobs_stalled) > 0
+        expr: max by (pool, volume) (mortar_snapshot_jobs_stalled) > 0
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -131,7 +140,7 @@ groups:
           description: "'mortar snapshot jobs' gives the cause. To give up, run 'mortar snapshot abort {{ $labels.volume }}'."
 
       - alert: MortarSecondaryBehind
-        expr: min by (volume, other) (mortar_geo_age_seconds - 2 * mortar_geo_interval_seconds) > 600
+        expr: min by (pool, volume, other) (mortar_geo_age_seconds - 2 * mortar_geo_interval_seconds) > 600 or min by (pool, volume, other) (mortar_geo_behind) == 1
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -139,7 +148,7 @@ groups:
           description: "'mortar volume geo-replication {{ $labels.volume }} status detail' gives the cause, and the space that the session keeps."
 
       - alert: MortarGeoReplicationStalled
-        expr: max by (volume, other) (avg_over_time(mortar_geo_stalled[10m])) > 0.5
+        expr: max by (pool, volume, other) (avg_over_time(mortar_geo_stalled[10m])) > 0.5
         for: 5m
         labels: { severity: warning }
         annotations:

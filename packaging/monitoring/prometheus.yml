@@ -12,3 +12,4 @@ scrape_configs:
   - job_name: mortar # alerts.yml and dashboard.json look for this name
     static_configs:
       - targets: ["gfs01:24017", "gfs02:24017", "gfs03:24017"]
+        labels: { pool: paris } # tells equal volume names apart; give a second site its own entry

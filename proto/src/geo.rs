@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::data::JobFence;
-use crate::registry::{GeoReport, GeoRole, GeoSession, GeoSettings, Snapshot, Volume};
+use crate::registry::{GeoReport, GeoRole, GeoSession, GeoSettings, Quotas, Snapshot, Volume};
 
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -24,6 +24,14 @@ impl Volume {
         self.geo_sessions()
             .iter()
             .find(|it| it.role() != GeoRole::GeoPrimary)
+    }
+
+    /// Returns the quotas that are in force or, on a secondary, those that a promotion installs.
+    pub fn quotas_as_primary(&self) -> Option<&Quotas> {
+        match self.as_secondary() {
+            Some(session) => session.quotas.as_ref(),
+            None => self.quotas.as_ref(),
+        }
     }
 
     /// Returns the ready snapshots that the geo-replication session `id` has taken for its

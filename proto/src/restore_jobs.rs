@@ -89,6 +89,11 @@ impl Volume {
 }
 
 impl View {
+    /// Returns whether `snapshot` is neither held nor needed by a restore or clone.
+    pub fn may_delete(&self, snapshot: &Snapshot) -> bool {
+        !snapshot.is_held && self.user_of(snapshot).is_none()
+    }
+
     /// Returns a running restore or clone job that needs `snapshot`, as its source or to undo its
     /// changes. The snapshot must not be deleted then.
     pub fn user_of(&self, snapshot: &Snapshot) -> Option<&RestoreJob> {

@@ -39,7 +39,7 @@ impl Client {
             let quota = view
                 .volumes
                 .get(volume)
-                .and_then(|it| it.quotas.as_ref()?.projects.get(id));
+                .and_then(|it| it.quotas_as_primary()?.projects.get(id));
             format!("{volume}{}", quota.map_or("/?", |it| &it.path))
         };
         self.rights

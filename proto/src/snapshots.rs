@@ -12,6 +12,10 @@ pub const PER_SCOPE_MAX: u32 = 256;
 pub const BLOCK_BYTES: u64 = 64 << 10;
 /// The length of the file range that one request searches for holes or for changed blocks.
 pub const SEARCH_BYTES: u64 = 4096 * BLOCK_BYTES;
+/// A mount reads each snapshot that its programs use at least this often, in milliseconds.
+pub const KEEP_ALIVE_MS: u64 = 4_000;
+/// A snapshot counts as being read for this long after a read, in milliseconds.
+pub const READ_WINDOW_MS: u64 = 3 * KEEP_ALIVE_MS;
 /// The default of `snap-max-soft-limit`, as in GlusterFS.
 const DEFAULT_SOFT_PERCENT: u32 = 90;
 
@@ -45,9 +49,26 @@ impl Snapshot {
         self.projects.first() == other.projects.first()
     }
 
-    /// Returns whether the snapshot is complete, and has not been deleted.
+    /// Returns whether the snapshot is complete, and the replica sets must keep its data.
     pub fn is_ready(&self) -> bool {
         self.state() == SnapshotState::SnapshotReady
+    }
+
+    /// Returns whether the snapshot has been deleted, and is only kept for the programs that are
+    /// still reading it.
+    pub fn is_lingering(&self) -> bool {
+        self.is_ready() && self.deleted_secs != 0
+    }
+
+    /// Returns whether users see the snapshot: it is complete, not deleted, and no internal one of
+    /// geo-replication.
+    pub fn is_listed(&self) -> bool {
+        self.is_ready() && self.round.is_none() && !self.is_lingering()
+    }
+
+    /// Returns whether mounts may read the snapshot.
+    pub fn is_readable(&self) -> bool {
+        self.is_ready() && self.is_active || self.is_lingering()
     }
 
     /// Returns the id of the snapshot folder that stores this snapshot's data. That is another
@@ -116,9 +137,19 @@ impl Volume {
 
     /// Returns the snapshots that users see, oldest first.
     pub fn ready_snapshots(&self) -> impl DoubleEndedIterator<Item = &Snapshot> {
-        self.all_snapshots()
-            .iter()
-            .filter(|it| it.is_ready() && it.round.is_none())
+        self.all_snapshots().iter().filter(|it| it.is_listed())
+    }
+
+    /// Returns the snapshots that have been deleted, and are kept for their readers.
+    pub fn lingering_snapshots(&self) -> impl Iterator<Item = &Snapshot> {
+        self.all_snapshots().iter().filter(|it| it.is_lingering())
+    }
+
+    /// Returns the snapshots that are second names (aliases) of the snapshot folder `id`. Each
+    /// keeps that from being deleted.
+    pub fn aliases_of(&self, id: u64) -> impl Iterator<Item = &Snapshot> {
+        let all = self.all_snapshots().iter();
+        all.filter(move |it| it.is_ready() && it.alias_of.is_some_and(|it| it.id == id))
     }
 
     /// Returns the ready snapshots that have their own data on the bricks, oldest first. That
@@ -140,6 +171,13 @@ impl Volume {
             self.snapshots.as_ref().map_or(0, |it| it.hard_limit),
             PER_SCOPE_MAX,
         )
+    }
+}
+
+impl Schedule {
+    /// Returns whether the schedule has a setting that peers below `LEVEL_HOLDS` would ignore.
+    pub fn is_extended(&self) -> bool {
+        !self.time_zone.is_empty() || self.needs_both_days || self.bytes_max != 0
     }
 }
 

@@ -62,6 +62,7 @@ use mortar_proto::registry::{Command, Outcome, Peer, View, Volume};
 use tokio::sync::Semaphore;
 use tonic::transport::Channel;
 
+pub use brickd_registry::check_no_snapshots;
 pub use bricks::BrickSpec;
 pub use futures::future::BoxFuture;
 pub use peer_rpc::DirectPeers;

@@ -17,10 +17,11 @@ use mortar_proto::control::{
 };
 use mortar_proto::registry::change_security::What;
 use mortar_proto::registry::{
-    AddClient, Authority, ChangeSecurity, Client, Command, Policy, RotateAuthority, Security,
-    SetRights, command,
+    AddClient, Authority, ChangeSecurity, ChangeSnapshots, Client, Command, Policy,
+    RotateAuthority, Security, SetRights, change_snapshots, command,
 };
 use mortar_proto::wire::LEVEL_ENROLLMENT;
+use mortar_proto::wire::LEVEL_HOLDS;
 use tonic::{Request, Response, Status};
 
 use crate::commands::Refusal;
@@ -91,11 +92,49 @@ impl SecurityService {
         Ok(())
     }
 
+    /// Raises the pool level if `what` confines a client on a secondary of geo-replication. Only from
+    /// that level on do all peers know the quotas that a promotion installs.
+    async fn prepare_confinement(&self, what: &What) -> Result<(), Refusal> {
+        let client = match what {
+            What::AddClient(it) => it.client.as_ref().map(|it| &it.rights),
+            What::IssueToken(it) => it
+                .token
+                .iter()
+                .flat_map(|it| &it.template)
+                .map(|it| &it.rights)
+                .next(),
+            What::SetRights(it) => Some(&it.rights),
+            _ => None,
+        };
+        let view = self.registry.view();
+        let confined = client
+            .into_iter()
+            .flatten()
+            .filter_map(|it| it.0.split_once('/'));
+        let mut volumes = confined.filter_map(|it| view.volumes.get(it.0));
+        let Some(secondary) =
+            volumes.find(|it| it.as_secondary().is_some() && view.level < LEVEL_HOLDS)
+        else {
+            return Ok(());
+        };
+        let nothing = ChangeSnapshots {
+            volume: secondary.name.clone(),
+            what: Some(change_snapshots::What::Hold(Default::default())),
+        };
+        let what = Some(command::What::ChangeSnapshots(nothing));
+        self.registry
+            .propose(Command { what })
+            .await
+            .map(drop)
+            .map_err(Refusal::new)
+    }
+
     /// Commits the change `what` to a secured pool's security settings, and waits for the peers to
     /// enforce it. Returns a note if some peers do not yet, or if hosts without a key still have
     /// full access, and otherwise "".
     async fn change(&self, what: What) -> Result<String, Refusal> {
         self.settings().await?;
+        self.prepare_confinement(&what).await?;
         self.commit(what).await?;
         let mut notes = Vec::from_iter(
             self.wait_for_peers(peers::CHANGE_TIMEOUT)

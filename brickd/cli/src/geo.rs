@@ -1,11 +1,11 @@
 //! `volume geo-replication`. A peer does the work, so it outlives the command.
 
 mod listing;
+mod words;
 
 use std::time::Duration;
 
 use brickd_admin::commands::geo::status::{age_secs, stall_of};
-use mortar_common::values;
 use mortar_proto::control::VolumeGeoRequest;
 use mortar_proto::control::volume_geo_request::What;
 use mortar_proto::registry::GeoRole::{
@@ -15,6 +15,7 @@ use mortar_proto::registry::GeoState::{GeoCreated, GeoPaused, GeoStarted, GeoSto
 use mortar_proto::registry::{GeoSession, Volume};
 use serde_json::json;
 
+use self::words::Config;
 use crate::gluster::xml::Element;
 use crate::session::Session;
 use crate::snapshot::volumes;
@@ -47,18 +48,8 @@ pub async fn run(words: &[String], flags: Flags, session: &Session<'_>) -> Resul
 
 async fn execute(words: &[String], flags: Flags, session: &Session<'_>) -> Result<Report, Failure> {
     let mut words = Vec::from_iter(words.iter().map(String::as_str));
-    // GlusterFS's form may name a user for ssh.
-    let other = words
-        .iter()
-        .take(3)
-        .position(|it| it.contains("::"))
-        .and_then(|at| {
-            words
-                .remove(at)
-                .trim_start_matches("ssh://")
-                .rsplit('@')
-                .next()
-        });
+    let other = words::take_other_site(&mut words);
+    let other = other.as_deref();
     let (name, words) = match &words[..] {
         all @ (["status"] | ["status", "detail"] | []) => (None, all),
         [name, rest @ ..] => (Some(*name), rest),
@@ -72,7 +63,10 @@ async fn execute(words: &[String], flags: Flags, session: &Session<'_>) -> Resul
     let all = volumes(&view, name)?
         .into_iter()
         .flat_map(|volume| volume.geo_sessions().iter().map(move |it| (volume, it)));
-    let selected = Vec::from_iter(all.filter(|it| other.is_none_or(|other| it.1.other() == other)));
+    let mut selected = Vec::from_iter(all);
+    if let Some(other) = other {
+        selected = words::sessions_with(other, selected).await;
+    }
     let (name, (words, force)) = (
         name.unwrap_or_default(),
         words
@@ -95,7 +89,7 @@ async fn execute(words: &[String], flags: Flags, session: &Session<'_>) -> Resul
     };
     match (words, other, &selected[..]) {
         (["accept"], Some(other), _) => command(other.to_owned()).accept().await,
-        (["create"] | ["create", "push-pem" | "no-verify"], Some(other), _) => {
+        (["create", rest @ ..], Some(other), _) if words::are_ssh_options(rest) => {
             command(other.to_owned()).create(flags.token).await
         }
         (["accept" | "create", ..] | [], ..) => Err(Failure(USAGE.to_owned())),
@@ -216,7 +210,7 @@ impl Command<'_> {
                 .running
                 .filter(|it| shown.replace(*it) != Some(*it))
             {
-                print_status(&format!("copying: {}", listing::cost_of(cost)));
+                print_status(&format!("copying: {}", listing::progress_of(cost)));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -263,6 +257,12 @@ impl Command<'_> {
     async fn create(&self, token: Option<String>) -> Result<Report, Failure> {
         let other = self.other.rsplit("::").next().unwrap_or_default();
         let token = token.ok_or_else(|| Failure(format!("Mortar needs a token instead of ssh keys: on the secondary, with Mortar 0.4 or later, run 'mortar volume geo-replication {other} accept HOST::{}', and add --token here", self.name)))?;
+        let token = match token.as_str() {
+            "-" => crate::enrollment::read_token("-".as_ref())?
+                .trim()
+                .to_owned(),
+            _ => token,
+        };
         let warning = self.send(What::Create(token)).await?;
         Ok(self.success_with("Creating", &warning))
     }
@@ -275,10 +275,13 @@ impl Command<'_> {
             ["pause"] => ("Pausing", GeoPaused, &[GeoStarted][..]),
             ["resume"] => ("Resuming", GeoStarted, &[GeoPaused][..]),
             ["delete"] | ["delete", "reset-sync-time"] => {
-                return self
-                    .send(What::Delete(true))
-                    .await
-                    .map(|_| self.success("Deleting"));
+                self.send(What::Delete(true)).await?;
+                print_status(&format!(
+                    "The session's snapshots here are freed. {} keeps its files and snapshots, and stays \
+                     read-only: run 'promote force' and 'delete force' there to use it, or delete that volume.",
+                    self.other
+                ));
+                return Ok(self.success("Deleting"));
             }
             ["demote"] => return self.demote().await,
             ["promote"] => return self.promote(known, What::Promote(true)).await,
@@ -358,38 +361,12 @@ impl Command<'_> {
         words: &[&str],
         flags: &Flags,
     ) -> Result<Report, Failure> {
-        let invalid = |value: &str, wanted: &str| {
-            Failure(format!(
-                "'{}' is not valid: give {wanted}",
-                value.escape_debug()
-            ))
+        let note = match words::config(words)? {
+            Config::Show(key) => return Ok(listing::config(known, key)),
+            Config::Change(change, note) => self.send(change).await.map(|_| note)?,
+            Config::Ignore(note) => note,
         };
-        let change = match *words {
-            [] | ["interval" | "bandwidth-limit" | "checkpoint"] => {
-                return Ok(listing::config(known, words.first().copied()));
-            }
-            ["!interval"] => What::IntervalSecs(0),
-            ["!bandwidth-limit"] => What::BytesPerSec(0),
-            ["interval", value] => What::IntervalSecs(
-                values::duration(value)
-                    .map(|it| it.as_secs())
-                    .filter(|it| *it > 0)
-                    .ok_or_else(|| invalid(value, "at least a second, such as 60 or 5m"))?,
-            ),
-            ["bandwidth-limit", value] => {
-                What::BytesPerSec(values::bytes(value).ok_or_else(|| {
-                    invalid(value, "bytes per second, such as 10MB, or 0 for no limit")
-                })?)
-            }
-            ["checkpoint", "now"] => What::Checkpoint(true),
-            _ => {
-                return Err(invalid(
-                    &words.join(" "),
-                    "'interval DURATION', 'bandwidth-limit SIZE' or 'checkpoint now'",
-                ));
-            }
-        };
-        self.send(change).await?;
+        print_status(&note);
         if flags.wait {
             self.follow("The checkpoint stays due", async |it| match it.settings() {
                 settings if settings.checkpoint == it.report().checkpoint => Ok(true),

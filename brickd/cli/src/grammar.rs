@@ -1,6 +1,7 @@
 //! The clap definition of the command line. Where gluster uses keywords instead of flags (`replica
 //! 2 transport tcp … force`), the arguments are collected as is and parsed by `keywords`.
 
+mod examples;
 mod pool;
 mod snapshot;
 mod volume;
@@ -10,7 +11,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use brickd_admin::commands::{DATA_DIR, SOCKET_NAME};
-use clap::{Args, Parser, Subcommand, ValueEnum};
+use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
 use mortar_net::KeyDir;
 
 pub use pool::{ClientCommand, Enroll, PeerCommand, PoolCommand, TokenCommand};
@@ -45,6 +46,15 @@ pub struct Cli {
     /// The subcommand to run.
     #[command(subcommand)]
     pub command: Command,
+}
+
+impl Cli {
+    /// Returns the definition of the command line, with an example in the help of each command.
+    pub fn with_examples() -> clap::Command {
+        let mut command = Cli::command();
+        command.build();
+        examples::add(command, "mortar")
+    }
 }
 
 /// Options common to all commands.

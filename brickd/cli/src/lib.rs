@@ -30,6 +30,7 @@ mod migrate;
 mod peer;
 mod profile;
 mod prompt;
+mod protection;
 mod query;
 mod quota;
 mod rebalance;
@@ -197,10 +198,14 @@ pub fn main() -> ExitCode {
     if local_commands::is_mount_helper() {
         return fuse_client::mount::main();
     }
-    let cli = match Cli::try_parse_from(gluster::calls::translate(without_trailing_cr(
-        std::env::args_os().collect(),
-    ))) {
+    let arguments = gluster::calls::translate(without_trailing_cr(std::env::args_os().collect()));
+    let cli = match Cli::try_parse_from(&arguments) {
         Ok(cli) => cli,
+        // Only the help needs the examples, which take time to add.
+        Err(error) if error.kind() == ErrorKind::DisplayHelp => {
+            let help = Cli::with_examples().try_get_matches_from(arguments).err();
+            help.unwrap_or(error).exit()
+        }
         Err(error) => return report_usage_error(&error),
     };
     if let Command::Mount(mount) = &cli.command {

@@ -75,7 +75,7 @@ pub fn man(dir: &Path) -> Result<Report, Failure> {
         ))
     };
     std::fs::create_dir_all(dir).map_err(failed)?;
-    clap_mangen::generate_to(Cli::command(), dir).map_err(failed)?;
+    clap_mangen::generate_to(Cli::with_examples(), dir).map_err(failed)?;
     for command in [Config::command(), CommandLine::command()] {
         let file = dir.join(format!("{}.8", command.get_name()));
         let page = clap_mangen::Man::new(command).section("8");

@@ -15,7 +15,15 @@ pub async fn prepare_rights(
 ) -> Result<HashMap<String, i32>, Failure> {
     let rights = parse_rights(words)?;
     for (volume, _) in rights.keys().filter_map(|it| it.split_once('/')) {
-        crate::quota::refresh_paths(volume, session).await?;
+        // A secondary has the quotas of its last round.
+        let view = session.view().await?;
+        if view
+            .volumes
+            .get(volume)
+            .is_none_or(|it| it.as_secondary().is_none())
+        {
+            crate::quota::refresh_paths(volume, session).await?;
+        }
     }
     Ok(rights)
 }

@@ -1,20 +1,23 @@
 //! `mortar snapshot`.
 
 mod config;
+mod deletion;
+mod diff;
 mod jobs;
 mod listing;
+mod schedules;
 
 use brickd_admin::commands::snapshots::schedule::with_timestamp;
 use brickd_admin::commands::wall_clock::now_secs;
 use mortar_proto::control::volume_snapshot_request::What;
 use mortar_proto::control::{SnapshotCloneRequest, VolumeSnapshotRequest};
 use mortar_proto::data::FolderList;
-use mortar_proto::registry::{AbortRestoreJob, Schedule, Snapshot, SnapshotIds, View, Volume};
+use mortar_proto::registry::{AbortRestoreJob, Snapshot, SnapshotIds, View, Volume};
 use serde_json::json;
 
 use crate::format::format_task_id;
 use crate::gluster::xml::Element;
-use crate::grammar::{ScheduleCommand, SnapshotCommand};
+use crate::grammar::SnapshotCommand;
 use crate::session::Session;
 use crate::{Failure, Report};
 
@@ -46,18 +49,43 @@ pub(crate) async fn run(
             )
             .await,
         ),
-        SnapshotCommand::List { volume } => (
-            "list",
-            of_volumes(view, volume.as_deref()).map(|it| listing::names(&it)),
-        ),
+        SnapshotCommand::List { words } => {
+            let selected = match &words[..] {
+                [volume] => of_volumes(view, Some(volume)),
+                words => select(view, words),
+            };
+            ("list", selected.map(|it| listing::names(&it)))
+        }
         SnapshotCommand::Info { words } => (
             "info",
-            select(view, &words).map(|it| listing::info(view, &it)),
+            select_loosely(view, &words).map(|it| listing::info(view, &words, &it)),
         ),
         SnapshotCommand::Status { words } => {
             ("status", listing::status(view, &words, session).await)
         }
-        SnapshotCommand::Delete { words } => ("delete", delete(view, &words, session).await),
+        SnapshotCommand::Delete { words, now } => {
+            let readers = if now {
+                deletion::Readers::Fail
+            } else {
+                deletion::Readers::Continue
+            };
+            (
+                "delete",
+                deletion::run(view, &words, readers, session).await,
+            )
+        }
+        SnapshotCommand::Diff { older, newer } => (
+            "diff",
+            diff::run(view, &older, newer.as_deref(), session).await,
+        ),
+        SnapshotCommand::Hold { name } => (
+            "hold",
+            hold(view, &name, ("hold", What::Hold), session).await,
+        ),
+        SnapshotCommand::Release { name } => (
+            "release",
+            hold(view, &name, ("release", What::Release), session).await,
+        ),
         SnapshotCommand::Activate { name, .. } => (
             "activate",
             switch(
@@ -120,7 +148,9 @@ pub(crate) async fn run(
             .await,
         ),
         SnapshotCommand::Config { words } => ("config", config::run(view, &words, session).await),
-        SnapshotCommand::Schedule(command) => ("schedule", schedule(view, command, session).await),
+        SnapshotCommand::Schedule(command) => {
+            ("schedule", schedules::run(view, command, session).await)
+        }
     };
     let prefix = format!("snapshot {verb}: failed: ");
     outcome.map_err(|it| Failure(format!("{prefix}{}", it.0.trim_start_matches(&prefix))))
@@ -138,10 +168,25 @@ pub async fn send(
         VolumeSnapshotRequest {
             volume: volume.to_owned(),
             what: Some(what),
-            force: false,
+            ..VolumeSnapshotRequest::default()
         },
     )
     .await
+}
+
+/// Measures the snapshots of `volume`, and what deleting those with the ids `doomed` would free.
+async fn measure(
+    session: &Session<'_>,
+    volume: &Volume,
+    doomed: &[u64],
+) -> Result<Vec<FolderList>, Failure> {
+    let request = VolumeSnapshotRequest {
+        volume: volume.name.clone(),
+        what: Some(What::Measure(true)),
+        doomed: doomed.to_vec(),
+        force: false,
+    };
+    Ok(call(session, request).await?.1)
 }
 
 async fn call(
@@ -186,11 +231,34 @@ fn named<'a>(view: &'a View, name: &str) -> Result<(&'a Volume, &'a Snapshot), F
     let found = of_volumes(view, None)?
         .into_iter()
         .find(|it| it.1.name == name);
+    let cure = match &with_any_time(view, name)?[..] {
+        [(_, only)] => format!("give its full name, {}", only.name),
+        _ => "see 'mortar snapshot list'".to_owned(),
+    };
     found.ok_or_else(|| {
         Failure(format!(
-            "Snapshot ({}) does not exist: see 'mortar snapshot list'",
+            "Snapshot ({}) does not exist: {cure}",
             name.escape_debug()
         ))
+    })
+}
+
+/// Returns the snapshots whose names are `name` with a time appended.
+fn with_any_time<'a>(view: &'a View, name: &str) -> Result<Selection<'a>, Failure> {
+    let (mut all, start) = (of_volumes(view, None)?, format!("{name}_GMT-"));
+    all.retain(|it| it.1.name.starts_with(&start));
+    Ok(all)
+}
+
+/// Returns the snapshots that `words` select for a command that changes nothing. A single word may
+/// also be a volume, or a name without its time.
+fn select_loosely<'a>(view: &'a View, words: &[String]) -> Result<Selection<'a>, Failure> {
+    select(view, words).or_else(|failure| match words {
+        [name] if view.volumes.contains_key(name) => of_volumes(view, Some(name)),
+        [name] => Some(with_any_time(view, name)?)
+            .filter(|it| !it.is_empty())
+            .ok_or(failure),
+        _ => Err(failure),
     })
 }
 
@@ -198,9 +266,14 @@ fn select<'a>(view: &'a View, words: &[String]) -> Result<Selection<'a>, Failure
     match Vec::from_iter(words.iter().map(String::as_str))[..] {
         [] | ["all"] => of_volumes(view, None),
         ["volume", volume] => of_volumes(view, Some(volume)),
-        [name] if name != "volume" => Ok(vec![named(view, name)?]),
+        ref names if !names.contains(&"volume") => {
+            names.iter().try_for_each(|it| named(view, it).map(drop))?;
+            let mut all = of_volumes(view, None)?;
+            all.retain(|it| names.contains(&it.1.name.as_str()));
+            Ok(all)
+        }
         _ => Err(Failure(
-            "give the name of a snapshot, 'volume VOLUME' or 'all'".to_owned(),
+            "give the names of snapshots, 'volume VOLUME' or 'all'".to_owned(),
         )),
     }
 }
@@ -247,6 +320,7 @@ async fn create(
             volume: volume.to_owned(),
             what,
             force,
+            doomed: Vec::new(),
         },
     )
     .await?;
@@ -257,46 +331,6 @@ async fn create(
         .await?;
     let text = format!("snapshot create: success: Snap {name} created successfully\n{note}");
     Ok(Report::new(text, json!({ "name": name, "message": note })).with_xml(xml))
-}
-
-async fn delete(view: &View, words: &[String], session: &Session<'_>) -> Result<Report, Failure> {
-    let (selected, mut text) = (select(view, words)?, String::new());
-    match &selected[..] {
-        [] => text += listing::NONE,
-        [.., (_, last)] => {
-            let which = if selected.len() == 1 {
-                format!("The snapshot {} is", last.name)
-            } else {
-                format!("{} snapshots are", selected.len())
-            };
-            session.prompter().confirm(
-                "snapshot delete",
-                &format!("{which} deleted for good. Do you want to continue?"),
-            )?;
-        }
-    }
-    for group in selected.chunk_by(|one, other| one.0.name == other.0.name) {
-        let (note, _) = send(
-            session,
-            &group[0].0.name,
-            What::Delete(SnapshotIds {
-                ids: group.iter().map(|it| it.1.id).collect(),
-            }),
-        )
-        .await?;
-        text.extend(group.iter().map(|it| {
-            format!(
-                "snapshot delete: {}: snap removed successfully\n",
-                it.1.name
-            )
-        }));
-        text.extend(note.lines().flat_map(|it| [it, "\n"]));
-    }
-    let each = selected
-        .iter()
-        .map(|it| element_of(it.1).field("status", "Success"));
-    Ok(Report::message(text)
-        .with_xml(Element::new("snapDelete").child(Element::new("snapshots").children(each))))
 }
 
 async fn switch(
@@ -320,50 +354,15 @@ async fn switch(
     .with_xml(Element::new(tag).child(element_of(snapshot))))
 }
 
-async fn schedule(
+/// Runs `snapshot hold` or `snapshot release`, whose word and request are `verb` and `what`.
+async fn hold(
     view: &View,
-    command: ScheduleCommand,
+    name: &str,
+    (verb, what): (&str, fn(SnapshotIds) -> What),
     session: &Session<'_>,
 ) -> Result<Report, Failure> {
-    let add = |name: String, cron, keep, path| {
-        What::AddSchedule(Schedule {
-            name,
-            cron,
-            keep,
-            path,
-            ..Schedule::default()
-        })
-    };
-    let (volume, changes) = match command {
-        ScheduleCommand::List { volume } => {
-            return Ok(listing::schedules(&volumes(view, volume.as_deref())?));
-        }
-        ScheduleCommand::Add {
-            job,
-            cron,
-            volume,
-            keep,
-            directory,
-        } => (
-            volume,
-            vec![add(job, cron, keep, directory.unwrap_or_default())],
-        ),
-        ScheduleCommand::Delete { job, volume } => (volume, vec![What::DeleteSchedule(job)]),
-        ScheduleCommand::Standard { volume } => {
-            let existing = volumes(view, Some(&volume))?[0].schedules();
-            let missing = [("hourly", 24), ("daily", 7)]
-                .into_iter()
-                .filter(|it| existing.iter().all(|known| known.name != it.0));
-            (
-                volume,
-                missing
-                    .map(|(job, keep)| add(job.to_owned(), format!("@{job}"), keep, String::new()))
-                    .collect(),
-            )
-        }
-    };
-    for change in changes {
-        send(session, &volume, change).await?;
-    }
-    Ok(Report::message("snapshot schedule: success"))
+    let (volume, snapshot) = named(view, name)?;
+    let ids = vec![snapshot.id];
+    send(session, &volume.name, what(SnapshotIds { ids })).await?;
+    Ok(Report::message(format!("snapshot {verb}: {name}: success")))
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use brickd_admin::commands::overview::{VolumeOverview, capacity, clients, tls_state};
 use mortar_proto::control::{BrickState, CopyRole, Empty};
 use serde::Serialize;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::format::{escape_controls, format_bytes, status_word, table};
 use crate::profile::brick_delta;
@@ -14,7 +14,7 @@ use crate::query::query_status;
 use crate::session::Session;
 use crate::states::volume::tasks;
 use crate::volume_status::examine;
-use crate::{Failure, Report, registry};
+use crate::{Failure, Report, protection, registry};
 
 /// The period over which the rates are measured.
 const SAMPLE_TIME: Duration = Duration::from_secs(1);
@@ -31,6 +31,13 @@ struct Summary {
     bytes_free: u64,
     mounts: usize,
     activity: Vec<String>,
+    snapshots: usize,
+    snapshot_bytes: u64,
+    schedules: Vec<Value>,
+    geo_sessions: Vec<Value>,
+    /// The lines about snapshots and geo-replication.
+    #[serde(skip)]
+    protection: Vec<String>,
 }
 
 impl Summary {
@@ -55,6 +62,10 @@ impl Summary {
             })
             .sum();
         activity.extend((pending > 0).then(|| format!("{pending} entries to heal")));
+        let snapshot_bytes = bricks
+            .iter()
+            .flat_map(|it| it.snapshot_bytes.values())
+            .sum();
         let is_in_sync =
             |it: &&BrickState| matches!(it.role(), CopyRole::CopyPrimary | CopyRole::CopyBackup);
         Some(Summary {
@@ -66,6 +77,11 @@ impl Summary {
             bytes_free,
             mounts: clients(volume, bricks).count(),
             activity,
+            snapshots: volume.ready_snapshots().count(),
+            snapshot_bytes,
+            schedules: protection::schedules_json(volume),
+            geo_sessions: protection::sessions_json(volume),
+            protection: protection::lines(volume, Some(snapshot_bytes)),
         })
     }
 
@@ -181,6 +197,11 @@ pub async fn run(session: &Session<'_>) -> Result<Report, Failure> {
         ],
         &Vec::from_iter(volumes.iter().map(Summary::row)),
     );
+    for volume in &volumes {
+        for line in &volume.protection {
+            let _ = write!(text, "\n{}: {}", volume.name, escape_controls(line));
+        }
+    }
     let json = json!({
         "pool": pool, "troubles": found.problems, "peers": peers, "peers_connected": connected,
         "registry": registry::to_json(&raft), "tls": tls, "volumes": volumes,

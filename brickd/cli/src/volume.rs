@@ -3,12 +3,13 @@
 
 use std::fmt::Write;
 
+use brickd_admin::commands::health::listed;
 use mortar_common::{BrickId, Incarnation, VolumeId};
 use mortar_proto::control::{
     Empty, VolumeAddBrickRequest, VolumeName, VolumeReplaceBrickRequest, VolumeResetBrickRequest,
     VolumeStartRequest,
 };
-use mortar_proto::registry::{BrickStatus, Epoch, ReplicaSet, View, Volume};
+use mortar_proto::registry::{BrickStatus, Epoch, ReplicaSet, View, Volume, VolumeStatus};
 use serde_json::{Value, json};
 
 use super::format::{brick_name, status_word, type_word};
@@ -16,13 +17,14 @@ use super::gluster::arbiter::Rewritten;
 use super::gluster::{Dialect, schema};
 use super::grammar::VolumeCommand;
 use super::keywords::{self, Force};
+use super::prompt::Prompter;
 use super::query::check_name;
 use super::query::find_volume;
 use super::session::Session;
 use super::set_headings::SetHeadings;
 use super::{
-    Failure, Report, check, heal, profile, rebalance, remove_brick, report_outcome, volume_options,
-    volume_status,
+    Failure, Report, check, heal, profile, protection, rebalance, remove_brick, report_outcome,
+    volume_options, volume_status,
 };
 
 const STOP_QUESTION: &str =
@@ -131,16 +133,35 @@ async fn stop(name: String, words: &[String], session: &Session<'_>) -> Result<R
 async fn delete(name: String, words: &[String], session: &Session<'_>) -> Result<Report, Failure> {
     let what = format!("volume delete: {name}");
     check_name(&what, &name)?;
-    if keywords::force(words)? == Force::No {
+    let force = keywords::force(words)?;
+    let view = session.view().await?;
+    let volume = view.volumes.get(&name);
+    // Without the question, brickd says why it refuses.
+    let may_succeed = volume.is_some_and(|it| {
+        it.status() != VolumeStatus::VolumeStarted
+            && brickd_admin::commands::check_no_snapshots(it).is_ok()
+    });
+    if force == Force::No && (may_succeed || session.prompter() != Prompter::Stdin) {
         session.prompter().confirm(&what, DELETE_QUESTION)?;
     }
     let mut client = session.client().await?;
-    report_outcome(
-        &what,
-        session
-            .call(client.volume_delete(VolumeName { volume: name }))
-            .await?,
-    )
+    let done = session
+        .call(client.volume_delete(VolumeName { volume: name }))
+        .await?;
+    let report = report_outcome(&what, done)?;
+    volume.inspect(|it| super::print_status(&remains_of(&view, it)));
+    Ok(report)
+}
+
+/// Returns a note on what stays on the disks of the deleted `volume`.
+fn remains_of(view: &View, volume: &Volume) -> String {
+    let bricks = volume.bricks.iter();
+    let bricks = listed(bricks.map(|it| brick_name(host_of(view, it.peer), &it.path)));
+    let history = match volume.snapshots.as_ref().is_some_and(|it| it.highest > 0) {
+        true => ", and old data of deleted snapshots may stay in their .mortar-history",
+        false => "",
+    };
+    format!("The files stay in the brick directories{history}. To free the space, remove {bricks}.")
 }
 
 fn sorted(view: &View) -> Vec<&Volume> {
@@ -193,9 +214,17 @@ fn info_text(view: &View, volume: &Volume) -> String {
         replica => format!("{sets} x {replica} = {}", sets * replica as usize),
     };
     let id = VolumeId::from_slice(&volume.id).map_or(String::new(), |id| id.to_string());
+    // Tools for GlusterFS take unknown lines for options.
+    let protection = match Dialect::current() {
+        Dialect::Mortar => protection::lines(volume, None)
+            .into_iter()
+            .map(|it| it + "\n")
+            .collect(),
+        Dialect::Gluster => String::new(),
+    };
     let mut text = format!(
         " \nVolume Name: {}\nType: {}\nVolume ID: {id}\nStatus: {}\nSnapshot Count: {}\n\
-         Number of Bricks: {shape}\nTransport-type: tcp\nBricks:\n",
+         {protection}Number of Bricks: {shape}\nTransport-type: tcp\nBricks:\n",
         volume.name,
         type_word(volume),
         status_word(volume),
@@ -254,6 +283,8 @@ fn info_json(view: &View, volume: &Volume) -> Value {
         "transport": "tcp",
         "bricks": bricks.collect::<Vec<Value>>(),
         "options": volume.options,
+        "schedules": protection::schedules_json(volume),
+        "geo_sessions": protection::sessions_json(volume),
         "sets": volume.sets.iter().map(set_json).collect::<Vec<Value>>(),
     })
 }

@@ -3,7 +3,7 @@
 mod copying;
 mod trimming;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{OnceLock, Weak};
 use std::time::Duration;
@@ -11,12 +11,15 @@ use std::time::Duration;
 use brickd_namespace::plan::{OtherSets, ReserveUse, error_reply};
 use brickd_replica::{Executed, HistoryFailure, NotServed, Operation};
 use brickd_snapshots::{Catalog, History, Part, files_in, read_folder};
+use brickd_store::brick::EntrySearch;
+use mortar_common::history::HistoryName;
 use mortar_common::{FsError, Gfid, ProjectId};
 use mortar_proto::data::FolderState::{FolderCut, FolderDamaged, FolderPending, FolderReady};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::result::Ok as Answer;
 use mortar_proto::data::{self, DiskSpace, FolderList, Op, Request, SnapshotAction, SnapshotOrder};
 use mortar_proto::registry::{Snapshot, Volume};
+use mortar_proto::snapshots::READ_WINDOW_MS;
 use mortar_sys::{Mutex, now_ms};
 use prost::Message;
 
@@ -41,6 +44,10 @@ const FOLDER_SPACE: DiskSpace = DiskSpace {
 /// How long the last phase of taking a snapshot may spend on saving link counts. The deferred
 /// unlinks save the rest themselves.
 const LINK_COUNTS_MS_MAX: u64 = 2_000;
+/// One request that searches for the entries of files examines this many at a time, and returns
+/// after about this long.
+const FIND_ENTRIES: usize = 20_000;
+const FIND_MS: u64 = 1_000;
 
 /// The state of the background work that measures snapshots and frees their unneeded data. The work
 /// starts with the volume's first snapshot.
@@ -52,6 +59,8 @@ pub struct Reclaimer {
     measure_at_ms: AtomicU64,
     /// The space of each snapshot, by id.
     measured: Mutex<BTreeMap<u64, u64>>,
+    /// When each snapshot folder was last read, by id. Only those within `READ_WINDOW_MS` are kept.
+    read_at_ms: Mutex<BTreeMap<u64, u64>>,
     trimmer: trimming::Trimmer,
 }
 
@@ -91,8 +100,80 @@ impl Distributor {
         self.reclaimer.measured.lock().clone()
     }
 
+    /// Returns the ids of the snapshot folders that have been read lately.
+    fn folders_being_read(&self) -> Vec<u64> {
+        let mut all = self.reclaimer.read_at_ms.lock();
+        all.retain(|_, at_ms| now_ms() < *at_ms + READ_WINDOW_MS);
+        all.keys().copied().collect()
+    }
+
+    /// Searches for the live directory entries of the objects that `order` names, for a bounded
+    /// time.
+    fn find_entries(&self, order: &SnapshotOrder) -> data::FoundEntries {
+        let mut search = EntrySearch {
+            objects: order.gfids.clone(),
+            directories: order.directories.clone(),
+        };
+        let (mut entries, until_ms) = (Vec::new(), now_ms() + FIND_MS);
+        loop {
+            entries.extend(self.replica.store().find_entries(&mut search, FIND_ENTRIES));
+            if search.directories.is_empty() || now_ms() >= until_ms {
+                let directories = search.directories;
+                return data::FoundEntries {
+                    entries,
+                    directories,
+                };
+            }
+        }
+    }
+
+    /// Adds to each folder of `list` whose id is in `doomed` the space that deleting it would free:
+    /// alone, and together with the others in `doomed`.
+    fn add_gains(
+        &self,
+        mut list: FolderList,
+        doomed: &[u64],
+    ) -> Result<FolderList, HistoryFailure> {
+        let is_doomed = |it: &data::Folder| doomed.contains(&it.id());
+        let numbers = list.folders.iter().filter(|it| is_doomed(it));
+        let numbers = BTreeSet::from_iter(numbers.map(data::Folder::number));
+        let catalog = self.replica.snapshots().catalog()?;
+        for folder in list.folders.iter_mut().filter(|it| is_doomed(it)) {
+            let (mut alone, mut together) = (0, 0);
+            match catalog.newest(..folder.number()) {
+                None => (alone, together) = (folder.bytes, folder.bytes),
+                Some(_) => {
+                    for file in files_in(self.store(), folder.number()) {
+                        let gains = self.gains_of(file?.0, &numbers)?;
+                        (alone, together) = (alone + gains.0, together + gains.1);
+                    }
+                }
+            }
+            (folder.freed_alone, folder.freed_together) = (Some(alone), Some(together));
+        }
+        Ok(list)
+    }
+
+    /// Returns the bytes of the saved file `name` that are freed by deleting only its snapshot, and
+    /// by deleting all snapshots with the numbers `doomed`.
+    fn gains_of(
+        &self,
+        name: HistoryName,
+        doomed: &BTreeSet<u32>,
+    ) -> Result<(u64, u64), HistoryFailure> {
+        let read =
+            |it: &History<'_>| Ok((it.gain(name, &BTreeSet::new())?, it.gain(name, doomed)?));
+        let snapshots = self.replica.snapshots();
+        match self.with_other_sets(|others| snapshots.read_history(others, ProjectId::NONE, read)) {
+            // The file is migrating, or damaged.
+            Err(HistoryFailure::Refused(_)) => Ok((0, 0)),
+            gains => gains,
+        }
+    }
+
     fn folders(&self) -> Result<FolderList, HistoryFailure> {
         Ok(FolderList {
+            being_read: self.folders_being_read(),
             epoch: self.epoch(),
             damaged: self.replica.damaged_files().live_files(),
             ..self.replica.snapshots().catalog()?.list(self.index().0)
@@ -145,6 +226,7 @@ impl Distributor {
                             .read_history(others, confined_to, |it| it.read(read, output))
                     })
                 })
+                .inspect(|_| _ = self.reclaimer.read_at_ms.lock().insert(read.id, now_ms()))
                 .map(Some)
         } else if let Some(OpKind::SnapshotOrder(order)) = &operation.op.op {
             self.obey(order, &mut objects)
@@ -216,7 +298,13 @@ impl Distributor {
         let answer = |list: FolderList| Ok(Some(Answer::Bytes(list.encode_to_vec().into())));
         match order.action() {
             SnapshotAction::SnapshotList => return answer(self.folders()?),
-            SnapshotAction::SnapshotMeasure => return answer(self.measure()?),
+            SnapshotAction::SnapshotMeasure => {
+                return answer(self.add_gains(self.measure()?, &order.doomed)?);
+            }
+            SnapshotAction::SnapshotFind => {
+                let found = self.find_entries(order).encode_to_vec();
+                return Ok(Some(Answer::Bytes(found.into())));
+            }
             SnapshotAction::SnapshotHolders => {
                 return answer(replica.snapshots().open_files(fence?)?);
             }

@@ -4,6 +4,7 @@
 pub mod changes;
 pub mod claims;
 pub mod damage;
+pub mod diff;
 mod editing;
 mod patches;
 mod removal;

@@ -114,6 +114,11 @@ pub fn level_of(command: &Command) -> u32 {
 fn level_of_snapshots(command: &ChangeSnapshots) -> u32 {
     use change_snapshots::What;
     match &command.what {
+        Some(What::Hold(_) | What::Release(_) | What::Linger(_)) => wire::LEVEL_HOLDS,
+        Some(What::Begin(new)) if new.deleted_secs != 0 || new.due_secs != 0 => wire::LEVEL_HOLDS,
+        Some(What::Schedule(swap)) if swap.new.as_ref().is_some_and(|it| it.is_extended()) => {
+            wire::LEVEL_HOLDS
+        }
         Some(What::Session(_)) => wire::LEVEL_GEO,
         Some(What::Begin(new)) if new.round.is_some_and(|it| it.is_incomplete) => {
             wire::LEVEL_DIGESTS

@@ -83,11 +83,11 @@ pub use pool::ProbeOutcome;
 pub use serve::{RaftService, RegistryService, services};
 pub use service_locks::ServiceLockApi;
 pub use state::geo::check_primary;
-pub use state::quotas_disabled;
 pub use state::{
     ANCESTRY_MAX, BRICKS_MAX, NOT_SECURED, PEERS_MAX, VOLUMES_MAX, apply, check_client_name,
     definition, revisions,
 };
+pub use state::{check_no_snapshots, quotas_disabled};
 
 /// Number of worker threads that run Raft. A second worker would be woken by every timer and
 /// message. No task may block while a Raft node runs.

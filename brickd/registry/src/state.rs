@@ -31,6 +31,7 @@ use super::types::Change;
 pub use quotas::quotas_disabled;
 use replace::SetData;
 pub use security::{NOT_SECURED, check_client_name};
+pub use snapshots::check_none as check_no_snapshots;
 
 /// Maximum number of past epochs kept per replica set; the oldest is dropped first.
 pub const ANCESTRY_MAX: usize = 64;

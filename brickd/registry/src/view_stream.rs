@@ -123,7 +123,7 @@ fn for_mount(view: &View, name: &str) -> View {
             volume
                 .all_snapshots()
                 .iter()
-                .filter(|it| it.is_ready() && it.is_active)
+                .filter(|it| it.is_readable())
                 .map(Snapshot::abridged),
         );
         volume.snapshots = volume.snapshots.as_ref().map(|all| Snapshots {

@@ -297,7 +297,10 @@ impl Replica {
                     words += ". Warning: this brick has lost files or changes, so force it only if \
                               no other brick of its set can be read";
                 }
-                (CopyReason::ReasonOther, words)
+                match awaited.is_registry() {
+                    true => (CopyReason::ReasonRegistry, words),
+                    false => (CopyReason::ReasonOther, words),
+                }
             }
         }
     }

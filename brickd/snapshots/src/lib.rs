@@ -22,6 +22,7 @@ mod catalog;
 mod cost;
 mod cut;
 mod folders;
+mod gain;
 mod listing;
 mod offline;
 mod read;

@@ -96,7 +96,7 @@ pub use page_cache_id::PageCacheId;
 pub use reserve::{Reserve, SpaceClass, free_space_of};
 pub use span::Span;
 pub use store::{
-    BrickError, DeletionCheck, ErrorContext, Freshness, HealSource, Store, StoredState,
+    BrickError, DeletionCheck, EntrySearch, ErrorContext, Freshness, HealSource, Store, StoredState,
 };
 pub use xattr::is_brick_xattr;
 

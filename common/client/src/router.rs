@@ -138,7 +138,13 @@ impl Router {
         !self.view.dialer().is_plaintext()
     }
 
-    /// Returns the snapshots that users may read, oldest first.
+    /// Returns the peer that last sent the cluster configuration.
+    pub fn followed_peer(&self) -> Option<crate::view::Host> {
+        self.view.followed()
+    }
+
+    /// Returns the snapshots that may be read, oldest first. That includes the deleted ones that
+    /// linger for their readers.
     pub fn snapshots(&self) -> Arc<[mortar_proto::registry::Snapshot]> {
         match self.view.current().0 {
             Volume::Present(volume) => volume.snapshots.clone(),

@@ -337,6 +337,11 @@ impl ViewWatch {
         self.shared.lock().pool
     }
 
+    /// Returns the peer that last sent the cluster configuration.
+    pub fn followed(&self) -> Option<Host> {
+        self.shared.lock().followed.clone()
+    }
+
     /// Returns the lowest index of the volume's replica sets.
     pub fn first_set(&self) -> Option<SetIndex> {
         match &self.shared.lock().volume {
@@ -505,7 +510,7 @@ fn read_volume(view: &View, hosts: &HashMap<u64, Host>, name: &str) -> Option<Vo
         snapshots: volume
             .all_snapshots()
             .iter()
-            .filter(|it| it.is_ready() && it.is_active)
+            .filter(|it| it.is_readable())
             .cloned()
             .collect(),
         shown_round: volume

@@ -16,6 +16,7 @@
 mod content;
 mod listing;
 mod privileges;
+mod readers;
 mod secondary;
 
 use std::sync::{Arc, OnceLock};
@@ -53,6 +54,7 @@ pub(super) struct SnapshotInodes {
     known: Mutex<HashMap<NodeId, (Kept<SnapshotInode>, Cached)>>,
     /// Set if this is a mount of a snapshot: the inode that the kernel knows as the root.
     mounted_root: OnceLock<NodeId>,
+    readers: readers::Readers,
 }
 
 /// What this process has learned about an inode from the bricks.
@@ -72,6 +74,7 @@ impl SnapshotInodes {
         SnapshotInodes {
             known: Mutex::new(known.collect()),
             mounted_root: OnceLock::new(),
+            readers: readers::Readers::default(),
         }
     }
 
@@ -168,7 +171,7 @@ impl SnapshotReader<'_> {
         let caller = Caller::default();
         let snapshot = all
             .iter()
-            .find(|it| it.name.as_bytes() == name)
+            .find(|it| it.name.as_bytes() == name && !it.is_lingering())
             .ok_or(FsError::NotFound)?;
         let above = SnapshotInode {
             node: NodeId::ROOT.0,
@@ -211,8 +214,14 @@ impl SnapshotReader<'_> {
     }
 
     /// Returns the entry of `.snaps` in `parent`, after a lookup of `name` there has found nothing.
-    /// Fails with ENOENT for any other name, or if the volume shows no snapshots.
-    pub(super) fn lookup_snaps_directory(self, parent: NodeId, name: &[u8]) -> FsResult<Entry> {
+    /// Fails with ENOENT for any other name, if the volume shows no snapshots, or if `parent` is
+    /// newer than all. A real `.snaps` can then be created, as when a tree is copied.
+    pub(super) fn lookup_snaps_directory(
+        self,
+        caller: Caller,
+        parent: NodeId,
+        name: &[u8],
+    ) -> FsResult<Entry> {
         if name != DIRECTORY || !self.fs.router.shows_snapshots() {
             return Err(FsError::NotFound);
         }
@@ -225,6 +234,16 @@ impl SnapshotReader<'_> {
             true => self.fs.snapshot_inodes.get(parent)?.0.gfid,
             false => Some(self.fs.inodes.gfid(parent)?),
         };
+        if self.fs.router.shown_round().is_none() {
+            let born = self.live_object(caller, gfid)?.born;
+            let all = self.fs.router.snapshots();
+            let mut shown = all
+                .iter()
+                .filter(|it| it.round.is_none() && born < it.folder().number);
+            if !shown.any(|it| !it.is_lingering() || self.has_readers(it.id)) {
+                return Err(FsError::NotFound);
+            }
+        }
         self.entry(
             Caller::default(),
             child_of(&live, gfid),
@@ -240,9 +259,12 @@ impl SnapshotReader<'_> {
             b"." => self.entry(caller, directory, home, Duration::ZERO),
             b".." => self.fs.lookup(caller, NodeId(directory.parent), b"."),
             _ if directory.number == 0 => {
+                // A deleted snapshot keeps its path for its readers, until another takes the name.
                 let named = |all: &[Snapshot]| {
                     all.iter()
-                        .find(|it| it.name.as_bytes() == name)
+                        .filter(|it| it.name.as_bytes() == name)
+                        .filter(|it| !it.is_lingering() || self.has_readers(it.id))
+                        .max_by_key(|it| !it.is_lingering())
                         .map(|it| root_of(&directory, it))
                         .ok_or(FsError::NotFound)
                 };
@@ -268,6 +290,7 @@ impl SnapshotReader<'_> {
                 ) {
                     Err(FsError::NotFound) if directory.anchor == secondary::ANCHOR => {
                         return self.lookup_snaps_directory(
+                            caller,
                             if is_root { NodeId::ROOT } else { parent },
                             name,
                         );
@@ -295,7 +318,7 @@ impl SnapshotReader<'_> {
         let ino = inode
             .gfid
             .filter(|_| secondary::is_root(&inode))
-            .map_or(node.0, Gfid::ino);
+            .map_or(self.ino_of(node.0, inode.gfid), Gfid::ino);
         Ok((
             attrs_of(&*self.header(caller, node)?, ino)?,
             secondary::timeout_in(&inode),
@@ -309,25 +332,35 @@ impl SnapshotReader<'_> {
             .inspect(|_| self.fs.snapshot_inodes.update(node.0, |it| *it = cached))
     }
 
+    fn live_object(self, caller: Caller, gfid: Option<Gfid>) -> FsResult<Object> {
+        let reply = self
+            .fs
+            .read_op(caller, Op::getattr(gfid.unwrap_or_default()))?;
+        target_object(&reply.0).copied()
+    }
+
+    /// Returns the inode number of the object `gfid`, which the kernel knows as `node`. A mounted
+    /// snapshot shows the live number, so that backup programs recognize the file. Elsewhere that
+    /// would make two files of one device look like one.
+    fn ino_of(self, node: u64, gfid: Option<Gfid>) -> u64 {
+        let is_mounted = self.fs.snapshot_inodes.mounted_root.get().is_some();
+        gfid.filter(|_| is_mounted).map_or(node, Gfid::ino)
+    }
+
     /// Returns the snapshots to list in the `.snaps` directory `snaps`: those that may contain its
     /// parent directory. The snapshots that geo-replication takes for its transfers are hidden.
     fn snapshots_of(self, caller: Caller, snaps: &SnapshotInode) -> FsResult<Vec<Snapshot>> {
         if self.fs.router.shown_round().is_some() {
             return self.snapshots_on_secondary(caller, snaps);
         }
-        let live = *target_object(
-            &self
-                .fs
-                .read_op(caller, Op::getattr(snaps.gfid.unwrap_or_default()))?
-                .0,
-        )?;
+        let live = self.live_object(caller, snaps.gfid)?;
         let mut found = Vec::new();
         for snapshot in self
             .fs
             .router
             .snapshots()
             .iter()
-            .filter(|it| it.round.is_none() && live.born < it.folder().number)
+            .filter(|it| it.is_listed() && live.born < it.folder().number)
         {
             // The directory may have been under another quota when the snapshot was taken. Only a
             // read of the snapshot can tell.
@@ -399,7 +432,7 @@ impl SnapshotReader<'_> {
             privileges::check_lookup(caller, &header)?;
             entry_timeout = Duration::ZERO;
         }
-        let attrs = attrs_of(&header, node.0)?;
+        let attrs = attrs_of(&header, self.ino_of(node.0, inode.gfid))?;
         let mut all = self.fs.snapshot_inodes.known.lock();
         let (known, _) = all.entry(node).or_insert_with(|| {
             (

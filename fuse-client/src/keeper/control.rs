@@ -131,7 +131,11 @@ fn ask(
     send(&stream, &order, descriptors)?;
     let (answer, descriptors) = receive(&stream, timeout).unwrap_or_default();
     match &answer[..] {
-        [b'+'] => Ok(descriptors),
+        [b'+'] => {
+            // The connection ends once the keeper has executed a new program.
+            let _ = receive(&stream, timeout);
+            Ok(descriptors)
+        }
         [_, reason @ ..] => Err(io::Error::other(String::from_utf8_lossy(reason))),
         [] => Err(io::Error::other(
             "its keeper has not answered: check the process mortar-keeper",

@@ -5,10 +5,11 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::os::unix::fs::FileExt;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicU8, AtomicU64};
 
 use mortar_client::records::{Incomplete, Store};
+use mortar_client::view::Host;
 use mortar_proto::mount::Launch;
 use prost::Message;
 use rustix::fs::{FallocateFlags, MemfdFlags};
@@ -62,6 +63,9 @@ pub struct Header {
     pub cells_used: AtomicU64,
     /// The receive buffers that are not shared. A successor could not answer their requests.
     pub private_cells: AtomicU64,
+    /// Set at a flush, for the check of a new executable: the peer that the worker follows, as
+    /// `PORT HOST`, padded with zeros.
+    followed_peer: [AtomicU8; 264],
 }
 
 #[repr(C)]
@@ -184,6 +188,30 @@ impl Memory {
             .ok_or(io::ErrorKind::ArgumentListTooLong)?;
         self.header().launch_bytes.store(bytes.len() as u64, SeqCst);
         self.file.write_all_at(&bytes, LAUNCH_AT)
+    }
+
+    /// Records the peer from which the worker gets the cluster configuration.
+    pub fn set_followed_peer(&self, peer: Option<Host>) {
+        let text = peer.map(|it| format!("{} {}", it.port, it.name));
+        let bytes = text
+            .iter()
+            .flat_map(|it| it.bytes())
+            .chain(std::iter::repeat(0));
+        let stored = self.header().followed_peer.iter();
+        stored
+            .zip(bytes)
+            .for_each(|(it, byte)| it.store(byte, SeqCst));
+    }
+
+    /// Returns what [`Memory::set_followed_peer`] has recorded.
+    pub fn followed_peer(&self) -> Option<Host> {
+        let bytes = self.header().followed_peer.iter().map(|it| it.load(SeqCst));
+        let text = String::from_utf8(bytes.take_while(|it| *it != 0).collect()).ok()?;
+        let (port, name) = text.split_once(' ')?;
+        Some(Host {
+            name: name.to_owned(),
+            port: port.parse().ok()?,
+        })
     }
 
     pub fn launch(&self) -> io::Result<Launch> {

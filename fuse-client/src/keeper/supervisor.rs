@@ -19,7 +19,7 @@ use super::crash_loop::{CrashLoop, Death};
 use super::memory::{Seat, Stage};
 use super::process::{Process, wait_for_any};
 use super::worker::FLUSH_TIMEOUT;
-use super::{Estate, Role};
+use super::{Estate, Role, fallback};
 use crate::kernel::{Inbox, Unmounter, is_unmounted};
 
 /// Interval of the checks for a dead worker that cannot exit. An exit is noticed at once.
@@ -30,7 +30,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(12);
 /// A planned restart reports success when the new worker has lived this long.
 const CONFIRM_AFTER: Duration = Duration::from_millis(1_500);
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(60);
-/// After a new executable has served this long, the previous one is dropped and the keeper is upgraded too.
+/// After a new executable has served this long, the previous one is dropped.
 const PROBATION: Duration = Duration::from_secs(60);
 
 struct Keeper {
@@ -68,7 +68,7 @@ pub fn run(estate: Estate) -> io::Result<()> {
     let worker = Process::new(memory.header().worker.load(SeqCst) as u32);
     let mut keeper = Keeper {
         estate,
-        previous_program: None,
+        previous_program: fallback::inherit(),
         worker,
         start: now(),
         status: None,
@@ -95,15 +95,8 @@ pub fn run(estate: Estate) -> io::Result<()> {
         if let Some((order, caller)) = listener.as_ref().and_then(Listener::accept) {
             keeper.obey(order, &caller);
         }
-        if keeper.has_served_for(PROBATION) && keeper.previous_program.take().is_some() {
-            let error = keeper
-                .estate
-                .command(Role::Keeper, &keeper.estate.program)
-                .exec();
-            warn!(
-                "the keeper (the mount's supervising process) stays at its release, because it \
-                 cannot execute the new binary: {error}"
-            );
+        if keeper.has_served_for(PROBATION) {
+            keeper.previous_program = None;
         }
     }
     drop(listener);
@@ -276,7 +269,13 @@ impl Keeper {
             Order::ConfirmLogging => {
                 caller.answer(memory.has_logs().then_some(()).ok_or_else(String::new), &[])
             }
-            Order::Restart(program) => caller.answer(self.restart(program), &[]),
+            Order::Restart(program) => {
+                let outcome = self.restart(program);
+                caller.answer(outcome.clone(), &[]);
+                if outcome.is_ok() {
+                    self.upgrade();
+                }
+            }
             Order::Share(group) if has_keeper(group) => caller.answer(Ok(()), &[]),
             Order::Share(_) => caller.answer(Ok(()), &[self.estate.device.as_fd(), memory.as_fd()]),
             Order::HandOver(group) => {
@@ -291,6 +290,21 @@ impl Keeper {
                 );
             }
         }
+    }
+
+    /// Replaces this keeper with the worker's executable. needrestart would otherwise restart the
+    /// service that has mounted, whose SIGTERM ends the mount.
+    fn upgrade(&self) {
+        let mut command = self.estate.command(Role::Keeper, &self.estate.program);
+        let passed = self
+            .previous_program
+            .iter()
+            .try_for_each(|it| fallback::pass(it, &mut command));
+        let error = passed.err().unwrap_or_else(|| command.exec());
+        warn!(
+            "the keeper (the mount's supervising process) stays at its release, because it cannot \
+             execute the new binary: {error}"
+        );
     }
 
     fn flush(&mut self) -> Result<(), String> {

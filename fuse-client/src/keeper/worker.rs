@@ -134,6 +134,7 @@ fn obey(fs: &Fs, reader: &ReaderRole, memory: &Memory) {
         .header()
         .uses_tls
         .store(fs.router().uses_tls().into(), SeqCst);
+    memory.set_followed_peer(fs.router().followed_peer());
     let is_ordered = memory.is_in(Stage::Flushing) || memory.is_in(Stage::Retiring);
     if !is_ordered
         || fs

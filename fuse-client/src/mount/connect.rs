@@ -17,16 +17,29 @@ use super::print_notice;
 use crate::fs::{Fs, Settings, Succession};
 use crate::options::{FuseLoop, INODE_LIMIT, MountOptions};
 
+/// How long a new executable may take to reach the pool. The keeper waits 5 s for it.
+const POOL_CHECK_TIMEOUT: Duration = Duration::from_secs(4);
+
 /// Opens sessions with the volume, and returns the file system that the kernel's requests go to.
 pub fn connect(options: &MountOptions, store: Store) -> Result<Arc<Fs>, String> {
     // A real volume of that name takes precedence.
     if let ("snaps", [snapshot, volume, path @ ..]) = (options.volume.as_str(), &options.subdir[..])
-        && let Volume::Absent = wait_for_pool(
+        && !is_shown(options, &options.volume)?
+    {
+        return connect_to_snapshot(options, (snapshot, volume, path), store);
+    }
+    if let [snaps, snapshot, path @ ..] = &options.subdir[..]
+        && snaps == b".snaps"
+        && let Volume::Present(volume) = wait_for_pool(
             &*watch(options, &options.volume, Store::default())?,
             options.mount_timeout,
         )?
+        && volume
+            .snapshots
+            .iter()
+            .any(|it| it.name.as_bytes() == snapshot)
     {
-        return connect_to_snapshot(options, (snapshot, volume, path), store);
+        return connect_to_snapshot(options, (snapshot, options.volume.as_bytes(), path), store);
     }
     let name = &options.volume;
     let view = watch(options, &options.volume, store)?;
@@ -66,8 +79,38 @@ pub fn connect(options: &MountOptions, store: Store) -> Result<Arc<Fs>, String> 
     Ok(fs)
 }
 
+/// Returns whether the pool has a volume `name` that this client may use.
+fn is_shown(options: &MountOptions, name: &str) -> Result<bool, String> {
+    let view = watch(options, name, Store::default())?;
+    match wait_for_pool(&view, options.mount_timeout) {
+        Ok(volume) => Ok(matches!(volume, Volume::Present(_))),
+        Err(_) if view.is_denied() => Ok(false),
+        Err(problem) => Err(problem),
+    }
+}
+
+/// Checks that a new client with `options` gets the cluster configuration: from the hosts that the
+/// options name, or from `followed`, the peer that the running client uses.
+pub(super) fn check_pool(options: &MountOptions, followed: Option<Host>) -> Result<(), String> {
+    let name = match (options.volume.as_str(), &options.subdir[..]) {
+        ("snaps", [_, volume, ..]) => String::from_utf8_lossy(volume).into_owned(),
+        (name, _) => name.to_owned(),
+    };
+    let hosts = followed.into_iter().chain(hosts_of(options)).collect();
+    let view = ViewWatch::start(&name, hosts, dialer(options)?).map_err(|it| it.to_string())?;
+    let reached = view.wait_first(POOL_CHECK_TIMEOUT).map(drop);
+    reached.map_err(|why| format!("the new client cannot reach the pool: {why}"))
+}
+
+fn hosts_of(options: &MountOptions) -> impl Iterator<Item = Host> {
+    options.hosts.iter().map(|host| Host {
+        name: host.clone(),
+        port: options.port,
+    })
+}
+
 /// Connects to `volume`, and returns a file system whose root is `path` in the snapshot `name`.
-/// This serves a mount of `HOST:/snaps/SNAPSHOT/VOLUME[/PATH]`.
+/// This serves a mount of `HOST:/snaps/SNAPSHOT/VOLUME[/PATH]` or `HOST:/VOLUME/.snaps/SNAPSHOT[/PATH]`.
 fn connect_to_snapshot(
     options: &MountOptions,
     (name, volume, path): (&[u8], &[u8], &[Vec<u8>]),
@@ -146,11 +189,7 @@ pub(super) fn dialer(options: &MountOptions) -> Result<Dialer, String> {
 }
 
 fn watch(options: &MountOptions, volume: &str, store: Store) -> Result<Arc<ViewWatch>, String> {
-    let hosts = options.hosts.iter().map(|host| Host {
-        name: host.clone(),
-        port: options.port,
-    });
-    ViewWatch::start_kept(volume, hosts.collect(), dialer(options)?, store)
+    ViewWatch::start_kept(volume, hosts_of(options).collect(), dialer(options)?, store)
         .map(Arc::new)
         .map_err(|error| format!("cannot watch the cluster configuration: {error}"))
 }

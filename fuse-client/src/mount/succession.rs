@@ -68,11 +68,12 @@ fn options_of(launch: &Launch) -> Result<MountOptions, String> {
 /// Checks that this executable could take over the running mount that `estate` describes.
 pub fn check(estate: &Estate) -> Result<(), String> {
     estate.memory.check().map_err(|it| it.to_string())?;
-    match connect::dialer(&options_of(&estate.launch)?)?.is_plaintext()
+    let options = options_of(&estate.launch)?;
+    match connect::dialer(&options)?.is_plaintext()
         && estate.memory.header().uses_tls.load(SeqCst) != 0
     {
         true => Err(mortar_client::view::KEYS_MISSING.to_owned()),
-        false => Ok(()),
+        false => connect::check_pool(&options, estate.memory.followed_peer()),
     }
 }
 

@@ -6,6 +6,7 @@
 
 mod checker;
 mod cures;
+mod diffs;
 mod episodes;
 mod faults;
 mod geo;

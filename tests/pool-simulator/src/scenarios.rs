@@ -48,6 +48,7 @@ mod stalled_jobs;
 mod synced_mounts;
 mod syncs_between_sets;
 mod two_hosts;
+mod unattended;
 mod write_behind;
 
 use std::collections::BTreeSet;
@@ -182,6 +183,7 @@ pub fn all() -> impl Iterator<Item = &'static Scenario> {
         syncs_between_sets::ALL,
         stalled_jobs::ALL,
         two_hosts::ALL,
+        unattended::ALL,
         write_behind::ALL,
     ]
     .into_iter()

@@ -86,6 +86,6 @@ pub fn run(world: &World, mut random: Random) {
         // The name of an entry that was dangling is left alone.
         seen.retain(|path, _| expected.contains_key(path) || job["progress"]["skipped"] == 0);
         assert_same(&job.to_string(), &seen, &expected);
-        drop(mortar(format!("snapshot delete {name}")));
+        drop(mortar(format!("snapshot delete {name} --now")));
     }
 }

@@ -206,7 +206,18 @@ pub fn delete_all(world: &World) {
     eventually("the history is freed", || {
         match world.pool.history_folders() {
             0 => Ok(()),
-            left => Err((left, world.pool.mortar("snapshot delete all"))),
+            left => Err((left, world.pool.mortar("snapshot delete all --now"))),
         }
     });
+}
+
+/// Frees the deleted snapshots that linger, because the simulator's applications never exit.
+pub fn free_lingering(world: &World) {
+    let status = world.pool.mortar("snapshot status").unwrap_or_default();
+    for (name, _) in status
+        .lines()
+        .filter_map(|it| it.split_once(" is deleted, "))
+    {
+        drop(world.pool.mortar(&format!("snapshot delete {name} --now")));
+    }
 }

@@ -257,6 +257,7 @@ fn wrong_tokens_and_old_clients_get_one_clear_message() {
     let volume = oslo.view().unwrap().volumes.remove("v01").unwrap();
     // A peer of the secondary knows the session's id, but has no key of the primary.
     let call = mortar_proto::control::GeoCall {
+        volume_id: Vec::new(),
         volume: "v01".to_owned(),
         session: volume.geo_sessions()[0].id,
     };
@@ -310,4 +311,87 @@ fn wrong_tokens_and_old_clients_get_one_clear_message() {
     wait_for("oslo", "no sound snapshot in common");
     assert!(blank("accept force").refused().contains("is the primary"));
     sites.assert_equal();
+}
+
+#[test]
+fn a_site_does_not_take_itself_for_the_other() {
+    let sites = Sites::start();
+    let token = sites.geo("oslo", "accept paris::v01 force").ok();
+    sites
+        .geo(
+            "paris",
+            &format!("oslo::v01 create --token {} force", token.trim()),
+        )
+        .ok();
+    sites.geo("paris", "start").ok();
+    sites.cluster.host("oslo").stop_brickd();
+    sites.shell(
+        "paris",
+        "ip address add $(getent ahostsv4 oslo | head -1 | cut -d' ' -f1)/32 dev lo",
+    );
+    wait_until(WITHIN, "the site refuses its own call", || {
+        let status = sites.geo("paris", "status").ok();
+        assert!(!status.contains("both volumes"), "{status}");
+        status.contains("leads to another volume")
+    });
+}
+
+#[test]
+fn a_client_has_its_rights_at_both_sites_before_a_drill() {
+    let cluster = Cluster::new(&["paris", "oslo", "web"]);
+    for site in SITES {
+        let host = cluster.host(site);
+        host.start_brickd();
+        let create = format!("volume create v01 {} force", host.brick_spec("brick"));
+        [&create, "volume start v01", "pool secure"]
+            .iter()
+            .for_each(|it| _ = host.mortar(it).ok());
+    }
+    let ([paris, oslo], web) = (SITES.map(|it| cluster.host(it)), cluster.host("web"));
+    let whole = paris.mount("paris:/v01", "");
+    std::fs::create_dir(whole.join("www")).unwrap();
+    let token = oslo
+        .mortar("volume geo-replication v01 accept paris::v01")
+        .ok();
+    for words in [
+        "quota v01 enable",
+        "quota v01 limit-usage /www 1GB",
+        &format!(
+            "geo-replication v01 oslo:v01 create --token {}",
+            token.trim()
+        ),
+        "geo-replication v01 start",
+    ] {
+        paris.mortar(&format!("volume {words}")).ok();
+    }
+    paris
+        .mortar(&format!(
+            "client add web {} v01/www=read-write",
+            web.token()
+        ))
+        .ok();
+    let home = web.mount("paris:/v01/www", "");
+    std::fs::write(home.join("page"), "one").unwrap();
+    paris
+        .mortar("volume geo-replication v01 config checkpoint now --wait")
+        .ok();
+    oslo.mortar(&format!(
+        "client add web {} v01/www=read-write",
+        web.token()
+    ))
+    .ok();
+    assert!(
+        oslo.mortar("client list")
+            .ok()
+            .contains("v01/www=read-write")
+    );
+
+    oslo.mortar("volume geo-replication v01 promote force").ok();
+    let standby = web.mount("oslo:/v01/www", "");
+    assert_eq!(std::fs::read(standby.join("page")).unwrap(), b"one");
+    let script = format!("{} --restart --all", program("mount-mortar").display());
+    run(web.script(&cluster.scratch_dir("work"), &script), WITHIN).ok();
+    [home, standby]
+        .iter()
+        .for_each(|it| std::fs::write(it.join("page"), "two").unwrap());
 }

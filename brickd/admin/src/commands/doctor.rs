@@ -127,7 +127,10 @@ fn pool_findings(overview: &PoolOverview, failed_peers: &[(String, String)]) -> 
         )
     });
     let no_quorum = overview.no_quorum.iter().map(|why| {
-        let cure = if failed_peers.is_empty() {
+        let cure = if failed_peers.is_empty() && unreachable_hosts(overview).is_empty() {
+            "all peers answer, so wait for the election of a leader; if it lasts, check their load \
+             and the disks of their data directories"
+        } else if failed_peers.is_empty() {
             "bring the offline peers back ('mortar registry status' lists the voters); if they \
              are permanently lost, run 'mortar registry recover --force' on this host and probe \
              the remaining peers"
@@ -178,30 +181,37 @@ fn volume_findings(
             )];
         }
         let cure = format!("run 'mortar volume start {name}' if you want to use the volume");
-        return vec![hint(&problem.message, &cure)];
+        let behind = health::stopped_volume_problems(&volume.status).into_iter();
+        return behind
+            .map(|it| fault(&it, ""))
+            .chain([hint(&problem.message, &cure)])
+            .collect();
     }
     let mut findings = Vec::new();
     let bricks = volume.status.bricks.iter();
-    for brick in bricks.filter(|brick| !unreachable.contains(&brick.host.as_str())) {
-        for issue in health::brick_problems(brick) {
-            // The advice for a permanently lost host must not be followed during a network
-            // partition.
-            let (issue, cure) = match issue.split_once(". If ") {
-                Some((issue, _)) if has_network_fault => (
-                    issue.to_owned(),
-                    "fix the network fault above first".to_owned(),
-                ),
-                _ => (issue.clone(), suggested_fix(name, brick, &issue)),
-            };
-            findings.push(fault(&format!("{name}: {issue}"), &cure));
-        }
+    let reachable = bricks.filter(|brick| !unreachable.contains(&brick.host.as_str()));
+    for (brick, issue) in health::problems_of_bricks(reachable) {
+        // The advice for a permanently lost host must not be followed during a network
+        // partition.
+        let (issue, cure) = match issue.split_once(". If ") {
+            Some((issue, _)) if has_network_fault => (
+                issue.to_owned(),
+                "fix the network fault above first".to_owned(),
+            ),
+            _ => (issue.clone(), suggested_fix(name, brick, &issue)),
+        };
+        findings.push(fault(&format!("{name}: {issue}"), &cure));
     }
     for issue in health::sets_without_primary(&volume.status) {
         let mut cure = format!(
             "bring one of the set's bricks back online ('mortar volume status {name}' shows why \
              they are not serving)"
         );
-        if known.sets.len() > 1 && !has_network_fault {
+        let is_running = |it: &BrickState| it.role() != CopyRole::CopyDown;
+        if known.sets.len() > 1
+            && !has_network_fault
+            && !volume.status.bricks.iter().all(is_running)
+        {
             cure += &format!("; {}", lost_set::recovery_advice(name));
         }
         findings.push(fault(&format!("{name}: {issue}"), &cure));
@@ -230,6 +240,16 @@ fn volume_findings(
              restart of the brick clears this report"
         );
         findings.push(hint(&format!("{name}: {issue}"), &cure));
+    }
+    for schedule in known.schedules() {
+        if !schedule.needs_both_days && super::snapshots::timetable::needs_both_days(&schedule.cron)
+        {
+            let (job, cron) = (&schedule.name, &schedule.cron);
+            findings.push(hint(
+                &format!("{name}: the schedule {job} runs whenever one of the two days in '{cron}' matches, but cron(8) needs both"),
+                "delete the schedule and add it again, to follow cron",
+            ));
+        }
     }
     for issue in volume.heals.iter().flat_map(health::heal_problems) {
         let which = match issue.ends_with("in conflict") {

@@ -11,6 +11,7 @@ use mortar_proto::restore_marks::RestoreMark;
 
 use super::POLL_INTERVAL;
 use super::generations::mask_other_generations;
+use super::health::{LISTED_MAX, brick_name, by_cause, listed};
 use super::state_reason::reason_of;
 use super::{AdminService, Refusal, START_WAIT_MAX};
 
@@ -22,6 +23,8 @@ const SERVE_WAIT_MAX: Duration = Duration::from_secs(10);
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Quorum {
     Reachable,
+    /// The registry has not replied in time, although all peers do.
+    Slow,
     Missing,
 }
 
@@ -48,12 +51,17 @@ fn set_display_name(set: &ReplicaSet, volume: &Volume) -> String {
 
 /// Appends recovery commands to the status text (`detail`) of the bricks whose replica set has no
 /// primary. Applies to bricks that are in split-brain or are waiting for another brick or peer.
-/// Without a registry `quorum`, the advice begins with `registry recover`. Does nothing unless the
-/// volume is started.
+/// Without a registry `quorum`, the advice begins with `registry recover`. A brick that only waits for
+/// a slow registry gets none. Does nothing unless the volume is started.
 pub(super) fn add_advice(volume: &Volume, bricks: &mut [BrickState], quorum: Quorum) {
     if volume.status() != VolumeStatus::VolumeStarted {
         return;
     }
+    let awaits_answering_peers = |brick: &BrickState| match quorum {
+        Quorum::Reachable => reason_of(brick) == CopyReason::ReasonRegistry,
+        Quorum::Slow => true,
+        Quorum::Missing => false,
+    };
     let unserved = sets_without_primary(volume, bricks.iter());
     let ids: Vec<u64> = unserved
         .iter()
@@ -65,11 +73,12 @@ pub(super) fn add_advice(volume: &Volume, bricks: &mut [BrickState], quorum: Quo
         brick.role() == CopyRole::CopyWaiting
             && !is_excluded_by_recovery(brick)
             && reason_of(brick) != CopyReason::ReasonUnknownBrick
+            && !awaits_answering_peers(brick)
     };
     let split = bricks.iter_mut().filter(is_unserved);
     for brick in split.filter(|brick| is_split(brick)) {
         let recover = match quorum {
-            Quorum::Reachable => String::new(),
+            Quorum::Reachable | Quorum::Slow => String::new(),
             Quorum::Missing => format!(
                 "run 'mortar registry recover --force' on {}, then ",
                 brick.host
@@ -82,7 +91,9 @@ pub(super) fn add_advice(volume: &Volume, bricks: &mut [BrickState], quorum: Quo
         let (name, host, path) = (&volume.name, &brick.host, &brick.path);
         let force_command = format!("'mortar volume start {name} force {host}:{path}'");
         let advice = match quorum {
-            Quorum::Reachable => format!("{force_command} resumes service with this brick's data"),
+            Quorum::Reachable | Quorum::Slow => {
+                format!("{force_command} resumes service with this brick's data")
+            }
             Quorum::Missing => format!(
                 "run 'mortar registry recover --force' on {host}, then {force_command} to resume service \
                  with this host's data"
@@ -137,19 +148,44 @@ pub(super) fn is_excluded_by_recovery(brick: &BrickState) -> bool {
     brick.role() == CopyRole::CopyWaiting && brick.incarnation == 0
 }
 
-/// Returns a message that explains why `set` has no primary, with the status detail of each of its
-/// bricks.
-fn explain_no_primary(set: &ReplicaSet, volume: &Volume, bricks: &[BrickState]) -> String {
-    let of_set = bricks.iter().filter(|brick| set.bricks.contains(&brick.id));
-    let describe = |brick: &BrickState| format!("{}:{}: {}", brick.host, brick.path, brick.detail);
-    let messages: Vec<String> = of_set.map(describe).collect();
-    let what = match volume.sets.len() {
-        0 | 1 => "the volume".to_owned(),
-        _ => format!("replica set {}", set.index),
+/// Returns a message that explains why `sets` of `volume` have no primary. For one set, it has the
+/// status and the advice of each brick. For several, it states each cause once.
+pub(super) fn explain_no_primary(
+    sets: &[&ReplicaSet],
+    volume: &Volume,
+    bricks: &[BrickState],
+) -> String {
+    let of_sets = bricks
+        .iter()
+        .filter(|brick| sets.iter().any(|it| it.bricks.contains(&brick.id)));
+    let name_of = |brick: &&BrickState| brick_name(&brick.host, &brick.path);
+    if let [set] = sets {
+        let messages = Vec::from_iter(of_sets.map(|it| format!("{}: {}", name_of(&it), it.detail)));
+        let what = match volume.sets.len() {
+            0 | 1 => "the volume".to_owned(),
+            _ => format!("replica set {}", set.index),
+        };
+        return format!(
+            "no replica of {what} can become primary: {}",
+            messages.join("; ")
+        );
+    }
+    let cause = |brick: &&BrickState| {
+        brick
+            .detail
+            .split(". ")
+            .next()
+            .unwrap_or_default()
+            .to_owned()
     };
+    let groups = by_cause(of_sets, cause);
+    let causes = groups.iter().take(LISTED_MAX);
+    let causes = causes.map(|it| format!("{}: {}", listed(it.iter().map(name_of)), cause(&it[0])));
     format!(
-        "no replica of {what} can become primary: {}",
-        messages.join("; ")
+        "no replica of the replica sets {} can become primary: {}. 'mortar doctor' has the advice \
+         for each brick",
+        listed(sets.iter().map(|it| it.index.to_string())),
+        Vec::from_iter(causes).join("; ")
     )
 }
 
@@ -185,15 +221,11 @@ impl AdminService {
         }
         let status = self.volume_status(name).await;
         let volume = status.volume.unwrap_or_default();
-        let messages: Vec<String> = sets_without_primary(&volume, status.bricks.iter())
-            .into_iter()
-            .map(|set| explain_no_primary(set, &volume, &status.bricks))
-            .collect();
-        match messages.is_empty() {
-            true => Ok(()),
-            false => Err(Refusal(format!(
+        match &sets_without_primary(&volume, status.bricks.iter())[..] {
+            [] => Ok(()),
+            sets => Err(Refusal(format!(
                 "the volume is started, but {}",
-                messages.join("; and ")
+                explain_no_primary(sets, &volume, &status.bricks)
             ))),
         }
     }

@@ -135,6 +135,7 @@ impl AdminService {
                     CopyReason::ReasonUnknownBrick => of_this,
                     CopyReason::ReasonInDetail
                     | CopyReason::ReasonOther
+                    | CopyReason::ReasonRegistry
                     | CopyReason::ReasonStopping => false,
                 }
             };

@@ -11,10 +11,37 @@ use mortar_proto::registry::{QuotaState, Volume};
 
 /// A disk with less than this percentage of its space or inodes free is reported.
 const FREE_PERCENT_MIN: u64 = 10;
+/// Maximum number of names in one message, and of messages that repeat one cause.
+pub const LISTED_MAX: usize = 4;
 /// Maximum number of mounts that the problems of one volume name.
 const LISTED_MOUNTS_MAX: usize = 10;
 /// How long a health check looks for quotas whose directory was just removed.
 pub const QUOTA_REFRESH_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
+
+/// Joins the first few `names`, and counts the rest.
+pub fn listed(names: impl IntoIterator<Item = String>) -> String {
+    let names = Vec::from_iter(names);
+    match names.len().saturating_sub(LISTED_MAX) {
+        0 => names.join(", "),
+        more => format!("{} and {more} more", names[..LISTED_MAX].join(", ")),
+    }
+}
+
+/// Groups `items` by their `cause`, in the order of their first occurrence.
+pub fn by_cause<T, C: PartialEq>(
+    items: impl IntoIterator<Item = T>,
+    cause: impl Fn(&T) -> C,
+) -> Vec<Vec<T>> {
+    let mut groups = Vec::<(C, Vec<T>)>::new();
+    for item in items {
+        let own = cause(&item);
+        match groups.iter_mut().find(|it| it.0 == own) {
+            Some(group) => group.1.push(item),
+            None => groups.push((own, vec![item])),
+        }
+    }
+    groups.into_iter().map(|it| it.1).collect()
+}
 
 /// Formats a brick's name as `HOST:/PATH`.
 pub fn brick_name(host: &str, path: &str) -> String {
@@ -69,8 +96,14 @@ pub fn sets_without_primary(status: &VolumeStatusReply) -> Vec<String> {
         bricks.any(|brick| brick.id == *id && brick.online && brick.role() == CopyRole::CopyPrimary)
     };
     let sets = status.volume.iter().flat_map(|volume| &volume.sets);
-    let unserved = sets.filter(|set| !set.bricks.iter().any(is_primary));
-    unserved
+    let unserved = Vec::from_iter(sets.filter(|set| !set.bricks.iter().any(is_primary)));
+    if unserved.len() > LISTED_MAX {
+        return vec![format!(
+            "the replica sets {} have no primary that this peer reaches, so their files may be unavailable",
+            listed(unserved.iter().map(|it| it.index.to_string()))
+        )];
+    }
+    unserved.iter()
         .map(|set| {
             format!(
                 "replica set {} has no primary that this peer reaches, so its files may be unavailable",
@@ -135,6 +168,56 @@ pub fn quota_problems(volume: &Volume) -> impl Iterator<Item = String> {
         })
 }
 
+/// Returns a problem message, with its fix, for each geo-replication session of `volume` that is
+/// stalled or behind.
+pub fn geo_problems(volume: &Volume) -> impl Iterator<Item = String> {
+    let sessions = volume.geo_sessions().iter();
+    sessions.filter_map(|it| super::geo::status::problem_of(volume, it))
+}
+
+/// Returns the problem messages for a volume that is not started, each prefixed with its name. A
+/// deliberate stop is no problem, until the data of a secondary is too old.
+pub fn stopped_volume_problems(status: &VolumeStatusReply) -> Vec<String> {
+    let Some(volume) = &status.volume else {
+        return Vec::new();
+    };
+    let behind = volume
+        .geo_sessions()
+        .iter()
+        .filter(|it| super::geo::status::is_behind(it));
+    let problems = behind.filter_map(|it| super::geo::status::problem_of(volume, it));
+    problems
+        .map(|it| format!("{}: {it}", volume.name))
+        .collect()
+}
+
+/// Returns the problem messages of `bricks`, each with its brick. Of the bricks that share a cause,
+/// only the first is reported if they are many, and its message counts the others.
+pub fn problems_of_bricks<'a>(
+    bricks: impl IntoIterator<Item = &'a BrickState>,
+) -> Vec<(&'a BrickState, String)> {
+    let all = bricks
+        .into_iter()
+        .flat_map(|brick| brick_problems(brick).into_iter().map(move |it| (brick, it)));
+    // The advice after the first sentence names the brick.
+    let cause = |(brick, problem): &(&BrickState, String)| {
+        let first_sentence = problem.split(". ").next().unwrap_or_default();
+        first_sentence.replace(&brick_name(&brick.host, &brick.path), "")
+    };
+    let mut groups = by_cause(all, cause);
+    for group in groups.iter_mut().filter(|it| it.len() > LISTED_MAX) {
+        let (name, others) = (
+            brick_name(&group[0].0.host, &group[0].0.path),
+            group.len() - 1,
+        );
+        group.truncate(1);
+        group[0].1 = group[0]
+            .1
+            .replacen(&name, &format!("{name} (like {others} more bricks)"), 1);
+    }
+    groups.concat()
+}
+
 /// Returns a problem message, with its fix, for each schedule that fails and for damaged snapshots.
 pub fn snapshot_problems(status: &VolumeStatusReply) -> Vec<String> {
     let Some(volume) = &status.volume else {
@@ -174,12 +257,13 @@ pub fn snapshot_problems(status: &VolumeStatusReply) -> Vec<String> {
     {
         found.push(format!("{count} snapshots are damaged: see 'mortar snapshot info volume {name}', copy what you need, and delete them"));
     }
-    found.extend(volume.geo_sessions().iter().filter_map(|it| {
-        Some(format!(
-            "geo-replication with {} is stalled: {}",
-            it.other(),
-            super::geo::status::stall_of(volume, it)?
-        ))
+    found.extend(geo_problems(volume));
+    found.extend(volume.schedules().iter().filter(|it| it.exceeds_limit).map(|it| {
+        format!(
+            "the snapshots of the schedule {} exceed its limit of space, and deleting those older \
+             than a day would not be enough: see 'mortar snapshot status volume {name}'",
+            it.name
+        )
     }));
     let is_low = |it: &BrickState| bytes_usable(it) < it.bytes_total / 100 * FREE_PERCENT_MIN;
     if !volume.geo_sessions().is_empty() && status.bricks.iter().any(is_low) {
@@ -227,7 +311,9 @@ pub fn mount_problems(status: &VolumeStatusReply) -> Vec<String> {
 /// Returns all problem messages for a started volume, each prefixed with the volume name.
 pub fn volume_problems(status: &VolumeStatusReply, heals: &[BrickHeal]) -> Vec<String> {
     let name = status.volume.as_ref().map_or("?", |it| it.name.as_str());
-    let found = status.bricks.iter().flat_map(brick_problems);
+    let found = problems_of_bricks(&status.bricks)
+        .into_iter()
+        .map(|it| it.1);
     let found = found.chain(sets_without_primary(status));
     let found = found.chain(
         restore_problems(status)

@@ -80,11 +80,11 @@ impl AdminService {
 }
 
 impl VolumeOverview {
-    /// Returns one message per problem of the volume. A volume that is not started has no problems.
+    /// Returns one message per problem of the volume.
     fn problems(&self) -> Vec<String> {
         match self.status.problem {
             None => health::volume_problems(&self.status, &self.heals),
-            Some(_) => Vec::new(),
+            Some(_) => health::stopped_volume_problems(&self.status),
         }
     }
 }

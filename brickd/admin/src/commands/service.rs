@@ -24,6 +24,7 @@ type RpcResult<T> = Result<Response<T>, Status>;
 #[tonic::async_trait]
 impl Admin for AdminService {
     type VolumeCheckStream = super::check::CheckReplyStream;
+    type SnapshotDiffStream = super::snapshots::diff::DiffReplyStream;
 
     async fn peer_probe(&self, request: Request<PeerName>) -> RpcResult<Done> {
         let PeerName { host, token } = request.into_inner();
@@ -203,6 +204,13 @@ impl Admin for AdminService {
             done: Some(done.into_inner()),
             sets: sets.await.unwrap_or_default(),
         }))
+    }
+
+    async fn snapshot_diff(
+        &self,
+        request: Request<mortar_proto::control::SnapshotDiffRequest>,
+    ) -> RpcResult<Self::SnapshotDiffStream> {
+        Ok(Response::new(self.diff_snapshots(request.into_inner())))
     }
 
     async fn volume_geo(

@@ -2,10 +2,15 @@
 //! each in a directory, the *folder*.
 
 mod create;
+pub(super) mod diff;
+mod lingering;
 mod reconcile;
 mod restore;
 mod restore_job;
 pub mod schedule;
+pub mod space;
+mod space_limit;
+pub mod timetable;
 pub(super) mod upkeep;
 
 use futures::future::join_all;
@@ -52,19 +57,19 @@ impl AdminService {
             Refusal::new("this brickd does not know that snapshot command: upgrade it")
         })? {
             Request::Measure(_) => {
-                let replies = self
-                    .order_all(
-                        &self.volume(name)?,
-                        order(SnapshotAction::SnapshotMeasure, None),
-                    )
-                    .await;
-                report(replies.into_iter().flat_map(|it| it.1).collect());
+                report(
+                    self.measure_snapshots(&self.volume(name)?, &request.doomed)
+                        .await,
+                );
                 return Ok(String::new());
             }
             Request::Create(wanted) => {
                 let wanted = Snapshot {
                     round: None,
                     alias_of: None,
+                    is_held: false,
+                    deleted_secs: 0,
+                    due_secs: 0,
                     ..wanted
                 };
                 create::check_name(&wanted.name)?;
@@ -77,7 +82,10 @@ impl AdminService {
                 return Ok(note);
             }
             Request::Delete(named) => {
-                let note = self.delete_snapshots(name, named.ids).await?;
+                let note = match request.force {
+                    true => self.delete_snapshots(name, named.ids).await?,
+                    false => self.delete_after_readers(name, named.ids).await?,
+                };
                 events::record(Kind::Command, &format!("snapshot delete in {name}"));
                 return Ok(note);
             }
@@ -97,8 +105,10 @@ impl AdminService {
             Request::Abort(order) => ("abort", What::AbortMirror(order)),
             Request::Activate(named) => ("activate", What::Activate(named)),
             Request::Deactivate(named) => ("deactivate", What::Deactivate(named)),
+            Request::Hold(named) => ("hold", What::Hold(named)),
+            Request::Release(named) => ("release", What::Release(named)),
             Request::HardLimit(limit) => ("config", What::HardLimit(limit)),
-            Request::AddSchedule(new) => (
+            Request::AddSchedule(new) | Request::AddExtendedSchedule(new) => (
                 "schedule add",
                 What::Schedule(SwapSchedule {
                     old: None,

@@ -26,6 +26,7 @@ impl AdminService {
         let (view, stale_warning) = self.newest_view().await;
         let quorum = match stale_warning {
             None => Quorum::Reachable,
+            Some(_) if self.do_all_peers_answer(&view).await => Quorum::Slow,
             Some(_) => Quorum::Missing,
         };
         let note = stale_warning.unwrap_or_default();
@@ -56,6 +57,13 @@ impl AdminService {
             note,
             ..Default::default()
         }
+    }
+
+    /// Returns whether every peer in `view` replies as a member of this generation of the pool.
+    async fn do_all_peers_answer(&self, view: &View) -> bool {
+        let replies =
+            futures::future::join_all(view.peers.values().map(|it| self.is_connected(it)));
+        self.registry.peers_in_other_generation().is_empty() && !replies.await.contains(&false)
     }
 
     /// Returns the registry state as confirmed by a quorum. Without a quorum, returns this peer's

@@ -16,3 +16,13 @@ pub fn format_time(secs: i64, format: &str) -> String {
         .format(format)
         .to_string()
 }
+
+/// Formats a duration of `secs` seconds in its largest suitable unit, such as `40 s` or `3 h`.
+pub fn format_secs(secs: u64) -> String {
+    match secs {
+        0..120 => format!("{secs} s"),
+        120..7_200 => format!("{} min", secs / 60),
+        7_200..172_800 => format!("{} h", secs / 3_600),
+        _ => format!("{} days", secs / 86_400),
+    }
+}

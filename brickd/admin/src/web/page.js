@@ -23,8 +23,9 @@ let bounds = []; // upper bounds of the latency histogram buckets, in microsecon
 let lastAnswer = Date.now();
 
 async function ask() {
+  // fetch refuses a URL with credentials, which a relative one would inherit from the page.
   const signal = AbortSignal.timeout(ANSWER_WITHIN_MS);
-  const answer = await fetch("pool.json", { cache: "no-store", signal });
+  const answer = await fetch(new URL("pool.json", location.origin + location.pathname), { cache: "no-store", signal });
   if (!answer.ok) throw new Error(`HTTP status ${answer.status}`);
   return answer.json();
 }
@@ -157,6 +158,7 @@ function volumePart(volume, now) {
         isStarted && clientsPart(volume, now),
         isStarted && quotasPart(volume),
         geoPart(volume),
+        schedulesPart(volume),
         snapshotsPart(volume)),
       make("div", { class: "operations" },
         operationsPart("Client operations", [volume.name, "clients"], volume.clients, now),
@@ -266,19 +268,36 @@ function quotasPart({ quotas }) {
 
 function geoPart({ geo_sessions = [] }) {
   if (geo_sessions.length === 0) return null;
-  const rows = geo_sessions.map(({ other, role, status, stall, age_secs }) => [
-    [state(stall ? WRONG : status === "Active" ? WELL : BUSY, name(other)), stall && note(stall)],
+  const rows = geo_sessions.map(({ other, role, status, stall, behind, age_secs, secs_left }) => [
+    [state(stall || behind ? WRONG : status === "Active" ? WELL : BUSY, name(other)), stall && note(stall)],
     role,
     status,
-    age_secs === null ? "no complete copy" : `${age_secs} s`,
+    [age_secs === null ? "no complete copy" : `${age_secs} s`, secs_left !== null && note(`${secs_left} s left`)],
   ]);
   return [make("h3", {}, "Geo-replication"), longList(["Other site", "This volume", "Status", "Age"], rows)];
+}
+
+function schedulesPart({ schedules = [] }) {
+  if (schedules.length === 0) return null;
+  const time = (secs) => (secs === null ? NOT_KNOWN : new Date(1000 * secs).toLocaleString());
+  const rows = schedules.map((schedule) => {
+    const problem = schedule.failure || (schedule.exceeds_limit && "exceeds its limit of space");
+    return [
+      [state(problem ? WRONG : WELL, name(schedule.name)), problem && note(problem)],
+      `${schedule.cron} (${schedule.time_zone})`,
+      count(schedule.keep),
+      time(schedule.last_secs),
+      time(schedule.next_secs),
+    ];
+  });
+  return [make("h3", {}, "Snapshot schedules"), longList(["Schedule", "Times", "Keeps", "Last", "Next"], rows)];
 }
 
 function snapshotsPart({ snapshots = [] }) {
   if (snapshots.length === 0) return null;
   const rows = snapshots.map((snapshot) => [
-    [state(snapshot.damaged ? WRONG : WELL, name(snapshot.name)), snapshot.damaged && note("damaged")],
+    [state(snapshot.damaged ? WRONG : WELL, name(snapshot.name)), snapshot.damaged && note("damaged"),
+      snapshot.held && note("held"), snapshot.deleted && note("deleted, but still being read")],
     name(snapshot.directory || "/"),
     new Date(1000 * snapshot.created_secs).toLocaleString(),
     snapshot.bytes === null ? "not measured" : bytes(snapshot.bytes),

@@ -107,6 +107,7 @@ fn volume(volume_overview: &VolumeOverview) -> Option<Value> {
         "rebalance": rebalance,
         "quotas": volume.quota_reports(bricks).iter().flat_map(limits).collect::<Vec<Value>>(),
         "snapshots": super::snapshots::for_page(volume, bricks),
+        "schedules": super::snapshots::schedules_for_page(volume),
         "geo_sessions": super::snapshots::sessions_for_page(volume),
         "bricks": bricks.iter().map(of).collect::<Vec<Value>>(),
         "clients": clients(volume, bricks).map(client).collect::<Vec<Value>>(),

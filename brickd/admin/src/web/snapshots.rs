@@ -4,19 +4,20 @@
 use std::fmt;
 
 use mortar_proto::control::BrickState;
-use mortar_proto::registry::{GeoSession, Snapshot, Volume};
+use mortar_proto::registry::{GeoRole, GeoSession, Snapshot, Volume};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::metrics::MetricType;
 use serde_json::{Value, json};
 
 use crate::commands::geo::status;
+use crate::commands::snapshots::schedule;
 
 /// Maximum number of snapshots whose space the metrics report. The largest are chosen.
 const SERIES_MAX: usize = 10_000;
 
 type Count = fn(&Volume) -> usize;
-const COUNTS: [(&str, &str, Count); 4] = [
+const COUNTS: [(&str, &str, Count); 5] = [
     (
         "snapshots",
         "Snapshots of the volume and its directories",
@@ -42,6 +43,11 @@ const COUNTS: [(&str, &str, Count); 4] = [
         },
     ),
     (
+        "snapshot_schedules_over_limit",
+        "Schedules that cannot get below their limit of space",
+        |it| it.schedules().iter().filter(|it| it.exceeds_limit).count(),
+    ),
+    (
         "snapshot_jobs_stalled",
         "Restores and clones whose last attempt has failed",
         |it| {
@@ -53,7 +59,17 @@ const COUNTS: [(&str, &str, Count); 4] = [
 ];
 
 type Gauge = fn(&Volume, &GeoSession) -> Option<i64>;
-const SESSION_GAUGES: [(&str, &str, Gauge); 3] = [
+const SESSION_GAUGES: [(&str, &str, Gauge); 5] = [
+    (
+        "geo_primary",
+        "Whether this volume is the primary of the geo-replication session",
+        |_, it| Some((it.role() == GeoRole::GeoPrimary).into()),
+    ),
+    (
+        "geo_behind",
+        "Whether the secondary's data is too old, or it has none and the session is not started",
+        |_, it| Some(status::is_behind(it).into()),
+    ),
     (
         "geo_age_seconds",
         "Age of the secondary's data; absent during the first copy",
@@ -88,9 +104,19 @@ pub fn for_page(volume: &Volume, bricks: &[BrickState]) -> Value {
         json!({
             "name": it.name, "directory": it.path, "created_secs": it.created_secs,
             "bytes": bytes_of(it, bricks), "damaged": !it.damaged_sets.is_empty(),
+            "held": it.is_held, "deleted": it.is_lingering(),
         })
     };
-    volume.ready_snapshots().rev().map(describe).collect()
+    let all = volume.all_snapshots().iter().rev();
+    all.filter(|it| it.is_listed() || it.is_lingering())
+        .map(describe)
+        .collect()
+}
+
+/// Returns the snapshot schedules of `volume` as JSON for the status page.
+pub fn schedules_for_page(volume: &Volume) -> Value {
+    let all = volume.schedules().iter();
+    all.map(|it| schedule::json_of(volume, it)).collect()
 }
 
 /// Returns the geo-replication sessions of `volume` as JSON for the status page.
@@ -105,9 +131,9 @@ pub fn sessions_for_page(volume: &Volume) -> Value {
 /// The Prometheus metrics of snapshots, restores and geo-replication.
 #[derive(Clone, Debug, Default)]
 pub struct SnapshotMetrics {
-    counts: Vec<(String, [usize; 4])>,
+    counts: Vec<(String, [usize; COUNTS.len()])>,
     spaces: Vec<(Labels, u64)>,
-    sessions: Vec<(Labels, [Option<i64>; 3])>,
+    sessions: Vec<(Labels, [Option<i64>; SESSION_GAUGES.len()])>,
 }
 
 impl SnapshotMetrics {

@@ -20,6 +20,16 @@ pub(super) async fn of(command: &VolumeCommand, session: &Session<'_>) -> Option
             "These mounts lose access until the volume is started",
             mounts(Some(name), session).await,
         ),
+        VolumeCommand::Delete { name, .. }
+            if let Some(primary) = volume(name)
+                .await
+                .and_then(|it| Some(it.as_secondary()?.other())) =>
+        {
+            Some(Consequence::Warning(format!(
+                "{name} is the secondary of {primary}, which loses its copy: run 'mortar volume \
+                 geo-replication' with 'delete force' there. The rights of clients on {name} are deleted too."
+            )))
+        }
         VolumeCommand::Delete { name, .. } => {
             let clients = security(session)
                 .await?

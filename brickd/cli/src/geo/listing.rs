@@ -1,6 +1,8 @@
 //! The output of `volume geo-replication status` and `config`.
 
-use brickd_admin::commands::geo::status::{age_secs, json_of, role_of, stall_of, status_of};
+use brickd_admin::commands::geo::status::{
+    age_secs, json_of, pace_of, role_of, stall_of, status_of,
+};
 use brickd_admin::commands::wall_clock::format_time;
 use mortar_proto::control::volume_snapshot_request::What;
 use mortar_proto::registry::{GeoCost, GeoSession, View, Volume};
@@ -24,8 +26,24 @@ fn time(secs: i64) -> String {
 }
 
 /// Formats the objects and bytes that a geo-replication transfer has processed.
-pub fn cost_of(cost: GeoCost) -> String {
+fn cost_of(cost: GeoCost) -> String {
     format!("{} objects, {}", cost.objects, format_bytes(cost.bytes))
+}
+
+/// Formats how far a running transfer is. A full copy also has a total, a rate and a time left.
+pub fn progress_of(cost: GeoCost) -> String {
+    if cost.total_bytes == 0 {
+        return cost_of(cost);
+    }
+    let (rate, left) = pace_of(cost);
+    format!(
+        "{} objects, {} of about {}, {}/s, {} left",
+        cost.objects,
+        format_bytes(cost.data_bytes),
+        format_bytes(cost.total_bytes),
+        format_bytes(rate),
+        left.map_or(UNKNOWN.to_owned(), format_hms)
+    )
 }
 
 /// Returns three fields of `status` for the session's checkpoint: when it was set, whether it is
@@ -109,11 +127,14 @@ pub fn status(view: &View, selected: &Selection<'_>) -> Report {
         ),
     };
     text.extend(selected.iter().filter_map(|(volume, it)| {
+        let full_copy = it.report().running.filter(|it| it.total_bytes != 0);
+        let note =
+            stall_of(volume, it).or(full_copy.map(|it| format!("copying: {}", progress_of(it))))?;
         Some(format!(
             "\n{} and {}: {}\n",
             volume.name,
             it.other(),
-            escape_controls(&stall_of(volume, it)?)
+            escape_controls(&note)
         ))
     }));
     let volumes = selected
@@ -154,7 +175,7 @@ pub async fn detail(
                 "Session",
                 Some(format!("{} and {}", volume.name, it.other())),
             ),
-            ("Running round", report.running.map(cost_of)),
+            ("Running round", report.running.map(progress_of)),
             (
                 "Last round",
                 report.last.map(|it| {

@@ -19,24 +19,45 @@ pub enum SnapshotCommand {
     },
     /// List the names of snapshots
     List {
-        /// Volume name [default: all]
-        volume: Option<String>,
+        /// [VOLUME]
+        #[arg(num_args = 0..=2)]
+        words: Vec<String>,
     },
     /// Show the time, scope and state of snapshots
     Info {
         /// [SNAPSHOT | volume VOLUME]
         words: Vec<String>,
     },
-    /// Show the space that snapshots take in each replica set
+    /// Show the space that snapshots take, and what deleting them would free
     Status {
         /// [SNAPSHOT | volume VOLUME]
         words: Vec<String>,
     },
-    /// Delete snapshots. Their space is freed in the background
+    /// Delete snapshots. Their space is freed in the background, once no program reads them
     Delete {
-        /// SNAPSHOT | volume VOLUME | all
+        /// SNAPSHOT... | volume VOLUME | all
         #[arg(required = true)]
         words: Vec<String>,
+        /// Free the space at once; programs that are reading get errors
+        #[arg(long)]
+        now: bool,
+    },
+    /// List what was added, changed, renamed and removed since a snapshot
+    Diff {
+        /// The older snapshot
+        older: String,
+        /// The newer snapshot [default: the present state]
+        newer: Option<String>,
+    },
+    /// Protect a snapshot from every deletion, also by its schedule
+    Hold {
+        /// Name of the snapshot
+        name: String,
+    },
+    /// End the hold on a snapshot
+    Release {
+        /// Name of the snapshot
+        name: String,
     },
     /// Show a snapshot in .snaps
     Activate {
@@ -52,6 +73,7 @@ pub enum SnapshotCommand {
         name: String,
     },
     /// Return a stopped volume, or a directory, to the state of a snapshot. What it replaces is kept
+    #[command(aliases = ["r", "re"])]
     Restore {
         /// Name of the snapshot
         name: String,
@@ -108,13 +130,19 @@ pub enum ScheduleCommand {
     Add {
         /// Name of the schedule
         job: String,
-        /// The five fields of crontab(5) in quotes, in UTC; or @hourly, @daily, @weekly, @monthly
+        /// The five fields of crontab(5) in quotes; or @hourly, @daily, @weekly, @monthly
         cron: String,
         /// Volume name
         volume: String,
-        /// How many of its snapshots to keep
-        #[arg(long, value_name = "N")]
-        keep: u32,
+        /// How many of its snapshots to keep, or for how long, such as 14d
+        #[arg(long, value_name = "N|DURATION")]
+        keep: String,
+        /// The time zone of CRON, such as Europe/Paris [default: UTC]
+        #[arg(long, value_name = "ZONE", alias = "timezone")]
+        time_zone: Option<String>,
+        /// Above this space, delete its oldest snapshots, but none that is held or younger than a day
+        #[arg(long, value_name = "SIZE")]
+        max_space: Option<String>,
         /// Cover only this directory, which must have a quota
         #[arg(long, value_name = "PATH", value_parser = clap::builder::NonEmptyStringValueParser::new())]
         directory: Option<String>,
@@ -124,7 +152,7 @@ pub enum ScheduleCommand {
         /// Volume name
         volume: String,
     },
-    /// List the schedules, with their failures
+    /// List the schedules, with their last and next runs
     List {
         /// Volume name [default: all]
         volume: Option<String>,

@@ -112,13 +112,18 @@ pub enum VolumeCommand {
        mortar volume geo-replication <NAME> <HOST::VOLUME> create --token <TOKEN> [force]
        mortar volume geo-replication <NAME> [<HOST::VOLUME>] {start | stop | pause | resume | delete} [force]
        mortar volume geo-replication <NAME> [<HOST::VOLUME>] config [[!]<KEY> [<VALUE>]]
-       mortar volume geo-replication <NAME> [<HOST::VOLUME>] {demote [force] | promote [force | as-is]}"
+       mortar volume geo-replication <NAME> [<HOST::VOLUME>] {demote [force] | promote [force | as-is]}",
+        after_help = "'accept' makes a volume a read-only secondary, and prints the token for 'create' on the \
+             primary. 'demote' makes a primary read-only. 'promote' makes a secondary writable once the other \
+             site is demoted; with 'force' at once, in its last complete round; with 'as-is' even in \
+             the middle of one. The keys of 'config' are 'interval DURATION', 'bandwidth-limit RATE' \
+             and 'checkpoint now'."
     )]
     GeoReplication {
         /// The volume in this pool, the volume at the other site, the action and its arguments
         #[arg(value_name = "WORDS", required = true, allow_negative_numbers = true)]
         words: Vec<String>,
-        /// For 'create': what 'accept' has printed on the secondary
+        /// For 'create': what 'accept' has printed on the secondary, or - to read it from standard input
         #[arg(long)]
         token: Option<String>,
         /// For 'config checkpoint now': return once the secondary has all earlier changes

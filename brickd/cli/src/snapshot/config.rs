@@ -56,7 +56,7 @@ pub async fn run(view: &View, words: &[String], session: &Session<'_>) -> Result
             }
         }
     }
-    match volume {
+    let report = match volume {
         Some(volume) => send(session, volume, What::HardLimit(settings.hard_limit))
             .await
             .map(|_| Report::message("snapshot config: success")),
@@ -66,6 +66,31 @@ pub async fn run(view: &View, words: &[String], session: &Session<'_>) -> Result
                 .call(session.client().await?.set_snapshot_settings(settings))
                 .await?,
         ),
+    }?;
+    let view = session.view().await?;
+    let (settings, selected) = (
+        view.snapshot_settings.unwrap_or_default(),
+        volumes(&view, volume)?,
+    );
+    selected
+        .iter()
+        .for_each(|it| warn_of_schedules(it, settings.hard_limit_of(it)));
+    Ok(report.and_xml(show(settings, &selected).xml.pop()))
+}
+
+/// Prints a warning if the schedules of `volume` keep too many snapshots for its hard `limit`.
+fn warn_of_schedules(volume: &Volume, limit: usize) {
+    let kept_in = |path: &str| {
+        let all = volume.schedules().iter().filter(|it| it.path == path);
+        all.map(|it| it.keep as usize).sum::<usize>()
+    };
+    let kept = volume.schedules().iter().map(|it| kept_in(&it.path)).max();
+    if let Some(kept) = kept.filter(|it| *it >= limit) {
+        crate::print_status(&format!(
+            "Warning: the schedules of {} keep {kept} snapshots, so they will fail at the limit of \
+             {limit}: raise it, or add them again with a lower --keep.",
+            volume.name
+        ));
     }
 }
 

@@ -1,12 +1,12 @@
-//! The output of `snapshot list`, `info`, `status` and `schedule list`.
+//! The output of `snapshot list`, `info` and `status`.
 
+use brickd_admin::commands::snapshots::space::Space;
 use brickd_admin::commands::wall_clock::format_time;
-use mortar_proto::control::volume_snapshot_request::What;
-use mortar_proto::data::{FolderList, FolderState};
+use mortar_proto::data::FolderState;
 use mortar_proto::registry::{Snapshot, View, Volume};
 use serde_json::{Value, json};
 
-use super::{Selection, element_of, select, send};
+use super::{Selection, element_of, measure, select_loosely};
 use crate::format::{escape_controls, format_bytes, format_task_id, table};
 use crate::gluster::Dialect;
 use crate::gluster::xml::Element;
@@ -27,7 +27,7 @@ fn report(text: String, snapshots: Vec<Value>, xml: Element) -> Report {
     .with_xml(xml)
 }
 
-fn directory(path: &str) -> &str {
+pub fn directory(path: &str) -> &str {
     if path.is_empty() { "/" } else { path }
 }
 
@@ -36,7 +36,7 @@ fn json_of((volume, it): &(&Volume, &Snapshot)) -> Value {
         "name": it.name, "uuid": format_task_id(it.id), "volume": volume.name,
         "directory": directory(&it.path), "created_secs": it.created_secs,
         "description": it.description, "schedule": it.schedule, "active": it.is_active,
-        "damaged_sets": it.damaged_sets,
+        "damaged_sets": it.damaged_sets, "held": it.is_held,
     })
 }
 
@@ -74,9 +74,10 @@ pub fn names(selected: &Selection<'_>) -> Report {
 }
 
 /// Returns the output of `snapshot info`.
-pub fn info(view: &View, selected: &Selection<'_>) -> Report {
+pub fn info(view: &View, words: &[String], selected: &Selection<'_>) -> Report {
     let mut text = String::new();
     let mut xml = Element::new("snapshots");
+    let mut outer_origin = None;
     for (volume, it) in selected {
         let uuid = format_task_id(it.id);
         let created = format_time(it.created_secs, "%Y-%m-%d %H:%M:%S +0000");
@@ -97,6 +98,7 @@ pub fn info(view: &View, selected: &Selection<'_>) -> Report {
             ("Description", &it.description),
             ("Directory", &it.path),
             ("Created", &created),
+            ("Held", &if it.is_held { "yes" } else { "" }.to_owned()),
         ];
         text.extend(
             fields
@@ -123,6 +125,9 @@ pub fn info(view: &View, selected: &Selection<'_>) -> Report {
             .field("name", origin)
             .field("snapCount", taken)
             .field("snapRemaining", left);
+        if words.first().is_some_and(|it| it == "volume") {
+            outer_origin.get_or_insert_with(|| origin.clone());
+        }
         let inner = Element::new("snapVolume")
             .field("name", &fields[0].1)
             .field("status", status)
@@ -139,6 +144,7 @@ pub fn info(view: &View, selected: &Selection<'_>) -> Report {
         text,
         selected.iter().map(json_of).collect(),
         Element::new("snapInfo")
+            .children(outer_origin)
             .field("count", selected.len())
             .child(xml),
     )
@@ -155,27 +161,28 @@ pub async fn status(
     let mut notes = String::new();
     let mut json = Vec::new();
     let mut xml = Element::new("snapshots");
-    for group in select(view, words)?.chunk_by(|one, other| one.0.name == other.0.name) {
+    for group in select_loosely(view, words)?.chunk_by(|one, other| one.0.name == other.0.name) {
         let volume = group[0].0;
-        let lists: Vec<FolderList> = send(session, &volume.name, What::Measure(true)).await?.1;
+        let all = Vec::from_iter(volume.ready_snapshots());
+        let ids = Vec::from_iter(all.iter().map(|it| it.id));
+        let lists = measure(session, volume, &ids).await?;
+        let space = Space::new(volume, &lists, &ids);
+        let shown = |bytes: Option<u64>| bytes.map_or("N/A".to_owned(), format_bytes);
         for selected @ (_, snapshot) in group {
-            let bytes_in = |set| {
-                lists.iter().find(|it| it.set == set).map(|list| {
-                    list.folders
-                        .iter()
-                        .filter(|it| it.id() == snapshot.folder().id)
-                        .map(|it| it.bytes)
-                        .sum::<u64>()
-                })
-            };
+            let bytes_in = |set| space.in_set(snapshot, set);
             let sets = Vec::from_iter(volume.sets.iter().map(|it| (it.index, bytes_in(it.index))));
-            let total = sets.iter().map(|it| it.1).sum::<Option<u64>>();
-            let shown = |bytes: Option<u64>| bytes.map_or("N/A".to_owned(), format_bytes);
+            let total = space.of_all([*snapshot]);
+            let with_older = &all[..all.partition_point(|it| it.number <= snapshot.number)];
+            let (alone, with_older) = (space.freed_alone(snapshot), space.freed_by(with_older));
             rows.push([
                 snapshot.name.clone(),
                 volume.name.clone(),
                 directory(&snapshot.path).to_owned(),
                 shown(total),
+                shown(alone),
+                shown(with_older),
+                format_time(snapshot.created_secs, "%Y-%m-%d %H:%M"),
+                if snapshot.is_held { "yes" } else { "no" }.to_owned(),
                 Vec::from_iter(sets.iter().map(|it| shown(it.1))).join(" "),
             ]);
             add_damage(&mut notes, snapshot);
@@ -186,6 +193,8 @@ pub async fn status(
                     .map(|it| json!({ "set": it.0, "bytes": it.1 }))
                     .collect(),
             );
+            (object["freed_bytes"], object["freed_with_older_bytes"]) =
+                (alone.into(), with_older.into());
             json.push(object);
             let bricks = volume.sets.iter().flat_map(|set| {
                 volume
@@ -218,6 +227,15 @@ pub async fn status(
                 ),
             );
         }
+        let total = shown(space.of_all(volume.stored_snapshots()));
+        notes += &format!("All snapshots of {} take {total}.\n", volume.name);
+        for deleted in volume.lingering_snapshots() {
+            let bytes = shown(space.of_all([deleted]));
+            notes += &format!(
+                "{} is deleted, and keeps {bytes} while programs read it.\n",
+                deleted.name
+            );
+        }
         if let bytes @ 1.. = lists
             .iter()
             .flat_map(|it| &it.folders)
@@ -235,48 +253,20 @@ pub async fn status(
     }
     Ok(report(
         table(
-            ["Snapshot", "Volume", "Directory", "Space", "By replica set"],
+            [
+                "Snapshot",
+                "Volume",
+                "Directory",
+                "Space",
+                "Deleting frees",
+                "With all older",
+                "Taken (UTC)",
+                "Held",
+                "By replica set",
+            ],
             &rows,
         ) + &notes,
         json,
         Element::new("snapStatus").child(xml),
     ))
-}
-
-/// Returns the output of `snapshot schedule list`.
-pub fn schedules(volumes: &[&Volume]) -> Report {
-    let all = volumes
-        .iter()
-        .flat_map(|volume| volume.schedules().iter().map(|it| (&volume.name, it)));
-    let rows = Vec::from_iter(all.clone().map(|(volume, it)| {
-        [
-            &it.name,
-            &it.cron,
-            volume,
-            directory(&it.path),
-            &it.keep.to_string(),
-            &it.failure,
-        ]
-        .map(str::to_owned)
-    }));
-    let json = Vec::from_iter(all.map(|(volume, it)| {
-        json!({
-            "name": it.name, "cron": it.cron, "volume": volume, "directory": directory(&it.path),
-            "keep": it.keep, "failure": it.failure,
-        })
-    }));
-    Report::new(
-        table(
-            [
-                "Schedule",
-                "Times (UTC)",
-                "Volume",
-                "Directory",
-                "Keep",
-                "Failure",
-            ],
-            &rows,
-        ),
-        json!({ "schedules": json }),
-    )
 }

@@ -45,7 +45,6 @@ pub async fn examine(name: Option<&str>, session: &Session<'_>) -> Result<Examin
     problems.extend(peers.iter().filter_map(health::peer_problem));
     for status in replies {
         let mut heals = Vec::new();
-        // A volume that was stopped deliberately is not a problem.
         if let Some(volume) = started(&status) {
             let request = VolumeHealRequest {
                 volume: volume.name.clone(),
@@ -54,6 +53,8 @@ pub async fn examine(name: Option<&str>, session: &Session<'_>) -> Result<Examin
             };
             heals = session.call(client.volume_heal(request)).await?.bricks;
             problems.extend(health::volume_problems(&status, &heals));
+        } else {
+            problems.extend(health::stopped_volume_problems(&status));
         }
         volumes.push(VolumeOverview { status, heals });
     }

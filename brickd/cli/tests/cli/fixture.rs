@@ -194,6 +194,16 @@ impl Admin for MockAdmin {
     type VolumeCheckStream =
         tokio_stream::Iter<std::vec::IntoIter<Result<VolumeCheckReply, Status>>>;
 
+    type SnapshotDiffStream =
+        tokio_stream::Empty<Result<mortar_proto::control::SnapshotDiffReply, Status>>;
+
+    async fn snapshot_diff(
+        &self,
+        _: Request<mortar_proto::control::SnapshotDiffRequest>,
+    ) -> RpcResult<Self::SnapshotDiffStream> {
+        Err(Status::unimplemented(""))
+    }
+
     async fn volume_check(&self, _: Request<VolumeName>) -> RpcResult<Self::VolumeCheckStream> {
         self.read(|script| {
             let messages: Vec<_> = script.check.iter().cloned().map(Ok).collect();

@@ -93,7 +93,12 @@ fn stop_and_delete_prompt_for_confirmation() {
         "volume stop: gv0: success\n"
     );
     let typed = fake.run_with_input("--mode=interactive volume delete gv0", "y\n");
-    assert_eq!(typed.ok(), "volume delete: gv0: success\n");
+    assert_eq!(typed.out, "volume delete: gv0: success\n");
+    assert!(
+        typed
+            .err
+            .contains("remove gfs01:/data/gv0, gfs02:/data/gv0")
+    );
     assert_eq!(fake.requests(), ["stop gv0", "stop gv0", "delete gv0"]);
 }
 

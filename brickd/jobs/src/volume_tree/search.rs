@@ -2,6 +2,7 @@
 //! tree.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use brickd_repair::split_brain::version::Version;
 use mortar_common::name::SPLIT_BRAIN_DIR;
@@ -55,6 +56,41 @@ impl Tree {
             }
         }
         Ok(found)
+    }
+
+    /// Returns the space of all files in the volume, or `None` if listing them takes longer than
+    /// `timeout`.
+    pub fn data_bytes(&self, timeout: Duration) -> Result<Option<u64>, FsError> {
+        let (began, mut bytes) = (mortar_sys::now(), 0);
+        let mut pending = vec![Node::new(Gfid::ROOT)];
+        while let Some(directory) = pending.pop() {
+            let first = ReadDir {
+                plus: true,
+                ..ReadDir::first(directory.gfid)
+            };
+            for entry in self.at(directory).entries(first) {
+                let entry = match entry {
+                    // The directory has been removed.
+                    Err(FsError::Stale | FsError::NotFound) => break,
+                    entry => entry?,
+                };
+                let node = Node::of_entry(&entry);
+                if began.elapsed() > timeout {
+                    return Ok(None);
+                } else if entry.is_dir() {
+                    pending.extend(Some(node).filter(|it| !is_internal(it.gfid)));
+                    continue;
+                }
+                let file = match entry.object.filter(|it| !it.elsewhere) {
+                    None => self.existing(node)?,
+                    listed => listed,
+                };
+                bytes += file.map_or(0, |it| {
+                    it.size.min(it.blocks * 512) / u64::from(it.nlink.max(1))
+                });
+            }
+        }
+        Ok(Some(bytes))
     }
 
     /// Returns a path of `gfid` or, if none is found soon, the gfid in GlusterFS's notation.

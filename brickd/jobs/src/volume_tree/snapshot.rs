@@ -1,6 +1,7 @@
 //! Reads the tree of a snapshot, in this pool or at the other site of geo-replication.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -236,14 +237,35 @@ impl SnapshotTree {
     /// complete list is available, so that any name may have changed.
     pub(super) fn changed_names(
         &self,
-        mut directory: Node,
+        directory: Node,
     ) -> Result<Option<BTreeSet<Bytes>>, FsError> {
+        let entries = self.changed_entries(directory)?;
+        Ok(entries.map(|all| all.into_iter().map(|it| it.name).collect()))
+    }
+
+    /// Returns the entries of `directory` that have changed since the snapshot, each in one or more
+    /// of its earlier states. Returns `None` if no complete list is available.
+    pub(super) fn changed_entries(
+        &self,
+        mut directory: Node,
+    ) -> Result<Option<Vec<DirEntry>>, FsError> {
         let (Answer::Readdir(page), _) = self.ask(&mut directory, What::ChangedNames(true))? else {
             return Err(FsError::Io);
         };
-        Ok(page
-            .end
-            .then(|| page.entries.into_iter().map(|it| it.name).collect()))
+        Ok(page.end.then_some(page.entries))
+    }
+
+    /// Returns the entry `name` of `directory`, if it has one.
+    pub(super) fn entry(
+        &self,
+        mut directory: Node,
+        name: &Bytes,
+    ) -> Result<Option<DirEntry>, FsError> {
+        match self.ask(&mut directory, What::Name(name.clone())) {
+            Ok((Answer::Readdir(mut page), _)) => page.entries.pop().map(Some).ok_or(FsError::Io),
+            Err(FsError::NotFound) => Ok(None),
+            other => other.and(Err(FsError::Io)),
+        }
     }
 
     fn ask_for_bytes(&self, node: &mut Node, what: What) -> Result<Bytes, FsError> {
@@ -320,8 +342,14 @@ impl SnapshotTree {
     }
 
     /// Returns the first offset from `offset` on that is not known to be in a hole.
-    pub(super) fn next_data(&self, file: &mut Node, mut offset: u64) -> Result<u64, FsError> {
-        loop {
+    pub(super) fn next_data(&self, file: &mut Node, offset: u64) -> Result<u64, FsError> {
+        self.next_data_in(file, offset..u64::MAX)
+    }
+
+    /// Returns the first offset in `range` that is not known to be in a hole, or else one beyond it.
+    pub(super) fn next_data_in(&self, file: &mut Node, range: Range<u64>) -> Result<u64, FsError> {
+        let mut offset = range.start;
+        while offset < range.end {
             match self.ask(
                 file,
                 What::Seek(Seek {
@@ -335,6 +363,7 @@ impl SnapshotTree {
                 other => return other.and(Err(FsError::Io)),
             }
         }
+        Ok(offset)
     }
 
     /// Returns the offsets of the blocks that have changed since the snapshot, within

@@ -55,7 +55,7 @@ impl Requirement {
             (
                 "Admin",
                 "VolumeStatus" | "VolumeHeal" | "VolumeCheck" | "VolumeRebalance"
-                | "VolumeSessions" | "VolumeSnapshot",
+                | "VolumeSessions" | "VolumeSnapshot" | "SnapshotDiff",
             ) => Requirement::VolumeAdmin,
             ("Admin", _) | ("Security", "GetSettings") => Requirement::PoolAdmin,
             ("Security", "Report" | "GetPolicy") => Requirement::Peer,

@@ -188,7 +188,11 @@ fn set_rights(
         let quota = view
             .volumes
             .get(volume)
-            .and_then(|it| it.quotas.as_ref()?.at(path))
+            .and_then(|it| match view.level >= mortar_proto::wire::LEVEL_HOLDS {
+                true => it.quotas_as_primary(),
+                false => it.quotas.as_ref(),
+            })
+            .and_then(|it| it.at(path))
             .filter(|it| it.state() == QuotaState::QuotaActive);
         let missing = || {
             format!(

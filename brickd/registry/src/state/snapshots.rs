@@ -14,7 +14,7 @@ const SCHEDULES_MAX: usize = 256;
 pub(super) fn change(view: &mut View, command: &ChangeSnapshots) -> Result<(), String> {
     let mut volume = super::volume_mut(view, &command.volume)?.clone();
     let mut all = volume.snapshots.clone().unwrap_or_default();
-    let mut update = |ids: &[u64], change: fn(&mut Snapshot)| {
+    let mut update = |ids: &[u64], change: &dyn Fn(&mut Snapshot)| {
         all.list
             .iter_mut()
             .filter(|it| ids.contains(&it.id))
@@ -50,26 +50,7 @@ pub(super) fn change(view: &mut View, command: &ChangeSnapshots) -> Result<(), S
                 .any(is_complete)
                 .then_some(())
                 .ok_or("the attempt was given up, or a replica set was added")?;
-            update(&[*id], |it| it.set_state(SnapshotState::SnapshotReady));
-        }
-        What::Delete(named)
-            if let Some(used) = volume
-                .ready_snapshots()
-                .find(|it| named.ids.contains(&it.id) && view.user_of(it).is_some()) =>
-        {
-            return Err(format!(
-                "a restore or clone needs {}: wait for its end, or abort it; see 'mortar \
-                 snapshot jobs'",
-                used.name
-            ));
-        }
-        What::Delete(named)
-            if volume
-                .ready_snapshots()
-                .flat_map(|it| it.alias_of)
-                .any(|it| named.ids.contains(&it.id)) =>
-        {
-            return Err("the snapshot has just been given a name".to_owned());
+            update(&[*id], &|it| it.set_state(SnapshotState::SnapshotReady));
         }
         What::Session(swap) => super::geo::swap(&mut volume, &mut all, swap)?,
         What::BeginMirror(new) => {
@@ -91,11 +72,29 @@ pub(super) fn change(view: &mut View, command: &ChangeSnapshots) -> Result<(), S
         }
         What::DiscardClone(id) => return super::restore_jobs::discard_clone(view, &volume, *id),
         What::AbortMirror(order) => super::restore_jobs::abort(&mut all.mirrors, *order)?,
-        What::Delete(named) => update(&named.ids, |it| {
-            it.set_state(SnapshotState::SnapshotDeleting)
-        }),
-        What::Activate(named) => update(&named.ids, |it| it.is_active = true),
-        What::Deactivate(named) => update(&named.ids, |it| it.is_active = false),
+        What::Delete(named) => {
+            check_deletion(view, &volume, &named.ids)?;
+            update(&named.ids, &|it| {
+                it.set_state(SnapshotState::SnapshotDeleting)
+            })
+        }
+        What::Linger(order) => {
+            check_deletion(view, &volume, &order.ids)?;
+            // Clients of 0.4.0 show every active snapshot.
+            update(&order.ids, &|it| {
+                (it.deleted_secs, it.is_active) = (order.deleted_secs, false)
+            })
+        }
+        What::Hold(named) => {
+            let is_listed = |id: &u64| volume.ready_snapshots().any(|it| it.id == *id);
+            if !named.ids.iter().all(is_listed) {
+                return Err("the snapshot has just been deleted".to_owned());
+            }
+            update(&named.ids, &|it| it.is_held = true)
+        }
+        What::Release(named) => update(&named.ids, &|it| it.is_held = false),
+        What::Activate(named) => update(&named.ids, &|it| it.is_active = !it.is_lingering()),
+        What::Deactivate(named) => update(&named.ids, &|it| it.is_active = false),
         What::Correct(seen) if seen.version == all.version => all.list.clone_from(&seen.list),
         What::Correct(_) => return Err("the snapshots have changed meanwhile".to_owned()),
         What::Schedule(swap) => swap_schedule(&mut all, swap)?,
@@ -114,6 +113,28 @@ pub(super) fn change(view: &mut View, command: &ChangeSnapshots) -> Result<(), S
     Ok(())
 }
 
+/// Fails if one of the snapshots `ids` of `volume` is held or in use.
+fn check_deletion(view: &View, volume: &Volume, ids: &[u64]) -> Result<(), String> {
+    for snapshot in volume.ready_snapshots().filter(|it| ids.contains(&it.id)) {
+        let name = &snapshot.name;
+        if snapshot.is_held {
+            return Err(format!(
+                "{name} is held: run 'mortar snapshot release {name}' first"
+            ));
+        }
+        if view.user_of(snapshot).is_some() {
+            return Err(format!(
+                "a restore or clone needs {name}: wait for its end, or abort it; see 'mortar \
+                 snapshot jobs'"
+            ));
+        }
+    }
+    match ids.iter().any(|id| volume.aliases_of(*id).next().is_some()) {
+        true => Err("the snapshot has just been given a name".to_owned()),
+        false => Ok(()),
+    }
+}
+
 /// Returns whether `command` counts as a revision of the volume's definition: an administrator's
 /// change, which a rolled-back registry must recover from the bricks.
 pub(super) fn is_revision(command: &ChangeSnapshots) -> bool {
@@ -121,16 +142,23 @@ pub(super) fn is_revision(command: &ChangeSnapshots) -> bool {
         Some(What::Schedule(swap)) => swap.old.is_none() || swap.new.is_none(),
         // An alias has no folder on the bricks from which it could be recovered.
         Some(What::Begin(new)) => {
-            new.schedule.is_empty() && new.round.is_none() || new.alias_of.is_some()
+            new.schedule.is_empty() && new.round.is_none() && new.deleted_secs == 0
+                || new.alias_of.is_some()
         }
         Some(What::Session(swap)) => swap.is_revision,
         Some(
-            What::Activate(_) | What::Deactivate(_) | What::HardLimit(_) | What::AbortMirror(_),
+            What::Activate(_)
+            | What::Deactivate(_)
+            | What::Hold(_)
+            | What::Release(_)
+            | What::HardLimit(_)
+            | What::AbortMirror(_),
         ) => true,
         Some(What::BeginMirror(new)) => new.source_id != 0,
         Some(
             What::Commit(_)
             | What::Delete(_)
+            | What::Linger(_)
             | What::Correct(_)
             | What::Mirror(_)
             | What::DiscardClone(_),
@@ -149,12 +177,12 @@ pub(super) fn configure(view: &mut View, settings: SnapshotSettings) -> Result<(
 }
 
 /// Checks that `volume` may be deleted: fails if it has snapshots or geo-replication secondaries.
-pub(super) fn check_none(volume: &Volume) -> Result<(), String> {
+pub fn check_none(volume: &Volume) -> Result<(), String> {
     let name = &volume.name;
     if let (None, Some(session)) = (volume.as_secondary(), volume.geo_sessions().first()) {
         return Err(format!(
-            "volume {name} is replicated: run 'mortar volume geo-replication {name} {} delete' \
-             first",
+            "volume {name} has a geo-replication session: run 'mortar volume geo-replication \
+             {name} {} delete force' first",
             session.other()
         ));
     }
@@ -174,7 +202,8 @@ fn check_limit(limit: u32) -> Result<u32, String> {
 /// Fails if the snapshot `new` may not be taken: because of its name, the volume's geo-replication
 /// role, a running restore, or a limit.
 fn check_new(view: &View, volume: &Volume, new: &Snapshot) -> Result<(), String> {
-    let exists = |it: &&Snapshot| it.state() != SnapshotState::SnapshotDeleting;
+    let exists =
+        |it: &&Snapshot| it.state() != SnapshotState::SnapshotDeleting && it.deleted_secs == 0;
     if view
         .volumes
         .values()
@@ -224,8 +253,8 @@ fn check_new(view: &View, volume: &Volume, new: &Snapshot) -> Result<(), String>
     let makes_room = settings.auto_delete
         && volume
             .ready_snapshots()
-            .any(|it| it.has_scope_of(new) && !it.is_claimed && view.user_of(it).is_none());
-    let limit = if makes_room || new.round.is_some() {
+            .any(|it| it.has_scope_of(new) && !it.is_claimed && view.may_delete(it));
+    let limit = if makes_room || new.round.is_some() || new.deleted_secs != 0 {
         SNAPSHOTS_MAX
     } else {
         settings.hard_limit_of(volume)

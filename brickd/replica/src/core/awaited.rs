@@ -38,6 +38,14 @@ impl Awaited {
         }
     }
 
+    /// Returns whether the replica waits only for the registry.
+    pub fn is_registry(self) -> bool {
+        matches!(
+            self,
+            Awaited::Registry | Awaited::Quorum | Awaited::OtherVoter | Awaited::Epoch(_)
+        )
+    }
+
     /// Describes the wait for status output and logs. `name` is the display name of the brick being
     /// waited for, if there is one.
     pub fn describe(self, name: &str) -> String {

@@ -82,6 +82,14 @@ impl HealSource for Brick {
         self.inner.find_paths(gfids, entries_max)
     }
 
+    fn find_entries(
+        &self,
+        search: &mut super::EntrySearch,
+        entries_max: usize,
+    ) -> Vec<mortar_proto::data::FoundEntry> {
+        self.inner.find_entries(search, entries_max)
+    }
+
     fn each_handle(
         &self,
         wanted: &dyn Fn(u32) -> bool,

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use mortar_common::Gfid;
 use mortar_common::name::{POINTERS_DIR, PRIVATE_DIR};
-use mortar_proto::data::{HealObjectStep, Object, StatFs, Time, Xattr};
+use mortar_proto::data::{FoundEntry, HealObjectStep, Object, StatFs, Time, Xattr};
 use mortar_sys::DiskAccess;
 use rustix::fs::{Advice, Mode, OFlags, SeekFrom};
 use rustix::io::Errno;
@@ -23,6 +23,7 @@ use super::handle::{Target, each_entry, gfid_of};
 use super::inode_cache::CachedInode;
 use super::lost_ranges::FileLosses;
 use super::open_brick::OpenBrick;
+use super::store::EntrySearch;
 use super::store::{BrickError, ErrorContext};
 use super::xattr;
 use crate::steps::BLOCK_BYTES;
@@ -411,7 +412,7 @@ impl OpenBrick {
 
     pub fn find_paths(&self, gfids: &[Gfid], entries_max: usize) -> HashMap<Gfid, String> {
         let mut paths = HashMap::new();
-        let mut files = HashMap::new();
+        let mut search = EntrySearch::default();
         for &gfid in gfids {
             let Ok(inode) = self.cached_inode(gfid) else {
                 continue;
@@ -419,11 +420,18 @@ impl OpenBrick {
             if inode.is_dir() {
                 let path = self.descriptor(&inode).ok();
                 paths.extend(path.and_then(|dir| Some((gfid, self.path_of_dir(&dir)?))));
-            } else if let Ok(stat) = self.stat(&Target::Handle(HandleName::of(gfid))) {
-                files.insert(stat.st_ino, gfid);
+            } else {
+                search.objects.push(gfid);
             }
         }
-        self.find_files(files, entries_max, &mut paths);
+        for entry in self.find_entries(&mut search, entries_max) {
+            let dir = self.dir(entry.parent.unwrap_or_default());
+            if let Some(above) = dir.ok().and_then(|it| self.path_of_dir(&it.1)) {
+                let name = String::from_utf8_lossy(&entry.name);
+                let path = format!("{}/{name}", above.trim_end_matches('/'));
+                paths.entry(entry.gfid.unwrap_or_default()).or_insert(path);
+            }
+        }
         for path in paths.values_mut() {
             if let Some(seen) = self.path_of_pointer(path) {
                 *path = seen;
@@ -448,51 +456,67 @@ impl OpenBrick {
         })
     }
 
-    /// Walks the tree to find one path for each of `files`, which maps inode numbers to gfids, and
-    /// adds the results to `paths`. Stops when all are found or after `entries_max` entries. Skips
-    /// unreadable directories.
-    fn find_files(
-        &self,
-        mut files: HashMap<u64, Gfid>,
-        entries_max: usize,
-        paths: &mut HashMap<Gfid, String>,
-    ) {
-        let mut left = entries_max;
-        let mut pending = vec![Gfid::ROOT];
-        while let Some(parent) = pending.pop() {
-            if files.is_empty() || left == 0 {
-                return;
+    /// Continues `search` for about `entries_max` entries, and returns the entries that it finds.
+    /// Skips unreadable directories.
+    pub fn find_entries(&self, search: &mut EntrySearch, entries_max: usize) -> Vec<FoundEntry> {
+        // By inode number: the gfid, and the number of its entries that are yet to be found.
+        let mut wanted = HashMap::new();
+        let mut parents = Vec::new();
+        let mut has_files = false;
+        for &gfid in &search.objects {
+            let inode = self.dir(gfid).and_then(|it| rustix::fs::fstat(&it.1));
+            if let Ok(stat) = inode {
+                wanted.insert(stat.st_ino, (gfid, 1));
+                parents.extend(self.parent_of_dir(gfid));
+            } else if let Ok(stat) = self.stat(&Target::Handle(HandleName::of(gfid)))
+                && stat.st_nlink > 1
+            {
+                // One link is the handle.
+                wanted.insert(stat.st_ino, (gfid, stat.st_nlink - 1));
+                has_files = true;
             }
+        }
+        if search.directories.is_empty() {
+            parents.sort_unstable();
+            parents.dedup();
+            search.directories = if has_files { vec![Gfid::ROOT] } else { parents };
+        }
+        let mut found = Vec::new();
+        let mut examined = 0;
+        while examined < entries_max
+            && let Some(parent) = search.directories.pop()
+        {
             let Ok((_, dir)) = self.dir(parent) else {
                 continue;
             };
-            let mut found = Vec::new();
             // Ignore errors: the directory is searched as far as it can be read.
             let _ = each_entry(&dir, &mut |name, entry| {
-                left = left.checked_sub(1).ok_or(Errno::TOOBIG)?;
-                if files.is_empty() {
+                examined += 1;
+                if let Some((gfid, left)) = wanted.get_mut(&entry.ino()) {
+                    found.push(FoundEntry {
+                        gfid: Some(*gfid),
+                        parent: Some(parent),
+                        name: name.to_bytes().to_vec().into(),
+                    });
+                    *left -= 1;
+                    if *left == 0 {
+                        wanted.remove(&entry.ino());
+                    }
+                }
+                if wanted.is_empty() {
+                    search.directories.clear();
                     return Err(Errno::CANCELED);
                 }
-                if let Some(gfid) = files.remove(&entry.ino()) {
-                    found.push((gfid, String::from_utf8_lossy(name.to_bytes()).into_owned()));
-                }
-                if entry.file_type() == rustix::fs::FileType::Directory
-                    && let Some(below) = self.gfid_at(dir.as_fd(), name)?
+                if has_files
+                    && entry.file_type() == rustix::fs::FileType::Directory
+                    && let Ok(Some(below)) = self.gfid_at(dir.as_fd(), name)
                 {
-                    pending.push(below);
+                    search.directories.push(below);
                 }
                 Ok(())
             });
-            let above = match found.is_empty() {
-                true => None,
-                false => self.path_of_dir(&dir),
-            };
-            if let Some(above) = above {
-                let above = above.trim_end_matches('/');
-                let found = found.into_iter();
-                paths.extend(found.map(|(gfid, name)| (gfid, format!("{above}/{name}"))));
-            }
         }
+        found
     }
 
     fn path_of_dir(&self, dir: &OwnedFd) -> Option<String> {

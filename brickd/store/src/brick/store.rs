@@ -10,8 +10,8 @@ use mortar_common::link_dir::LinkDir;
 use mortar_common::{BrickId, FsError, Gfid, Incarnation};
 use mortar_proto::control::CheckOrder;
 use mortar_proto::data::{
-    Change, CopySynced, DiskSpace, EpochRef, Extent, FileSums, HealObjectStep, Object, ReadDir,
-    ReadDirPage, StatFs, StoreSums, Usage, UsageTable, Xattr,
+    Change, CopySynced, DiskSpace, EpochRef, Extent, FileSums, FoundEntry, HealObjectStep, Object,
+    ReadDir, ReadDirPage, StatFs, StoreSums, Usage, UsageTable, Xattr,
 };
 use mortar_proto::registry::Epoch;
 
@@ -68,6 +68,15 @@ pub enum BrickError {
     /// Files of the volume were deleted directly from the brick directory.
     #[error("files were deleted from brick directory {0} outside of Mortar")]
     Emptied(PathBuf),
+}
+
+/// A search for the directory entries of some objects, which can be continued.
+#[derive(Default)]
+pub struct EntrySearch {
+    /// The objects whose entries are wanted.
+    pub objects: Vec<Gfid>,
+    /// The directories that are yet to be searched. Empty at the start, and at the end.
+    pub directories: Vec<Gfid>,
 }
 
 /// How to check for externally deleted files.
@@ -478,6 +487,9 @@ pub trait HealSource: Store {
     /// Resolves `gfids` to volume paths for display, omitting those not found. Files have no back
     /// pointers to their names, so this walks the tree, examining at most `entries_max` entries.
     fn find_paths(&self, gfids: &[Gfid], entries_max: usize) -> HashMap<Gfid, String>;
+    /// Continues `search` for about `entries_max` entries, and returns the entries that it finds.
+    /// Directories are found at once. Files take a walk of the tree.
+    fn find_entries(&self, search: &mut EntrySearch, entries_max: usize) -> Vec<FoundEntry>;
     /// Returns a volume path of `gfid` for display, or `None` if a bounded tree walk does not find
     /// it.
     fn path_of(&self, gfid: Gfid) -> Option<String> {

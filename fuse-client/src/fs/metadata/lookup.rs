@@ -31,7 +31,9 @@ impl Fs {
             return self.snapshots().lookup(caller, parent, name);
         }
         match self.lookup_live(caller, parent, name) {
-            Err(FsError::NotFound) => self.snapshots().lookup_snaps_directory(parent, name),
+            Err(FsError::NotFound) => self
+                .snapshots()
+                .lookup_snaps_directory(caller, parent, name),
             found => found,
         }
     }

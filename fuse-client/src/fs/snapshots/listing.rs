@@ -77,7 +77,7 @@ impl SnapshotReader<'_> {
             if sink.add(ListedEntry {
                 name: &name,
                 cookie,
-                ino: inode.node,
+                ino: self.ino_of(inode.node, inode.gfid),
                 plus,
                 timeout: TIMEOUT,
                 kind,
@@ -109,6 +109,11 @@ impl SnapshotReader<'_> {
                 "..",
                 SnapshotInode {
                     node: directory.parent,
+                    gfid: self
+                        .fs
+                        .snapshot_inodes
+                        .get(NodeId(directory.parent))
+                        .map_or(directory.gfid, |it| it.0.gfid),
                     ..directory
                 },
             ),

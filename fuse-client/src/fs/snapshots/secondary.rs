@@ -98,7 +98,7 @@ impl SnapshotReader<'_> {
     ) -> FsResult<Vec<Snapshot>> {
         let mut found = Vec::new();
         let snapshots = self.fs.router.snapshots();
-        for snapshot in snapshots.iter().filter(|it| it.round.is_none()) {
+        for snapshot in snapshots.iter().filter(|it| it.is_listed()) {
             if snaps.gfid == Some(snapshot.root()) || self.may_have(caller, snapshot, snaps)? {
                 found.push(snapshot.clone());
             }

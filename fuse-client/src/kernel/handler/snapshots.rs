@@ -42,6 +42,16 @@ impl Handler {
         let Request { caller, node, op } = *request;
         let fs = &self.fs;
         let snapshots = fs.snapshots();
+        // A lookup or a stat alone, as by a shell or a monitor, makes no reader.
+        if matches!(
+            op,
+            Operation::Open(_)
+                | Operation::OpenDir
+                | Operation::Read { .. }
+                | Operation::ReadDir { .. }
+        ) {
+            fs.note_snapshot_reader(caller, node);
+        }
         let mut reply = match op {
             Operation::Lookup { name } => or_error(fs.lookup(caller, node, name), Reply::Entry),
             Operation::GetAttr { .. }

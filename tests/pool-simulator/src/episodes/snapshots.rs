@@ -14,6 +14,7 @@ use crate::checker::Excuse;
 use crate::pool::eventually;
 use crate::snapshot_restores::outcome_of;
 use crate::snapshots::assert_same;
+use crate::snapshots::free_lingering;
 use crate::world::TOP;
 
 /// A snapshot may keep a file that was removed and closed this long before it.
@@ -92,6 +93,9 @@ impl Episodes<'_> {
         if let Some(Snapshot { name, state, .. }) = self.random.any(self.snapshots.clone()) {
             assert_same(&name, &self.read_snapshot(&name).image(), &state.image());
         }
+        if let [.., older, newer] = &self.snapshots[..] {
+            crate::diffs::check(self.world, [&older.name, &newer.name], ROOT);
+        }
     }
 
     /// Checks that the bricks keep no removed file that is larger than all that the snapshots show.
@@ -114,7 +118,8 @@ impl Episodes<'_> {
             // The snapshot of a command that was cut off appears two minutes later.
             let found = files
                 .find(is_too_large)
-                .inspect(|_| self.delete_unknown_snapshots());
+                .inspect(|_| self.delete_unknown_snapshots())
+                .inspect(|_| free_lingering(self.world));
             found.map_or(Ok(()), Err)
         });
     }
@@ -128,7 +133,10 @@ impl Episodes<'_> {
                     && self.snapshots.iter().all(|it| it.name != *name)
             };
             let mut unknown = listed.lines().filter(is_unknown);
-            unknown.try_for_each(|it| pool.mortar(&format!("snapshot delete {it}")).map(drop))
+            unknown.try_for_each(|it| {
+                pool.mortar(&format!("snapshot delete {it} --now"))
+                    .map(drop)
+            })
         });
     }
 

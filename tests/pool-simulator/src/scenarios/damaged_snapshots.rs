@@ -215,7 +215,7 @@ fn a_corrupt_version_costs_one_file(world: &World, _: &mut Random) {
         wait_for_content(&other, "/top/.snaps/newer/hit", 2);
     };
     ["s", "older"].into_iter().for_each(verify);
-    run(world, "delete s");
+    run(world, "delete s --now");
     eventually("the folder is emptied", || {
         (!versions[0].exists()).then_some(()).ok_or(())
     });

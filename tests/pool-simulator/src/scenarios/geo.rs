@@ -274,7 +274,10 @@ fn a_full_secondary_says_so_and_can_be_promoted(world: &World, random: &mut Rand
         .unwrap();
     world.pool.geo("config bandwidth-limit 0");
     world.pool.geo("start");
-    wait_for_stall(&world.pool, "the secondary is full: wait ten minutes");
+    wait_for_stall(
+        &world.pool,
+        "the secondary is full, and frees its old rounds",
+    );
     let refusal = world.pool.volume("geo-replication v demote").unwrap_err();
     assert!(refusal.contains("once a round has succeeded"), "{refusal}");
     secondary.pool.geo("promote force");
@@ -302,7 +305,7 @@ fn a_full_former_primary_can_make_room_and_follow(world: &World, _: &mut Random)
     eventually("the file is removed", || app.remove("/top/runaway"));
     near.geo("demote");
     for name in kept.lines().filter(|it| it.starts_with("before-demote-")) {
-        near.run_on(PEERS[0], &format!("snapshot delete {name}"));
+        near.run_on(PEERS[0], &format!("snapshot delete {name} --now"));
     }
     secondary.pool.checkpoint();
     assert_eq!(
@@ -334,7 +337,7 @@ fn a_named_round_outlives_its_expiry_and_its_registry(world: &World, random: &mu
     let promoted = pool.run_on(FAR_PEERS[0], "snapshot list");
     pool.run_on(
         FAR_PEERS[0],
-        &format!("snapshot delete {}", promoted.lines().last().unwrap()),
+        &format!("snapshot delete {} --now", promoted.lines().last().unwrap()),
     );
     eventually("only the named round is left", || {
         (std::fs::read_dir(pool.brick_paths()[0].join(".mortar-history"))

@@ -148,7 +148,7 @@ fn a_zeroed_table_is_no_source_of_a_repair(world: &World, _: &mut Random) {
     copies.iter().for_each(|it| corrupt(it, 5_000));
     (table..table + 8).for_each(|it| corrupt(&copies[1], it));
     assert_fails(other.load(&format!("/.snaps/s{path}")), FsError::Io);
-    run(world, "delete s");
+    run(world, "delete s --now");
 }
 
 fn a_scrub_repairs_a_zeroed_table_of_holes(world: &World, _: &mut Random) {
@@ -238,7 +238,7 @@ fn a_drain_keeps_the_damage_that_it_finds(world: &World, _: &mut Random) {
     corrupt(&saved_copies(world)[1], 100_000);
     world.remove_set(0);
     assert_fails(app.load(&format!("/.snaps/s{path}")), FsError::Io);
-    run(world, "delete s");
+    run(world, "delete s --now");
 }
 
 fn a_drain_waits_for_the_intact_replica(world: &World, _: &mut Random) {
@@ -270,7 +270,7 @@ fn a_merge_waits_for_the_intact_replica(world: &World, _: &mut Random) {
     let folder = primary.path.join(".mortar-history/2");
     pool.while_stopped(&[backup.host], || {
         corrupt(&folder.join(older.file_name().unwrap()), 100_000);
-        run(world, "delete newer");
+        run(world, "delete newer --now");
         sleep(Duration::from_secs(10));
     });
     eventually("the folder is removed", || {
@@ -337,7 +337,7 @@ fn replacing_a_stopped_brick_names_the_damage(world: &World, _: &mut Random) {
     assert!(reply.contains(warning), "{reply}");
     assert!(fs::read(backup.path.join(&path[1..])).unwrap() == content(1, BYTES));
     world.apps()[0].remove(&path).unwrap();
-    run(world, "delete s");
+    run(world, "delete s --now");
 }
 
 fn a_kept_file_that_fails_its_checksum_is_listed(world: &World, _: &mut Random) {
@@ -349,7 +349,7 @@ fn a_kept_file_that_fails_its_checksum_is_listed(world: &World, _: &mut Random) 
     copies.iter().for_each(|it| corrupt(it, 100_000));
     pool.scrub();
     pool.wait_for_text(PEERS[2], "volume heal v info", "data of snapshots");
-    run(world, "delete s");
+    run(world, "delete s --now");
 }
 
 /// Turns the first entry of a version's table from "unsaved" into "hole", or back.
@@ -402,7 +402,7 @@ fn a_rotten_hole_entry_is_not_merged(world: &World, _: &mut Random) {
     let folder = world.pool.replicas_of(0)[0].path.join(".mortar-history/2");
     let newer = folder.join(older.file_name().unwrap());
     flip_hole_bit(&newer);
-    run(world, "delete newer");
+    run(world, "delete newer --now");
     sleep(Duration::from_secs(10));
     assert!(newer.exists(), "the rotten version has been merged");
     flip_hole_bit(&newer);

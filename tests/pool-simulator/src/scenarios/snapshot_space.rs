@@ -135,13 +135,13 @@ fn deleted_snapshots_are_merged_without_space_or_inodes(world: &World, _: &mut R
     let free_inodes = rustix::fs::statvfs(&hoard).unwrap().f_ffree;
     (100..free_inodes).for_each(|it| drop(fs::File::create(hoard.join(it.to_string())).unwrap()));
     disk.fill(170 * MIB);
-    run(world, "delete newer");
+    run(world, "delete newer --now");
     eventually("the folder is removed", || {
         let is_left = history_of(&brick.path).join("2").exists();
         (!is_left).then_some(()).ok_or(())
     });
     verify();
-    run(world, "delete older");
+    run(world, "delete older --now");
     wait_for_history_below(world, 0);
     fs::remove_dir_all(hoard).unwrap();
     disk.free();
@@ -195,10 +195,10 @@ fn a_kept_file_shrinks_when_its_newest_snapshot_is_deleted(world: &World, _: &mu
     app.empty(TOP).unwrap();
     wait_for_history_below(world, 3 * MIB + 300 * KIB);
     verify_newest();
-    run(world, "delete newest");
+    run(world, "delete newest --now");
     wait_for_history_below(world, 2 * MIB + 200 * KIB);
     verify_middle();
-    run(world, "delete middle");
+    run(world, "delete middle --now");
     wait_for_history_below(world, 100 * KIB);
     verify_oldest();
 }
@@ -500,7 +500,7 @@ fn a_large_folder_is_divided(world: &World, _: &mut Random) {
     verify();
     pool.scrub();
     pool.run("check v");
-    run(world, "delete newer");
+    run(world, "delete newer --now");
     world.remove_set(set);
     assert_divided("1");
     verify();

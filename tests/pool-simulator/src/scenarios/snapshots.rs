@@ -89,7 +89,7 @@ fn snapshots_survive_the_deletion_of_others(world: &World, random: &mut Random) 
     create(world, "newer", "");
     // The second change comes before the deleted snapshot has passed on its version.
     app.store("/top/f", b"A").unwrap();
-    run(world, "delete newer");
+    run(world, "delete newer --now");
     app.store("/top/f", b"B").unwrap();
     verify(world, &all);
     for round in 0..12 {
@@ -103,7 +103,7 @@ fn snapshots_survive_the_deletion_of_others(world: &World, random: &mut Random) 
             } else {
                 random.below(all.len())
             };
-            run(world, &format!("delete {}", all.remove(at).0));
+            run(world, &format!("delete {} --now", all.remove(at).0));
         }
     }
     world.apps()[0].empty(TOP).unwrap();
@@ -156,7 +156,7 @@ fn snapshots_survive_heals_and_drains(world: &World, random: &mut Random) {
                 all.push(take(world, format!("{set}-{round}")));
                 sleep(random.millis(0..2_000));
             }
-            run(world, &format!("delete {}", all.remove(1).0));
+            run(world, &format!("delete {} --now", all.remove(1).0));
         });
     }
     churn(world, random, 30);
@@ -252,7 +252,7 @@ fn a_large_directory_is_saved_by_names(world: &World, _: &mut Random) {
             app.list(&format!("/top/.snaps/{deleted}")).unwrap(),
             expected[deleted]
         );
-        run(world, &format!("delete {deleted}"));
+        run(world, &format!("delete {deleted} --now"));
         sleep(Duration::from_secs(2));
         assert_eq!(app.list("/top/.snaps/0").unwrap(), expected[0]);
         assert_fails(
@@ -434,7 +434,7 @@ fn damaged_history_is_eio_and_blocks_no_write(world: &World, _: &mut Random) {
     corrupt(&version, 40);
     app.store("/top/rotten", b"newer").unwrap();
     app.remove("/top/bad").unwrap();
-    world.pool.mortar("snapshot delete s").unwrap();
+    world.pool.mortar("snapshot delete s --now").unwrap();
 }
 
 fn a_zeroed_version_is_not_an_interrupted_save(world: &World, random: &mut Random) {
@@ -455,7 +455,7 @@ fn a_zeroed_version_is_not_an_interrupted_save(world: &World, random: &mut Rando
     app.store("/top/f", b"newer").unwrap();
     assert_fails(other.load("/top/.snaps/s/f"), FsError::Io);
     assert_eq!(other.load("/top/f").unwrap(), b"newer");
-    world.pool.mortar("snapshot delete s").unwrap();
+    world.pool.mortar("snapshot delete s --now").unwrap();
 }
 
 fn a_scrub_repairs_a_kept_file_and_hides_a_suspect_block(world: &World, _: &mut Random) {
@@ -496,8 +496,8 @@ fn a_scrub_lists_the_history_that_differs(world: &World, _: &mut Random) {
         .pool
         .wait_for_text(PEERS[2], "volume heal v info", "data of snapshots");
     verify(world, &newer);
-    run(world, "delete hit");
-    run(world, "delete older");
+    run(world, "delete hit --now");
+    run(world, "delete older --now");
     verify(world, &newer);
 }
 
@@ -519,7 +519,7 @@ fn damaged_history_does_not_hold_up_a_drain(world: &World, _: &mut Random) {
     world.remove_set(0);
     assert_fails(app.load(&format!("/.snaps/s{bad}")), FsError::Io);
     assert!(app.load(&format!("/.snaps/s{sound}")).unwrap() == content(1, 1 << 20));
-    run(world, "delete s");
+    run(world, "delete s --now");
 }
 
 fn a_full_disk_drops_no_snapshot(world: &World, _: &mut Random) {
@@ -539,7 +539,7 @@ fn a_full_disk_drops_no_snapshot(world: &World, _: &mut Random) {
     assert_fails(file.write(0, &data), FsError::NoSpace);
     app.remove("/top/1").unwrap();
     verify(world, &all);
-    run(world, "delete s");
+    run(world, "delete s --now");
     file.write(0, &data)
         .and_then(|()| app.remove("/filler"))
         .unwrap();

@@ -326,3 +326,26 @@ fn a_lock_survives_an_outage_with_a_crash_unless_a_rival_tests_it() {
     );
     assert!(is_locked("kept"));
 }
+
+#[test]
+fn an_upgrade_needs_the_pool_and_replaces_the_keeper_too() {
+    let cluster = Cluster::one_host();
+    let (host, dir) = (cluster.host("client"), cluster.scratch_dir("release"));
+    let (mount, new) = (host.mount(SOURCE, ""), dir.join("mount.mortar"));
+    let script = format!("cp {} mount.mortar", program("mount-mortar").display());
+    run(host.script(&dir, &script), WITHIN).ok();
+    let upgrade = || run(host.script(&dir, "./mount.mortar --restart --all"), WITHIN);
+    let pid = mount.pid();
+    cluster.host("gfs01").stop_brickd();
+    let output = upgrade();
+    assert!(output.stderr.contains("cannot reach the pool"), "{output}");
+    assert_eq!(mount.pid(), pid);
+    cluster.host("gfs01").start_brickd();
+    upgrade().ok();
+    let programs = host
+        .processes()
+        .into_iter()
+        .flat_map(|it| fs::read_link(format!("/proc/{it}/exe")));
+    assert_eq!(programs.filter(|it| *it == new).count(), 2);
+    fs::write(mount.join("file"), "data").unwrap();
+}

@@ -156,6 +156,7 @@ fn every_method_is_open_only_to_its_callers() {
             // Their first field is a `GeoCall`, and their handlers check the caller.
             "Geo/Offer" | "Geo/Read" => GeoReadRequest {
                 call: Some(GeoCall {
+                    volume_id: Vec::new(),
                     volume: VOLUME.to_owned(),
                     session: 1,
                 }),

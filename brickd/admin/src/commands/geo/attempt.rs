@@ -29,7 +29,7 @@ use mortar_proto::registry::{
 use mortar_sys::{is_planted, now_ms};
 use prost::Message;
 
-use super::expiry::is_unnamed;
+use super::expiry::{self, is_unnamed};
 use super::link::{self, Link};
 use crate::commands::job_retries::TICK;
 use crate::commands::snapshots::explain;
@@ -164,16 +164,21 @@ impl Attempt<'_> {
     async fn supervise(&self) {
         for tick in (1..=REPORT_TICKS).cycle().take_while(|_| self.is_wanted()) {
             if tick == REPORT_TICKS {
-                let (delay, cost) = (
-                    self.progress.delay.lock().clone(),
-                    *self.progress.cost.lock(),
-                );
+                let (delay, cost) = (self.progress.delay.lock().clone(), self.cost());
                 // The work needs no quorum.
                 let _ = self.report(&delay.unwrap_or_default(), Some(cost)).await;
             }
             tokio::time::sleep(TICK).await;
         }
         self.progress.is_cancelled.store(true, Relaxed);
+    }
+
+    /// Returns what this attempt has done so far.
+    fn cost(&self) -> GeoCost {
+        GeoCost {
+            millis: now_ms() - self.began_ms,
+            ..*self.progress.cost.lock()
+        }
     }
 
     async fn update(
@@ -387,6 +392,9 @@ impl Attempt<'_> {
             .with_tree(volume, "/", move |_| Ok(round.run(base)))
             .await?;
         self.progress.cost.lock().operations += target.operations();
+        if outcome == Err(FsError::NoSpace) && !is_planted("keep-old-rounds-when-full") {
+            self.make_room().await?;
+        }
         let damage = outcome.map_err(|error| self.explain_round(volume, error))?;
         let after = epochs(self.order(SnapshotList).await?);
         if after != before && !is_planted("trust-round-across-epochs") {
@@ -422,7 +430,8 @@ impl Attempt<'_> {
                 "the secondary is full of its own last state: add bricks to {name} there and rebalance, or run 'promote force' there, remove files, 'demote' again, and delete the snapshots that keep those files"
             ),
             FsError::NoSpace => format!(
-                "the secondary is full: wait ten minutes for its old rounds to expire, add bricks to {name} there and rebalance, or delete snapshots of {name}"
+                "the secondary is full, and frees its old rounds: if that is not enough, add bricks to {name} there and rebalance{}",
+                volume.ready_snapshots().next().map_or("", |_| ", or delete its snapshots")
             ),
             FsError::Stale | FsError::NotFound | FsError::Exists => {
                 "a round was disturbed: wait for the next one".to_owned()
@@ -441,6 +450,7 @@ impl Attempt<'_> {
             role: self.session.role,
             bases,
             report: self.session.report.clone(),
+            resyncs_after_round: !is_planted("pin-every-resync"),
         };
         let offer = async {
             link.send(&|mut it| Box::pin(async move { it.offer(request.clone()).await }))
@@ -475,9 +485,59 @@ impl Attempt<'_> {
         }
     }
 
+    /// Preserves the round `shown` before a full comparison. Returns the name of that snapshot.
+    async fn keep_before_resync(
+        &self,
+        volume: &Volume,
+        shown: &Snapshot,
+    ) -> Result<String, Refusal> {
+        let name = format!("before-resync-{:08x}", shown.id as u32);
+        self.keep(volume, shown, name.clone(), "a full comparison with")
+            .await?;
+        Ok(name)
+    }
+
+    /// Compares everything with `source`, of which the last round is a copy. That round is preserved
+    /// only if something differs, because playbooks ask for this at every run. Returns the damaged
+    /// files that the copy lacks.
+    async fn compare_all(&self, source: SnapshotTree) -> Result<Option<Damage>, Refusal> {
+        let volume = self.admin.current_volume(self.name).await?;
+        let shown = volume.shown_round().ok_or_else(superseded)?.clone();
+        let kept = self.keep_before_resync(&volume, &shown).await?;
+        let mut damage = self.copy(&volume, source, None, Suspects::new()).await?;
+        let content = shown.content();
+        let is_equal = self
+            .admin
+            .with_tree(&volume, "/", move |it| it.is_unchanged_since(&shown));
+        if is_equal.await? && damage.is_none() {
+            let volume = self.admin.current_volume(self.name).await?;
+            let needless = volume
+                .ready_snapshots()
+                .filter(|it| it.name == kept && !it.is_held);
+            self.admin
+                .delete_snapshots(self.name, needless.map(|it| it.id).collect())
+                .await?;
+            return Ok(None);
+        }
+        let copy = self.take_round(Some((content, damage.as_ref()))).await?;
+        damage.iter_mut().for_each(|it| it.round = copy.id);
+        Ok(damage)
+    }
+
+    /// Deletes the rounds that this secondary only keeps for their readers. A full disk needs their
+    /// space.
+    async fn make_room(&self) -> Result<(), Refusal> {
+        let volume = self.admin.current_volume(self.name).await?;
+        let ids = expiry::superseded(&volume, self.session.id).map(|it| it.id);
+        self.admin
+            .delete_snapshots(self.name, ids.collect())
+            .await
+            .map(drop)
+    }
+
     async fn pull(&self, volume: &Volume) -> Result<(), Refusal> {
         let (link, shown) = (
-            Arc::new(self.admin.link(&self.session)?),
+            Arc::new(self.admin.link(self.name, &self.session)?),
             volume.shown_round().ok_or_else(superseded)?,
         );
         // A primary that lacks the newest copy has gone back in time.
@@ -515,15 +575,13 @@ impl Attempt<'_> {
                 .admin
                 .with_tree(volume, "/", move |it| it.is_unchanged_since(&own))
                 .await?;
+        let is_resync_due = settings.resync > self.session.report().resync;
+        let has_compared_all = suspects.is_none();
+        let source = || link.tree(&wanted, &self.progress, self.admin.on_damage());
+        self.progress.cost.lock().total_bytes = offer.total_bytes;
         if !is_idle {
-            if is_copy && settings.resync > self.session.report().resync {
-                self.keep(
-                    volume,
-                    shown,
-                    format!("before-resync-{:08x}", shown.id as u32),
-                    "a full comparison with",
-                )
-                .await?;
+            if is_copy && is_resync_due && has_compared_all {
+                self.keep_before_resync(volume, shown).await?;
             }
             let base = offer
                 .base
@@ -542,19 +600,18 @@ impl Attempt<'_> {
                         (*own_base?).clone(),
                     ))
                 });
-            let source = link.tree(&wanted, &self.progress, self.admin.on_damage());
             damage = self
-                .copy(volume, source, base, suspects.unwrap_or_default())
+                .copy(volume, source(), base, suspects.unwrap_or_default())
                 .await?;
             let copy = self
                 .take_round(Some((wanted.content(), damage.as_ref())))
                 .await?;
             damage.iter_mut().for_each(|it| it.round = copy.id);
         }
-        let cost = GeoCost {
-            millis: now_ms() - self.began_ms,
-            ..*self.progress.cost.lock()
-        };
+        if is_resync_due && !has_compared_all {
+            damage = self.compare_all(source()).await?.or(damage);
+        }
+        let cost = self.cost();
         self.update(&|it| {
             let old = it.report();
             // A checkpoint promises all data.

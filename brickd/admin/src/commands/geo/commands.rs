@@ -516,7 +516,7 @@ impl AdminService {
     /// Queries the other site of the geo-replication `session` for its state, and stores the reply
     /// or the failure in the registry. Returns the updated session of the volume `name`.
     async fn refreshed(&self, name: &str, session: &GeoSession) -> Result<GeoSession, Refusal> {
-        let other = async { self.link(session)?.describe().await }.await;
+        let other = async { self.link(name, session)?.describe().await }.await;
         self.update_session(name, session.id, &|it| {
             adopt(it, &other);
             Ok(())

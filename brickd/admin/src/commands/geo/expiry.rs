@@ -20,9 +20,16 @@ pub struct Expiry(BTreeMap<u64, u64>);
 /// Returns whether the internal geo-replication snapshot `round` has no alias in `volume`. An alias
 /// is a user-visible snapshot that shares the data of `round` and prevents its deletion.
 pub(super) fn is_unnamed(volume: &Volume, round: &Snapshot) -> bool {
-    volume
-        .ready_snapshots()
-        .all(|it| it.alias_of != Some(round.folder()))
+    volume.aliases_of(round.id).next().is_none()
+}
+
+/// Returns the snapshots of the geo-replication session `id` that are only kept for their readers,
+/// newest first. The other site is known to have the newest copy, so no older round is needed as a
+/// base.
+pub(super) fn superseded(volume: &Volume, id: u64) -> impl Iterator<Item = &Snapshot> {
+    let newest_first = volume.rounds(id).rev();
+    let from_newest_copy = newest_first.skip_while(|it| it.round.is_some_and(|it| !it.is_copy));
+    from_newest_copy.skip(1).filter(|it| is_unnamed(volume, it))
 }
 
 impl Expiry {
@@ -37,14 +44,7 @@ impl Expiry {
         let mut expired = Vec::from_iter(ended.map(|it| it.id));
         let seen = std::mem::take(&mut self.0);
         for session in volume.geo_sessions() {
-            // The other site is known to have the newest copy, so no older round is needed as a
-            // base.
-            let superseded = volume
-                .rounds(session.id)
-                .rev()
-                .skip_while(|it| it.round.is_some_and(|it| !it.is_copy))
-                .skip(1);
-            for (newer, round) in superseded.filter(|it| is_unnamed(volume, it)).enumerate() {
+            for (newer, round) in superseded(volume, session.id).enumerate() {
                 let since_ms = seen.get(&round.id).copied().unwrap_or(now_ms);
                 self.0.insert(round.id, since_ms);
                 expired.extend(

@@ -117,15 +117,20 @@ impl AdminService {
         }
     }
 
-    pub(super) fn link(&self, session: &GeoSession) -> Result<Link, Refusal> {
+    /// Returns the connection of `session`, which belongs to the volume `name`, to its other site.
+    pub(super) fn link(&self, name: &str, session: &GeoSession) -> Result<Link, Refusal> {
         let site = session.site.as_ref().ok_or_else(|| {
             Refusal::new("the token has not been used: run 'create --token TOKEN' on the primary")
         })?;
         let dialer = self.geo_dialer(site.security.as_ref().map(Trust::in_pool))?;
         let mut endpoints = vec![endpoint(&session.host)?];
+        // A peer below `LEVEL_HOLDS` may have taken its own site for the other, and stored that.
+        let own = self.own_site(&self.volume(name)?);
+        let is_own = own.volume_id == site.volume_id;
         for other in site
             .addresses
             .iter()
+            .filter(|it| !(is_own && own.addresses.contains(it)))
             .take(super::ADDRESSES_MAX)
             .flat_map(|it| endpoint(it))
         {
@@ -137,6 +142,10 @@ impl AdminService {
             call: GeoCall {
                 volume: session.volume.clone(),
                 session: session.id,
+                volume_id: match is_own {
+                    true => Vec::new(),
+                    false => site.volume_id.clone(),
+                },
             },
             host: session.host.clone(),
             turn: watch::Sender::new(0),
@@ -178,7 +187,11 @@ impl Link {
                 *it += usize::from(is_first);
                 is_first
             });
-            worst = worst.filter(is_from_peer).or(Some(status));
+            // The other site's private address may lead to a host of this one.
+            if status.code() != Code::NotFound || worst.is_none() {
+                let is_telling = |it: &Status| is_from_peer(it) && it.code() != Code::NotFound;
+                worst = worst.filter(is_telling).or(Some(status));
+            }
         }
         Err(worst.unwrap_or_else(|| {
             Status::unavailable("no peer has replied: check the network, and brickd there")

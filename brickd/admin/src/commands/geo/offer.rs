@@ -1,17 +1,35 @@
 //! The primary's part of a geo-replication round: chooses the *base*, the newest snapshot that both
 //! sites have, takes a new snapshot, and lists what has changed between the two.
 
+use std::time::Duration;
+
 use mortar_common::ids::random_id;
 use mortar_proto::control::{GeoObject, GeoOffer, GeoOfferRequest};
 use mortar_proto::registry::GeoRole::{GeoDemoted, GeoPrimary, GeoSecondary};
-use mortar_proto::registry::{GeoState, Quota, QuotaState, Round, Snapshot};
+use mortar_proto::registry::{GeoState, Quota, QuotaState, Round, Snapshot, Volume};
 
 use super::expiry::is_unnamed;
+use crate::commands::overview::capacity;
 use crate::commands::wall_clock::now_secs;
 use crate::commands::{AdminService, Refusal};
 use brickd_jobs::volume_tree::changes::CHANGED_MAX;
 
+/// How long the files are listed to estimate a full copy. Then the used space of the disks counts.
+const LISTING_TIME_MAX: Duration = Duration::from_secs(3);
+
 impl AdminService {
+    /// Returns about how much file data `volume` has.
+    async fn estimate_data(&self, volume: &Volume) -> u64 {
+        let listed = self.with_tree(volume, "/", |it| it.data_bytes(LISTING_TIME_MAX));
+        if let Ok(Some(bytes)) = listed.await {
+            return bytes;
+        }
+        let mut bricks = self.volume_status(&volume.name).await.bricks;
+        bricks.iter_mut().for_each(|it| it.bytes_reserved = 0);
+        let (total, free) = capacity(volume, &bricks);
+        total.saturating_sub(free)
+    }
+
     /// Handles a geo-replication secondary's request for a new transfer in the session `id`.
     /// Returns the snapshot to copy. For an incremental transfer, also returns the last snapshot
     /// that both sites have, and the objects that have changed since.
@@ -54,6 +72,9 @@ impl AdminService {
             .rfind(|it| request.bases.contains(&it.content()) && it.damaged_sets.is_empty());
         // A primary that was rolled back has a lower resync count, which does not request a resync.
         let base = match (settings.resync <= report.resync, common) {
+            (false, Some(base)) if request.resyncs_after_round && !base.is_incomplete_round() => {
+                Some(base.clone())
+            }
             (false, _) => None,
             // The two sides of the base differ, and only the former secondary's report has said
             // where.
@@ -133,7 +154,13 @@ impl AdminService {
             secs,
             ..GeoOffer::default()
         };
-        let Some(base) = base else { return Ok(offer) };
+        let Some(base) = base else {
+            let total_bytes = self.estimate_data(&volume).await;
+            return Ok(GeoOffer {
+                total_bytes,
+                ..offer
+            });
+        };
         self.with_tree(&volume, "/", move |tree| {
             let Some(changed) = tree.changed_between(&base, Some(&wanted), CHANGED_MAX)? else {
                 return Ok(offer);

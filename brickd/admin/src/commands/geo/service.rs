@@ -94,11 +94,18 @@ impl GeoService {
                 .as_ref()
                 .is_some_and(|it| self.is_from(it, caller))
         }) {
+            // Both sites have the same session id, and may have the same private addresses.
+            Some((volume, _)) if !call.volume_id.is_empty() && call.volume_id != volume.id => {
+                Err(Status::not_found(
+                    "the address leads to another volume than the session's: check the network",
+                ))
+            }
             Some((volume, session)) => Ok((volume.clone(), session.clone())),
             None => Err(Status::permission_denied(format!(
                 "the session was deleted, or its token was revoked: {NEW_TOKEN}. If the other \
                  site has been promoted, it is the primary now: first run 'delete force' at the \
-                 former one"
+                 former one. To end the session for good, run 'promote force' on its secondary, \
+                 and then 'delete force'"
             ))),
         }
     }

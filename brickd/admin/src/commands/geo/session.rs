@@ -129,7 +129,7 @@ impl AdminService {
             if let Some(session) = self.with_own_session(name, id, |_, it| it.clone()) {
                 cached.take_if(|it: &mut (_, _)| it.0 != address(&session));
                 let other = match &cached
-                    .get_or_insert_with(|| (address(&session), self.link(&session)))
+                    .get_or_insert_with(|| (address(&session), self.link(name, &session)))
                     .1
                 {
                     Ok(link) => link.describe().await,

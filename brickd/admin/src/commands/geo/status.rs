@@ -3,10 +3,15 @@
 use mortar_proto::registry::GeoRole::{
     GeoDemoted, GeoDemoting, GeoOpening, GeoPrimary, GeoPromoting, GeoSecondary,
 };
-use mortar_proto::registry::{Damage, GeoSession, GeoState, RestoreKind, Volume, VolumeStatus};
+use mortar_proto::registry::{
+    Damage, GeoCost, GeoSession, GeoState, RestoreKind, Volume, VolumeStatus,
+};
 use serde_json::{Value, json};
 
-use crate::commands::wall_clock::now_secs;
+use crate::commands::wall_clock::{format_secs, now_secs};
+
+/// By how much the age of a secondary's data may exceed two intervals. The alert has the same rule.
+const LAG_SECS_MAX: u64 = 600;
 
 /// Returns the age, in seconds, of the data on the secondary of the geo-replication `session`.
 /// Returns `None` if the secondary does not hold a copy of the primary yet.
@@ -86,6 +91,69 @@ pub fn stall_of(volume: &Volume, session: &GeoSession) -> Option<String> {
     (!why.is_empty()).then(|| why + if pins { &release } else { "" })
 }
 
+/// Returns whether the secondary of `session` has older data than its interval explains, or has
+/// none and is not getting any.
+pub fn is_behind(session: &GeoSession) -> bool {
+    let settings = session.settings();
+    match age_secs(session) {
+        Some(age) => age.unsigned_abs() > 2 * settings.interval().as_secs() + LAG_SECS_MAX,
+        None => settings.state() != GeoState::GeoStarted,
+    }
+}
+
+/// Returns a problem message, with its fix, if the geo-replication `session` is stalled or behind.
+pub fn problem_of(volume: &Volume, session: &GeoSession) -> Option<String> {
+    let other = session.other();
+    if let Some(why) = stall_of(volume, session) {
+        return Some(format!("geo-replication with {other} is stalled: {why}"));
+    }
+    let cause = match session.settings().state() {
+        GeoState::GeoCreated => {
+            "the session has not been started: run 'create' and 'start' on its primary"
+        }
+        GeoState::GeoPaused => "the session is paused: run 'resume' on its primary",
+        GeoState::GeoStopped => "the session is stopped: run 'start' on its primary, or 'delete'",
+        GeoState::GeoStarted => {
+            "the rounds take too long: see its 'status detail', and check its bandwidth-limit"
+        }
+    };
+    let data = data_of(session);
+    is_behind(session)
+        .then(|| format!("geo-replication with {other} is behind, with {data}, because {cause}"))
+}
+
+fn data_of(session: &GeoSession) -> String {
+    match age_secs(session) {
+        Some(age) => format!("data {} old", format_secs(age.unsigned_abs())),
+        None => "no complete copy".to_owned(),
+    }
+}
+
+/// Describes the geo-replication `session` of `volume` in a few words: the role, the state, and the
+/// age of the secondary's data.
+pub fn summary_of(volume: &Volume, session: &GeoSession) -> String {
+    let state = status_of(volume, session)
+        .trim_end_matches('.')
+        .to_lowercase();
+    format!(
+        "{} for {}, {state}, {}",
+        role_of(session),
+        session.other(),
+        data_of(session)
+    )
+}
+
+/// Returns the bytes of file data per second of the running round `cost`, and its remaining seconds
+/// if its total is known.
+pub fn pace_of(cost: GeoCost) -> (u64, Option<u64>) {
+    let rate = cost.data_bytes.saturating_mul(1_000) / cost.millis.max(1);
+    let left = cost
+        .total_bytes
+        .checked_sub(cost.data_bytes)
+        .filter(|_| cost.total_bytes != 0);
+    (rate, left.and_then(|it| it.checked_div(rate)))
+}
+
 /// Returns the state of the geo-replication `session` in GlusterFS's words, such as `Active` or
 /// `Faulty`.
 pub fn status_of(volume: &Volume, session: &GeoSession) -> &'static str {
@@ -130,6 +198,9 @@ pub fn json_of(volume: &Volume, session: &GeoSession) -> Value {
     json!({
         "volume": volume.name, "other": session.other(), "role": role_of(session),
         "status": status_of(volume, session), "stall": stall_of(volume, session),
+        "behind": is_behind(session),
+        "bytes_per_sec": report.running.map(|it| pace_of(it).0),
+        "secs_left": report.running.and_then(|it| pace_of(it).1),
         "age_secs": age, "last_synced_secs": age.map(|_| report.synced_secs),
         "interval_secs": settings.interval().as_secs(), "bandwidth_limit": settings.bytes_per_sec,
         "checkpoint": checkpoint, "running_round": report.running, "last_round": report.last,

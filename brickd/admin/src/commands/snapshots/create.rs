@@ -30,7 +30,7 @@ pub(super) const IS_FULL: &str = "is full";
 
 /// Validates the name of a snapshot or a snapshot schedule. The error states the naming rule.
 pub fn check_name(name: &str) -> Result<(), Refusal> {
-    let is_plain = |it: char| it.is_ascii_alphanumeric() || "-_.@".contains(it);
+    let is_plain = |it: char| it.is_alphanumeric() || "-_.@:+".contains(it);
     match (1..=NAME_BYTES_MAX).contains(&name.len())
         && name.chars().all(is_plain)
         && !name.starts_with(['-', '.'])
@@ -38,7 +38,7 @@ pub fn check_name(name: &str) -> Result<(), Refusal> {
     {
         true => Ok(()),
         false => Err(Refusal(format!(
-            "'{}' is not a valid name: use up to {NAME_BYTES_MAX} letters, digits and '-_.@', begin with neither '-' nor '.', and avoid 'all' and 'volume'",
+            "'{}' is not a valid name: use up to {NAME_BYTES_MAX} bytes of letters, digits and '-_.@:+', begin with neither '-' nor '.', and avoid 'all' and 'volume'",
             name.escape_debug()
         ))),
     }
@@ -200,6 +200,7 @@ impl AdminService {
             description: wanted.description.clone(),
             schedule: wanted.schedule.clone(),
             is_claimed: wanted.is_claimed,
+            due_secs: wanted.due_secs,
             is_active: !self
                 .registry
                 .view()
@@ -284,12 +285,13 @@ impl AdminService {
             divides_folders: self.registry.min_peer_level()
                 >= mortar_proto::wire::LEVEL_DIVIDED_FOLDERS,
             is_active: wanted.round.is_some()
-                || !self
-                    .registry
-                    .view()
-                    .snapshot_settings
-                    .unwrap_or_default()
-                    .starts_inactive,
+                || wanted.deleted_secs == 0
+                    && !self
+                        .registry
+                        .view()
+                        .snapshot_settings
+                        .unwrap_or_default()
+                        .starts_inactive,
             path: components(&wanted.path).flat_map(|it| ["/", it]).collect(),
             ..wanted.clone()
         };
@@ -369,14 +371,17 @@ impl AdminService {
         Ok(
             match others
                 .iter()
-                .min_by_key(|it| it.is_claimed || self.registry.view().user_of(it).is_some())
+                .min_by_key(|it| it.is_claimed || !self.registry.view().may_delete(it))
                 .filter(|_| others.len() >= settings.soft_limit_of(&volume))
             {
                 None => String::new(),
                 Some(oldest)
                     if settings.auto_delete
                         && !oldest.is_claimed
-                        && self.delete_snapshots(name, vec![oldest.id]).await.is_ok() =>
+                        && self
+                            .delete_after_readers(name, vec![oldest.id])
+                            .await
+                            .is_ok() =>
                 {
                     format!(
                         "auto-delete has deleted the oldest snapshot, {}.",

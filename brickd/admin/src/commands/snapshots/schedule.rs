@@ -1,21 +1,21 @@
 //! Takes snapshots at the times of a cron expression, and keeps the newest of them.
 //!
-//! A snapshot's name holds its due time, so a failover adds no duplicate. Old ones expire by count, after a
+//! A snapshot records its due time, so a failover adds no duplicate. Old ones expire by count, after a
 //! success. If they expired by age, a wrong clock or a long outage would delete them all.
 //! If a full disk refuses the new one, the oldest expires all the same, unless it is the last. That may be what makes room.
 
-use chrono::DateTime;
-use croner::Cron;
 use mortar_proto::registry::change_snapshots::What;
-use mortar_proto::registry::{Schedule, Snapshot, SwapSchedule};
+use mortar_proto::registry::{Schedule, Snapshot, SwapSchedule, Volume};
+use mortar_proto::wire::LEVEL_HOLDS;
+use serde_json::{Value, json};
 
 use super::create::{IS_FULL, check_name};
+use super::timetable::{self, Timetable};
 use crate::commands::wall_clock::{format_time, now_secs};
 use crate::commands::{AdminService, Refusal};
 
-/// A due time that was missed for longer is skipped.
-const CATCH_UP_MINUTES: i64 = 24 * 60;
-const CRON_BYTES_MAX: usize = 255;
+/// A snapshot that is later than this is named after its real time, at which Samba then shows it.
+const PUNCTUAL_SECS: i64 = 60;
 
 /// Appends a time to a snapshot's name, as GlusterFS does.
 pub fn with_timestamp(name: &str, secs: i64) -> String {
@@ -26,23 +26,35 @@ fn name_at(schedule: &Schedule, volume: &str, secs: i64) -> String {
     with_timestamp(&format!("Scheduled-{}-{volume}", schedule.name), secs)
 }
 
-/// Returns the most recent time that matches the schedule `cron`, in seconds since 1970. Returns
-/// `None` if there was none within the last day.
-fn last_due(cron: &Cron) -> Option<i64> {
-    let minute = now_secs() / 60;
-    let is_due = |secs: &i64| {
-        DateTime::from_timestamp(*secs, 0)
-            .is_some_and(|it| cron.is_time_matching(&it).unwrap_or(false))
-    };
-    (0..CATCH_UP_MINUTES)
-        .map(|ago| (minute - ago) * 60)
-        .find(is_due)
+/// Returns whether `schedule` has taken `snapshot` in `volume` for its time `due`.
+fn is_for(snapshot: &Snapshot, schedule: &Schedule, volume: &str, due: i64) -> bool {
+    snapshot.name == name_at(schedule, volume, due)
+        || snapshot.schedule == schedule.name && snapshot.due_secs == due && due != 0
 }
 
 /// Returns the latest scheduled time of `schedule`, in seconds since 1970, if its snapshot has not
 /// been taken yet. Returns `None` if it has, or if no scheduled time lies within the last day.
 pub(super) fn owed(schedule: &Schedule) -> Option<i64> {
-    last_due(&Cron::new(&schedule.cron).parse().ok()?).filter(|it| *it != schedule.done_secs)
+    let due = Timetable::of(schedule).ok()?.last_due(now_secs());
+    due.filter(|it| *it != schedule.done_secs)
+}
+
+/// Returns the state of `schedule` in `volume`, as `--json` prints it.
+pub fn json_of(volume: &Volume, schedule: &Schedule) -> Value {
+    let timetable = Timetable::of(schedule).ok();
+    let last = volume
+        .ready_snapshots()
+        .rfind(|it| it.schedule == schedule.name);
+    json!({
+        "name": schedule.name, "cron": schedule.cron, "volume": volume.name,
+        "directory": if schedule.path.is_empty() { "/" } else { &schedule.path },
+        "keep": schedule.keep, "failure": schedule.failure,
+        "time_zone": timetable.as_ref().map(Timetable::zone),
+        "last_secs": last.map(|it| it.created_secs),
+        "next_secs": timetable.and_then(|it| it.next_due(now_secs())),
+        "max_bytes": Some(schedule.bytes_max).filter(|it| *it != 0),
+        "exceeds_limit": schedule.exceeds_limit,
+    })
 }
 
 impl AdminService {
@@ -53,17 +65,14 @@ impl AdminService {
         new: Schedule,
     ) -> Result<Schedule, Refusal> {
         check_name(&new.name).and(check_name(&name_at(&new, name, 0)))?;
-        let now = DateTime::from_timestamp(now_secs(), 0).unwrap_or_default();
-        let is_valid = |cron: &Cron| {
-            new.cron.len() <= CRON_BYTES_MAX && cron.find_next_occurrence(&now, false).is_ok()
+        let new = Schedule {
+            needs_both_days: timetable::needs_both_days(&new.cron),
+            ..new
         };
-        let Some(cron) = Cron::new(&new.cron).parse().ok().filter(is_valid) else {
-            return Err(Refusal(format!(
-                "'{}' is not a schedule: give the five fields of crontab(5) in quotes, for a time \
-                 that occurs, such as '0 * * * *'",
-                new.cron.escape_debug()
-            )));
-        };
+        let times = Timetable::of(&new).map_err(Refusal)?;
+        if times.next_due(now_secs()).is_none() {
+            return Err(Refusal(timetable::invalid(&new.cron)));
+        }
         let volume = self.current_volume(name).await?;
         self.snapshot_quota(&volume, &new.path).await?;
         let others = volume
@@ -86,8 +95,9 @@ impl AdminService {
         }
         self.check_first_snapshot(name, false).await?;
         Ok(Schedule {
-            done_secs: last_due(&cron).unwrap_or(0),
+            done_secs: times.last_due(now_secs()).unwrap_or(0),
             failure: String::new(),
+            exceeds_limit: false,
             ..new
         })
     }
@@ -130,8 +140,11 @@ impl AdminService {
         schedule: &Schedule,
         due: i64,
     ) -> Result<(), Refusal> {
+        let is_late =
+            now_secs() - due >= PUNCTUAL_SECS && self.registry.min_peer_level() >= LEVEL_HOLDS;
         let wanted = Snapshot {
-            name: name_at(schedule, name, due),
+            name: name_at(schedule, name, if is_late { now_secs() } else { due }),
+            due_secs: if is_late { due } else { 0 },
             path: schedule.path.clone(),
             schedule: schedule.name.clone(),
             ..Snapshot::default()
@@ -139,7 +152,10 @@ impl AdminService {
         let volume = self.current_volume(name).await?;
         let keep = schedule.keep as usize;
         let mut outcome = Ok(());
-        if volume.ready_snapshots().all(|it| it.name != wanted.name) {
+        if !volume
+            .ready_snapshots()
+            .any(|it| is_for(it, schedule, name, due))
+        {
             outcome = self.create_snapshot(name, &wanted).await.map(drop);
         }
         match &outcome {
@@ -153,7 +169,7 @@ impl AdminService {
         outcome
     }
 
-    /// Deletes the snapshots that `schedule` has taken, except for the `keep` newest. Considers
+    /// Deletes the snapshots that `schedule` has taken, except for the held ones and the `keep` newest. Considers
     /// only snapshots of the same directory as the one taken for the scheduled time `due`.
     async fn expire(
         &self,
@@ -165,7 +181,7 @@ impl AdminService {
         let volume = self.current_volume(name).await?;
         let Some(model) = volume
             .ready_snapshots()
-            .find(|it| it.name == name_at(schedule, name, due))
+            .find(|it| is_for(it, schedule, name, due))
             .filter(|_| volume.schedules().contains(schedule))
         else {
             return Ok(());
@@ -175,10 +191,11 @@ impl AdminService {
                 .ready_snapshots()
                 .rev()
                 .filter(|it| it.schedule == schedule.name && it.has_scope_of(model))
+                .filter(|it| !it.is_held)
                 .skip(keep)
-                .filter(|it| self.registry.view().user_of(it).is_none())
+                .filter(|it| self.registry.view().may_delete(it))
                 .map(|it| it.id),
         );
-        self.delete_snapshots(name, expired).await.map(drop)
+        self.delete_after_readers(name, expired).await.map(drop)
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use mortar_proto::registry::{SnapshotState, Volume};
 use mortar_sys::{HashMap, now_ms};
 
+use super::lingering::Watch;
 use super::schedule::owed;
 use crate::commands::AdminService;
 
@@ -13,6 +14,8 @@ const TICK: Duration = Duration::from_secs(3);
 const PATROL_MS: u64 = 30_000;
 /// A snapshot that is pending for this long has lost its command. If that still runs, it fails.
 const ABANDONED_MS: u64 = 120_000;
+/// Minimum interval between two exact measurements for the limit of one schedule.
+const LIMIT_CHECK_MS: u64 = 600_000;
 
 /// Returns whether the peer `me` must maintain the snapshots of `volume`. True if `me` runs the
 /// volume's background jobs, and the volume has snapshot state or comes from a registry backup. A
@@ -30,6 +33,8 @@ impl AdminService {
         let mut seen_sets = Vec::new();
         let mut patrol_ms = 0;
         let mut expiry = crate::commands::geo::Expiry::default();
+        let mut readers = Watch::default();
+        let mut limit_checks = HashMap::default();
         loop {
             tokio::time::sleep(TICK).await;
             let Some(volume) = self.volume(name).ok().filter(|it| needs_upkeep(it, me)) else {
@@ -72,13 +77,38 @@ impl AdminService {
             let _ = self
                 .delete_snapshots(name, expiry.expired(&volume, now_ms()))
                 .await;
-            for schedule in volume.schedules() {
+            let _ = self.end_lingering(&volume, &mut readers).await;
+            if is_patrol {
+                self.check_limits(&volume, &mut limit_checks).await;
+            }
+            for schedule in self.volume(name).unwrap_or(volume).schedules() {
                 if (is_patrol || schedule.failure.is_empty())
                     && let Some(due) = owed(schedule)
                     && let Err(why) = self.run_schedule(name, schedule.clone(), due).await
                 {
                     tracing::warn!(volume = name, schedule = schedule.name, %why, "a scheduled snapshot has failed; will retry");
                 }
+            }
+        }
+    }
+
+    /// Enforces the limits of space of the schedules of `volume`. `due_ms` has the earliest time of
+    /// each one's next exact measurement.
+    async fn check_limits(&self, volume: &Volume, due_ms: &mut HashMap<String, u64>) {
+        due_ms.retain(|_, it| now_ms() < *it);
+        for schedule in volume.schedules().iter().filter(|it| it.bytes_max != 0) {
+            // A schedule that has fallen below its limit must not wait to clear its alert.
+            let is_due = match self.seems_above_limit(volume, schedule).await {
+                true => !due_ms.contains_key(&schedule.name),
+                false => schedule.exceeds_limit,
+            };
+            if !is_due {
+                continue;
+            }
+            due_ms.insert(schedule.name.clone(), now_ms() + LIMIT_CHECK_MS);
+            if let Err(why) = self.enforce_limit(&volume.name, schedule).await {
+                tracing::warn!(volume = volume.name, schedule = schedule.name, %why,
+                    "cannot check a schedule's limit of space; will retry");
             }
         }
     }

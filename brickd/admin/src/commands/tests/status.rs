@@ -120,3 +120,49 @@ async fn status_covers_all_missing_and_stopped_volumes() {
     let absent = pool.admin.volume_status("c").await.problem.unwrap();
     assert_eq!(absent.message, "Volume c does not exist");
 }
+
+#[test]
+fn a_cause_that_many_sets_share_is_stated_once_and_without_destructive_advice() {
+    use crate::commands::force_start::{Quorum, add_advice, explain_no_primary};
+    use mortar_proto::control::{BrickState, CopyReason};
+    use mortar_proto::registry::{ReplicaSet, Volume};
+
+    let sets = (0..48).map(|index| ReplicaSet {
+        index,
+        bricks: [0, 1].map(|it| 2 * u64::from(index) + it).into(),
+        ..ReplicaSet::default()
+    });
+    let volume = Volume {
+        status: VolumeStatus::VolumeStarted.into(),
+        sets: sets.collect(),
+        ..Volume::default()
+    };
+    let waiting = |id| BrickState {
+        id,
+        host: format!("gfs{id}"),
+        path: "/b".to_owned(),
+        incarnation: 1,
+        role: CopyRole::CopyWaiting.into(),
+        reason: CopyReason::ReasonRegistry.into(),
+        detail: "waiting for registry quorum".to_owned(),
+        ..BrickState::default()
+    };
+    for quorum in [Quorum::Reachable, Quorum::Slow, Quorum::Missing] {
+        let mut bricks = Vec::from_iter((0..96).map(waiting));
+        add_advice(&volume, &mut bricks, quorum);
+        assert_eq!(
+            bricks[0].detail.contains("force"),
+            quorum == Quorum::Missing
+        );
+        let message = explain_no_primary(&Vec::from_iter(&volume.sets), &volume, &bricks);
+        assert!(
+            message.len() < 400 && !message.contains("force"),
+            "{message}"
+        );
+        assert_eq!(message.matches("registry quorum").count(), 1);
+        assert_eq!(
+            crate::commands::health::problems_of_bricks(&bricks).len(),
+            1
+        );
+    }
+}

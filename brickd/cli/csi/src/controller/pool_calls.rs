@@ -131,6 +131,7 @@ impl Provisioner {
             volume: name.to_owned(),
             what: Some(what),
             force: false,
+            doomed: Vec::new(),
         };
         self.call_pool(secret, name, |admin, mut client| async move {
             let reply = admin.call(client.volume_snapshot(request.clone())).await?;

@@ -20,6 +20,9 @@ use crate::volume_tree::snapshot::{read_of, result_of};
 pub const PIECE_BYTES: u64 = 4 * BLOCK_BYTES;
 /// The length of the file range that is compared after each search for data.
 const RUN_BYTES: u64 = 32 * PIECE_BYTES;
+const PIECE_BLOCKS: usize = (PIECE_BYTES / BLOCK_BYTES) as usize;
+/// Up to this many changed blocks are compared without a search for holes.
+const UNSEARCHED_BLOCKS_MAX: usize = 8 * PIECE_BLOCKS;
 
 /// Packs the file ranges `pieces` into copy tasks of up to [`PIECE_BYTES`], and queues them so that
 /// the first range is copied first.
@@ -127,6 +130,7 @@ impl Pass<'_> {
             }
         }
         let blocks = Vec::from_iter(blocks.range(range.clone()).copied());
+        let blocks = self.without_common_holes(pair, &blocks)?;
         let runs =
             blocks.chunk_by(|one, next| one + BLOCK_BYTES == *next && next % PIECE_BYTES != 0);
         add_pieces(
@@ -140,6 +144,32 @@ impl Pass<'_> {
             tasks,
         );
         Ok(())
+    }
+
+    /// Returns the ascending offsets `blocks` of the file `pair`, without most of those that are
+    /// holes at both sites. A trim of a thin image changes all of its holes.
+    fn without_common_holes(&self, pair: &Pair, mut blocks: &[u64]) -> Result<Vec<u64>, FsError> {
+        let mut kept = Vec::new();
+        let mut run = PIECE_BLOCKS;
+        while let [first, .., last] = *blocks
+            && blocks.len() > UNSEARCHED_BLOCKS_MAX
+        {
+            let in_source = self
+                .source
+                .next_data_in(&mut { pair.from }, first..last + 1);
+            let data = match self.catch(in_source)?.unwrap_or(first) {
+                data if data < first + BLOCK_BYTES => data,
+                data => data.min(self.target.next_data(pair.to(), first)?),
+            };
+            let holes = blocks.partition_point(|it| it + BLOCK_BYTES <= data);
+            // The runs grow in dense data, which so takes few searches.
+            run = if holes == 0 { 4 * run } else { PIECE_BLOCKS };
+            let end = blocks.len().min(holes + run);
+            kept.extend(&blocks[holes..end]);
+            blocks = &blocks[end..];
+        }
+        kept.extend(blocks);
+        Ok(kept)
     }
 
     /// Queues copy tasks for the next part of the file `pair` from `offset` on, and a task for the
@@ -198,6 +228,7 @@ impl Pass<'_> {
             if result.ok != Some(Answer::PayloadLen((range.end - range.start) as u32)) {
                 return Err(FsError::Io);
             }
+            self.round.progress.cost.lock().data_bytes += range.end - range.start;
             // An overwritten block is saved first.
             self.spend(
                 pair.present.home,

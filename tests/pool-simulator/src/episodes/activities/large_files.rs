@@ -147,9 +147,10 @@ impl LargeFiles {
                 disk.fill(TOO_FULL_FOR_REMOVALS);
             }
             let (name, _) = self.snapshots.remove(random.below(self.snapshots.len()));
-            world
-                .pool
-                .run_on(world.pool.hosts[0], &format!("snapshot delete {name}"));
+            world.pool.run_on(
+                world.pool.hosts[0],
+                &format!("snapshot delete {name} --now"),
+            );
             eventually("the deleted snapshot is merged", || {
                 let folders = world.pool.history_folders();
                 (folders <= self.snapshots.len())

@@ -49,7 +49,7 @@ impl ManyFiles {
         eventually("the newer snapshot is deleted", || {
             let deleted = world
                 .pool
-                .mortar(&format!("snapshot delete {}", self.snapshots[1]));
+                .mortar(&format!("snapshot delete {} --now", self.snapshots[1]));
             (world.pool.history_folders() < before)
                 .then_some(())
                 .ok_or(deleted)
@@ -67,7 +67,7 @@ impl ManyFiles {
             let mode = eventually("a snapshot is read", || app.stat(&path)).mode;
             assert_eq!(mode & 0o777, 0o644, "{path}");
         }
-        let words = format!("snapshot delete {}", self.snapshots[0]);
+        let words = format!("snapshot delete {} --now", self.snapshots[0]);
         world.pool.run_on(world.pool.hosts[0], &words);
         eventually("the files are removed", || {
             app.empty(DIRECTORY).and_then(|()| app.remove(DIRECTORY))

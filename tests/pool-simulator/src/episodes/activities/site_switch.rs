@@ -92,7 +92,7 @@ fn fail_over(world: &World, far: &Pool) {
         });
         near.geo("demote");
         for name in kept.lines().filter(|it| it.starts_with("before-demote-")) {
-            near.run_on(near.hosts[0], &format!("snapshot delete {name}"));
+            near.run_on(near.hosts[0], &format!("snapshot delete {name} --now"));
         }
     }
     far.checkpoint();

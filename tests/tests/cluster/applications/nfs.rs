@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tests::cluster::{Cluster, VOLUME, program};
+use tests::scale;
 
 const TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -27,8 +28,10 @@ fn boot(cluster: &Cluster, init: &str) {
 fn fsx_passes_over_nfs_while_a_primary_and_the_client_are_killed() {
     let cluster = Cluster::two_hosts();
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
+    let operations = if scale::is_full() { 2_000 } else { 200 };
+    let init = format!("OPERATIONS={operations}\n{}", include_str!("nfs/export.sh"));
     std::thread::scope(|scope| {
-        let guest = scope.spawn(|| boot(&cluster, include_str!("nfs/export.sh")));
+        let guest = scope.spawn(|| boot(&cluster, &init));
         while !guest.is_finished() {
             cluster.reset_watchdog();
             if mount.join("kill").exists() {
@@ -51,10 +54,15 @@ fn fsx_passes_over_nfs_while_a_primary_and_the_client_are_killed() {
     "fsx",
     "/opt/mortar-test-kernel/vmlinuz"
 ))]
-fn ten_failovers_of_the_gateway_show_no_late_write_and_no_duplicate_address() {
+fn failovers_of_the_gateway_show_no_late_write_and_no_duplicate_address() {
     let cluster = Cluster::one_host();
+    let faults = match scale::is_full() {
+        true => "stop kill-script stop cut kill-script stop kill-lock stop freeze stop",
+        false => "stop",
+    };
+    let init = format!("FAULTS='{faults}'\n{}", include_str!("nfs/failover.sh"));
     std::thread::scope(|scope| {
-        let guest = scope.spawn(|| boot(&cluster, include_str!("nfs/failover.sh")));
+        let guest = scope.spawn(|| boot(&cluster, &init));
         while !guest.is_finished() {
             cluster.reset_watchdog();
             std::thread::sleep(Duration::from_millis(200));

@@ -8,13 +8,13 @@ mount.nfs 127.0.0.1:/ /nfs4.2 -o vers=4.2 || fail "no mount of NFSv4.2"
 
 # The test kills a primary whenever the file 'kill' appears, and then removes it.
 for version in 3 4.2; do
-    fsx -N 2000 -S 1 -P /tmp /nfs$version/fsx-$version >/var/log/fsx.log 2>&1 &
+    fsx -N $OPERATIONS -S 1 -P /tmp /nfs$version/fsx-$version >/var/log/fsx.log 2>&1 &
     run=$! kills=0
     eventually test -s /other/fsx-$version
     while kill -0 $run 2>/dev/null; do
         touch /other/kill
         eventually test ! -e /other/kill
-        pkill -KILL -f 'mount.mortar .* /export'
+        pkill -KILL -f 'mount.mortar .* /export' || fail "no client to kill"
         kill -0 $run 2>/dev/null && kills=$((kills + 1))
         sleep 2
     done

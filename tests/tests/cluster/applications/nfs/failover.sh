@@ -50,10 +50,11 @@ processes() {
 has_moved() { [ "$(holders)" = $((43 - old)) ]; }
 has_written() { [ "$(cat /tmp/acked)" -gt $((before + 3)) ]; }
 has_standby() { [ -n "$(processes $((43 - old)) '^mortar .* lock')" ]; }
-for fault in stop kill-script stop cut kill-script stop kill-lock stop freeze stop; do
+for fault in $FAULTS; do
     old=$(holders)
     eventually has_standby
     sleep 2
+    began=$(date +%s)
     case $fault in
     stop) kill -TERM $(processes $old '^mortar .* lock') ;;
     kill-script) kill -KILL $(processes $old '^/bin/sh .*nfs-gateway') ;;
@@ -62,7 +63,7 @@ for fault in stop kill-script stop cut kill-script stop kill-lock stop freeze st
     freeze) frozen=$(processes $old 'mortar|^/bin/sh .*nfs-gateway') && kill -STOP $frozen ;;
     esac
     eventually has_moved
-    before=$(cat /tmp/acked)
+    before=$(cat /tmp/acked) took=$(($(date +%s) - began))
     eventually has_written
     case $fault in
     cut) on $old /usr/local/bin/ip link set lan up && on $old /usr/local/bin/ip route add default via 10.0.2.2 ;;
@@ -72,7 +73,7 @@ for fault in stop kill-script stop cut kill-script stop kill-lock stop freeze st
     for finding in duplicate late refused; do
         [ ! -e /tmp/$finding ] || fail "$finding, after $fault"
     done
-    echo "failover after $fault"
+    echo "measured: a failover after $fault takes $took s"
 done
 echo "all checks pass"
 poweroff -f

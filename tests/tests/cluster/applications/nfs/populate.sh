@@ -3,7 +3,7 @@
 here=$(dirname "$0")
 mkdir -p run tmp var/log var/lib/nfs usr/local/bin
 ln -s ../run var/run
-for name in exportfs rpc.mountd rpc.nfsd rpcbind mount.nfs fsx ip arping unshare nsenter flock setpriv; do
+for name in exportfs rpc.mountd rpc.nfsd rpcbind mount.nfs fsx ip arping unshare nsenter flock setpriv pgrep pkill; do
     cp -L "$(command -v $name)" usr/local/bin/
 done
 cp -L /etc/netconfig /etc/services /etc/protocols /etc/rpc etc/
@@ -12,5 +12,6 @@ ln -s mortar usr/local/bin/mount.mortar
 rm bin/mount-mortar
 printf 'root:x:0:0::/:/bin/sh\n_rpc:x:100:100::/:/bin/false\n' >etc/passwd
 echo root:x:0: >etc/group
+: >etc/exports
 printf '%s: files\n' hosts passwd group services protocols rpc >etc/nsswitch.conf
 cp "$here/common.sh" .

@@ -60,6 +60,12 @@ impl Snapshot {
         self.is_ready() && self.deleted_secs != 0
     }
 
+    /// Returns the name by which a user can delete this snapshot while it lingers. Its own name may
+    /// belong to a newer snapshot by then.
+    pub fn lingering_name(&self) -> String {
+        format!("{}.deleted-{:08x}", self.name, self.id as u32)
+    }
+
     /// Returns whether users see the snapshot: it is complete, not deleted, and no internal one of
     /// geo-replication.
     pub fn is_listed(&self) -> bool {

@@ -107,6 +107,34 @@ async fn execute(words: &[String], flags: Flags, session: &Session<'_>) -> Resul
     }
 }
 
+/// Returns a warning, which begins with a line break, if a promotion of `volume` would give it its
+/// own state from before its demotion, although the other site of `session` has been the primary
+/// since. Returns "" otherwise.
+fn own_state_caveat(volume: &Volume, session: &GeoSession) -> String {
+    let shown = volume.shown_round().and_then(|it| it.round);
+    let is_following = matches!(session.role(), GeoDemoting | GeoDemoted | GeoSecondary);
+    if !is_following || session.other_role() != GeoPrimary || shown.is_some_and(|it| it.is_copy) {
+        return String::new();
+    }
+    let name = &volume.name;
+    let mut copies = volume
+        .ready_snapshots()
+        .filter(|it| it.name.starts_with("before-promote-"));
+    let cure = copies.next_back().map(|it| {
+        format!(
+            " If they are a drill's, go back to the last copy: run 'mortar volume stop {name}', \
+             'mortar snapshot restore {}' and 'mortar volume start {name}'.",
+            it.name
+        )
+    });
+    format!(
+        "\nWarning: no round has completed since its demotion, so its files are its own, and no \
+         copy of {}.{}",
+        session.other(),
+        cure.unwrap_or_default()
+    )
+}
+
 impl Command<'_> {
     async fn send(&self, what: What) -> Result<String, Failure> {
         let is_name = |it: &str| {
@@ -237,7 +265,8 @@ impl Command<'_> {
     async fn accept(&self) -> Result<Report, Failure> {
         if self.force {
             self.confirm(&format!(
-                "Volume {} becomes a read-only copy of {}, and any earlier token is revoked.",
+                "Volume {} becomes a read-only copy of {}, whose files replace its own, even newer \
+                 ones. A snapshot keeps its present state. Any earlier token is revoked.",
                 self.name, self.other
             ))?;
         }
@@ -277,8 +306,8 @@ impl Command<'_> {
             ["delete"] | ["delete", "reset-sync-time"] => {
                 self.send(What::Delete(true)).await?;
                 print_status(&format!(
-                    "The session's snapshots here are freed. {} keeps its files and snapshots, and stays \
-                     read-only: run 'promote force' and 'delete force' there to use it, or delete that volume.",
+                    "The session's snapshots here are freed. {} keeps its files and snapshots. If it \
+                     is still a secondary, it stays read-only: run 'promote force' and 'delete force' there to use it, or delete that volume.",
                     self.other
                 ));
                 return Ok(self.success("Deleting"));
@@ -316,6 +345,8 @@ impl Command<'_> {
     }
 
     async fn promote(&self, known: &GeoSession, order: What) -> Result<Report, Failure> {
+        let view = self.session.view().await?;
+        let caveat = own_state_caveat(volumes(&view, Some(self.name))?[0], known);
         if order != What::Promote(true) {
             self.confirm(&format!("Volume {} becomes writable as it is. Files may be missing, incomplete, or from different times.", self.name))?;
         } else if self.force {
@@ -324,7 +355,7 @@ impl Command<'_> {
                 format!("data that is {it} s old")
             });
             self.confirm(&format!(
-                "Volume {} becomes writable with {data}. This does not stop the writers of {}.",
+                "Volume {} becomes writable with {data}. This does not stop the writers of {}.{caveat}",
                 self.name, self.other
             ))?;
         }
@@ -349,9 +380,10 @@ impl Command<'_> {
             )
         });
         Ok(Report::message(format!(
-            "Volume {} is now the primary{}",
+            "Volume {} is now the primary{}{}",
             self.name,
-            damage.unwrap_or_default()
+            damage.unwrap_or_default(),
+            if self.force { &caveat } else { "" }
         )))
     }
 

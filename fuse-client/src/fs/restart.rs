@@ -62,6 +62,7 @@ impl Succession {
         ));
         self.sessions.iter().for_each(|it| it.take_over());
         self.fs.serve_sessions()?;
+        self.fs.inherit_snapshot_readers();
         Ok(ManuallyDrop::into_inner(self.requests))
     }
 }

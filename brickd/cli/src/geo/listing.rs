@@ -53,7 +53,9 @@ fn checkpoint_of(session: &GeoSession) -> [String; 3] {
     let report = session.report();
     let (word, secs) = match settings.checkpoint {
         0 => (UNKNOWN, 0),
-        id if id == report.checkpoint => ("Yes", report.checkpoint_secs),
+        id if id == report.checkpoint && age_secs(session).is_some() => {
+            ("Yes", report.checkpoint_secs)
+        }
         _ => ("No", 0),
     };
     [time(settings.checkpoint_secs), word.to_owned(), time(secs)]

@@ -28,10 +28,7 @@ pub async fn run(
 ) -> Result<Report, Failure> {
     let mut view = view.clone();
     if readers == Readers::Fail {
-        // The snapshots that linger for their readers can then be selected too.
-        let all = view.volumes.values_mut().flat_map(|it| &mut it.snapshots);
-        all.flat_map(|it| &mut it.list)
-            .for_each(|it| it.deleted_secs = 0);
+        show_lingering(&mut view, words);
     }
     let (selected, mut text) = (select(&view, words)?, String::new());
     if let Some((_, held)) = selected.iter().find(|it| it.1.is_held) {
@@ -68,6 +65,23 @@ pub async fn run(
         .map(|it| element_of(it.1).field("status", "Success"));
     let xml = Element::new("snapDelete").child(Element::new("snapshots").children(each));
     Ok(Report::message(text).with_xml(xml))
+}
+
+/// Lets `words` select the snapshots in `view` that linger for their readers. A name selects only
+/// one snapshot, so a lingering one keeps its former name only if no other has taken that.
+fn show_lingering(view: &mut View, words: &[String]) {
+    let listed = view.volumes.values().flat_map(|it| it.ready_snapshots());
+    let taken = Vec::from_iter(listed.map(|it| it.name.clone()));
+    let all = view.volumes.values_mut().flat_map(|it| &mut it.snapshots);
+    for snapshot in all
+        .flat_map(|it| &mut it.list)
+        .filter(|it| it.is_lingering())
+    {
+        if taken.contains(&snapshot.name) || words.contains(&snapshot.lingering_name()) {
+            snapshot.name = snapshot.lingering_name();
+        }
+        snapshot.deleted_secs = 0;
+    }
 }
 
 async fn question(selected: &Selection<'_>, session: &Session<'_>) -> String {

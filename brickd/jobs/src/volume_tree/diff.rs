@@ -6,7 +6,7 @@
 
 mod paths;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use bytes::Bytes;
@@ -231,7 +231,8 @@ impl Comparison<'_> {
             }
             paths.resolve(wanted)?;
         }
-        // The file type of each entry that was only added, or only removed, by its path.
+        // The directory and the file type of each entry that was only added, or only removed, by
+        // its path.
         let mut lone = [BTreeMap::new(), BTreeMap::new()];
         let mut all = Vec::new();
         let mut push = |kind: DifferenceKind, path, old_path, file_type: u32| {
@@ -245,9 +246,9 @@ impl Comparison<'_> {
         for moves in self.moves.values() {
             let [old, new] = [0, 1].map(|side| {
                 let places = moves.places[side].iter();
-                BTreeSet::from_iter(places.filter_map(|it| paths[side].path_at(it)))
+                BTreeMap::from_iter(places.filter_map(|it| Some((paths[side].path_at(it)?, it.0))))
             });
-            for (old, new) in old.iter().zip(&new) {
+            for (old, new) in old.keys().zip(new.keys()) {
                 push(
                     DifferenceKind::DifferenceRenamed,
                     new.clone(),
@@ -257,15 +258,20 @@ impl Comparison<'_> {
             }
             let pairs = old.len().min(new.len());
             for (lone, own) in lone.iter_mut().zip([old, new]) {
-                lone.extend(own.into_iter().skip(pairs).map(|it| (it, moves.file_type)));
+                lone.extend(
+                    own.into_iter()
+                        .skip(pairs)
+                        .map(|(path, parent)| (path, (parent, moves.file_type))),
+                );
             }
         }
         let [removed, mut added] = lone;
         let mut changed = BTreeMap::new();
-        for (path, file_type) in removed {
+        for (path, (parent, file_type)) in removed {
             // Editors and rsync replace a file by a new one.
-            if added.get(&path) == Some(&file_type) && file_type << 12 != libc::S_IFDIR {
-                changed.extend(added.remove_entry(&path));
+            if added.get(&path) == Some(&(parent, file_type)) && file_type << 12 != libc::S_IFDIR {
+                added.remove(&path);
+                changed.insert(path, file_type);
             } else {
                 push(
                     DifferenceKind::DifferenceRemoved,
@@ -281,7 +287,7 @@ impl Comparison<'_> {
                 .filter(|it| !added.contains_key(it));
             changed.extend(old.map(|it| (it, object.mode >> 12)));
         }
-        for (path, file_type) in added {
+        for (path, (_, file_type)) in added {
             push(DifferenceKind::DifferenceAdded, path, Vec::new(), file_type);
         }
         for (path, file_type) in changed {
@@ -292,8 +298,10 @@ impl Comparison<'_> {
                 file_type,
             );
         }
-        // The sort is stable, so a path is removed or renamed before it is added or changed.
-        all.sort_by(|one, other| one.path.cmp(&other.path));
+        // A path loses its old file before it gets a new one. The stable sort keeps the other kinds
+        // in order.
+        let is_new = |it: &Difference| it.kind() != DifferenceKind::DifferenceRemoved;
+        all.sort_by(|one, other| (&one.path, is_new(one)).cmp(&(&other.path, is_new(other))));
         Ok(all)
     }
 }

@@ -229,6 +229,7 @@ pub(super) fn adopt(view: &mut View, stored: &View) -> Result<(), String> {
     volume.layout_version = volume.layout_version.max(theirs.layout_version);
     super::snapshots::adopt_eras(&mut volume, theirs);
     if is_newer {
+        super::snapshots::adopt_holds(&mut volume, theirs);
         record_bricks(&mut restored, stored, theirs);
     }
     volume.restored = Some(restored);

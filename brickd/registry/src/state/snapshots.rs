@@ -300,6 +300,29 @@ pub(super) fn adopt_eras(volume: &mut Volume, theirs: &Volume) {
     }
 }
 
+/// Holds each snapshot of `volume` that is held in `theirs`, a definition that a restored registry
+/// lacks. Otherwise a schedule would delete it. A snapshot's folders do not record its hold.
+pub(super) fn adopt_holds(volume: &mut Volume, theirs: &Volume) {
+    for snapshot in theirs.ready_snapshots().filter(|it| it.is_held) {
+        let all = volume.snapshots.get_or_insert_default();
+        match all.list.iter_mut().find(|it| it.id == snapshot.id) {
+            Some(known) => known.is_held |= known.is_listed(),
+            // An alias is listed again with its round, and no schedule deletes it.
+            None if snapshot.alias_of.is_some() => {}
+            None => {
+                let mut found = snapshot.clone();
+                if all.list.iter().any(|it| it.name == found.name) {
+                    found.name = format!("unknown-{}-{:08x}", found.number, found.id as u32);
+                }
+                all.highest = all.highest.max(found.number);
+                all.list.push(found);
+                all.list.sort_by_key(|it| it.number);
+            }
+        }
+        all.version = all.version.saturating_add(1);
+    }
+}
+
 /// Invalidates the files that mounts have open in the directories with the quota ids `projects` or,
 /// if that is empty, in the whole volume. `all` is the volume's snapshot state. Also increments the
 /// layout version, which makes mounts wait for this registry change.

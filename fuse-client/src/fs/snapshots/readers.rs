@@ -20,7 +20,8 @@ use crate::fs::Fs;
 const IDLE_MS_MAX: u64 = 600_000;
 /// Maximum number of threads that are remembered for one snapshot.
 const THREADS_MAX: usize = 64;
-/// Stands for a caller in another PID namespace, whose exit cannot be seen.
+/// Stands for a caller whose exit cannot be seen: one in another PID namespace, or one that only an
+/// earlier client process has served.
 const UNKNOWN_THREAD: u32 = 0;
 
 /// The threads that have used each snapshot.
@@ -59,6 +60,18 @@ impl Readers {
 }
 
 impl Fs {
+    /// Assumes a reader in each snapshot of which this process has inherited an inode.
+    pub(crate) fn inherit_snapshot_readers(self: &Arc<Self>) {
+        let nodes = Vec::from_iter(self.snapshot_inodes.known.lock().keys().copied());
+        let unknown = Caller {
+            pid: UNKNOWN_THREAD,
+            ..Caller::default()
+        };
+        for node in nodes {
+            self.note_snapshot_reader(unknown, node);
+        }
+    }
+
     /// Records that `caller` uses `node`, an inode in a snapshot.
     pub(crate) fn note_snapshot_reader(self: &Arc<Self>, caller: Caller, node: NodeId) {
         let inode = self.snapshot_inodes.get(node).map(|it| it.0);

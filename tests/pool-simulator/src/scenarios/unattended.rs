@@ -7,6 +7,7 @@ use libc::{FALLOC_FL_KEEP_SIZE, FALLOC_FL_PUNCH_HOLE, O_CREAT, O_RDONLY, O_RDWR}
 use mortar_common::FsError;
 use serde_json::Value;
 
+use super::disasters::{REGISTRY_BACKUP, restore_registry};
 use super::geo::{far, sync};
 use super::snapshots::{churn, create, run};
 use super::{SPREAD, assert_fails, scenarios};
@@ -24,6 +25,11 @@ scenarios! {
     a_diff_equals_a_comparison_of_both_trees { seeds: 2 }
     a_diff_equals_a_comparison_of_both_trees as in_two_sets { sets: 2, parts: &[SPREAD], seeds: 3 }
     a_diff_costs_no_more_in_a_larger_volume {}
+    a_diff_tells_the_files_of_one_path_apart {}
+    a_lingering_snapshot_has_a_name_of_its_own {}
+    a_hold_survives_a_restore_of_the_registry {}
+    a_clock_jump_makes_no_snapshot_old {}
+    a_promotion_right_after_a_drill_names_the_last_copy { parts: &[Geo] }
     a_deleted_snapshot_outlasts_its_reader_but_not_a_full_disk {}
     status_predicts_what_a_deletion_frees { sets: 2, parts: &[SPREAD] }
     a_schedule_keeps_to_its_limit_or_alerts {}
@@ -146,6 +152,119 @@ fn a_deleted_snapshot_outlasts_its_reader_but_not_a_full_disk(world: &World, _: 
     PEERS.iter().for_each(|it| Disk(*it).free());
 }
 
+fn a_diff_tells_the_files_of_one_path_apart(world: &World, _: &mut Random) {
+    let app = &world.apps()[0];
+    app.mkdir("/top/logs").unwrap();
+    for path in ["/top/a", "/top/a.tmp", "/top/logs/f"] {
+        app.store(path, path.as_bytes()).unwrap();
+    }
+    create(world, "s", "");
+    app.rename("/top/a.tmp", "/top/a").unwrap();
+    app.rename("/top/logs", "/top/logs.old").unwrap();
+    app.remove("/top/logs.old/f").unwrap();
+    app.mkdir("/top/logs").unwrap();
+    app.store("/top/logs/f", b"new").unwrap();
+    diffs::check(world, ["s", ""], TOP);
+    assert!(run(world, "diff s").starts_with("removed /top/a\nrenamed /top/a.tmp -> /top/a\n"));
+}
+
+fn a_lingering_snapshot_has_a_name_of_its_own(world: &World, _: &mut Random) {
+    world.mounts[1].allow_kills();
+    let [app, reader, _] = world.apps();
+    app.store("/top/file", b"old").unwrap();
+    create(world, "s", "");
+    app.store("/top/file", b"new").unwrap();
+    let open = reader.open("/top/.snaps/s/file", O_RDONLY).unwrap();
+    let advice = run(world, "delete s");
+    reader.mount.kill_client();
+    reader.mount.restart_client();
+    sleep(Duration::from_secs(60));
+    assert_eq!(open.read().unwrap(), b"old");
+    create(world, "s", "");
+    let command = advice.split('\'').nth(1).unwrap();
+    run(world, command.strip_prefix("mortar snapshot ").unwrap());
+    assert_eq!(app.load("/top/.snaps/s/file").unwrap(), b"new");
+    run(world, "delete s --now");
+    eventually("both are freed", || {
+        (world.pool.history_folders() == 0).then_some(()).ok_or(())
+    });
+}
+
+fn a_hold_survives_a_restore_of_the_registry(world: &World, _: &mut Random) {
+    let pool = &world.pool;
+    create(world, "known", "");
+    pool.run_on(PEERS[0], &format!("registry backup {REGISTRY_BACKUP}"));
+    create(world, "later", "");
+    for name in ["known", "later"] {
+        run(world, &format!("hold {name}"));
+    }
+    sleep(Duration::from_secs(5));
+    restore_registry(pool);
+    drop(pool.volume("start v"));
+    pool.wait_for_text(PEERS[0], "snapshot list", "later");
+    for name in ["known", "later"] {
+        let refusal = pool.mortar(&format!("snapshot delete {name}")).unwrap_err();
+        assert!(refusal.contains("is held"), "{refusal}");
+        run(world, &format!("release {name}"));
+    }
+}
+
+fn a_clock_jump_makes_no_snapshot_old(world: &World, _: &mut Random) {
+    run(world, "schedule add job hourly v --keep 20 --max-space 1MB");
+    for (count, hours) in [(1, 1), (2, 26)] {
+        let data = content(count, 2 * MIB);
+        world.apps()[0].store("/top/file", &data).unwrap();
+        PEERS
+            .iter()
+            .for_each(|it| set_clock_error(*it, hours * 3_600));
+        eventually("the schedule has acted", || {
+            let names = run(world, "list");
+            (names.matches("GMT").count() as u64 >= count)
+                .then_some(())
+                .ok_or(names)
+        });
+    }
+    let names = run(world, "list");
+    sleep(Duration::from_secs(700));
+    assert!(run(world, "list").starts_with(&names));
+    run(world, "schedule delete job v");
+}
+
+fn a_promotion_right_after_a_drill_names_the_last_copy(world: &World, random: &mut Random) {
+    let (pool, app) = (&far(world).pool, far(world).app());
+    world.apps()[0].commit("file");
+    sync(world);
+    pool.geo("promote force");
+    eventually("the mount is writable", || app.store("/top/file", b"drill"));
+    world.pool.geo("config bandwidth-limit 100KB");
+    let large = content(random.next(), 3 * MIB);
+    world.apps()[0].store("/top/large", &large).unwrap();
+    pool.geo("demote");
+    world.pool.geo("config checkpoint now");
+    eventually("the round is under way", || {
+        pool.session()["running_round"]["bytes"]
+            .as_u64()
+            .filter(|it| *it > 0)
+            .ok_or(())
+    });
+    let _cut = crate::geo::cut_link();
+    assert_eq!(pool.session()["age_secs"], Value::Null);
+    let reply = pool.geo("promote force");
+    let commands = Vec::from_iter(
+        reply
+            .split('\'')
+            .filter_map(|it| it.strip_prefix("mortar ")),
+    );
+    assert_eq!(commands.len(), 3, "{reply}");
+    for words in commands {
+        pool.run_on(FAR_PEERS[0], words);
+    }
+    assert_eq!(
+        eventually("it is restored", || app.load("/top/file")),
+        b"file"
+    );
+}
+
 fn status_predicts_what_a_deletion_frees(world: &World, _: &mut Random) {
     let app = &world.apps()[0];
     let overwrite = |offset: usize, seed| {
@@ -163,6 +282,8 @@ fn status_predicts_what_a_deletion_frees(world: &World, _: &mut Random) {
     // Monday has saved the first half of this, and needs the second.
     overwrite(MIB, 5);
     app.remove("/top/brief").unwrap();
+    // A file in another set than its name is removed in the background.
+    sleep(Duration::from_secs(5));
     create(world, "wed", "");
     app.remove("/top/shared").unwrap();
     sleep(Duration::from_secs(15));

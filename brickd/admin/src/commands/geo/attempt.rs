@@ -215,6 +215,10 @@ impl Attempt<'_> {
         let session = self
             .update(&|it| {
                 if it.role == self.session.role {
+                    if (it.role(), role) == (GeoDemoted, GeoSecondary) {
+                        // The volume shows its own last state until the first round ends.
+                        it.report.get_or_insert_default().synced_secs = 0;
+                    }
                     it.set_role(role)
                 }
             })

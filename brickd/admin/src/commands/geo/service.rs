@@ -102,9 +102,9 @@ impl GeoService {
             }
             Some((volume, session)) => Ok((volume.clone(), session.clone())),
             None => Err(Status::permission_denied(format!(
-                "the session was deleted, or its token was revoked: {NEW_TOKEN}. If the other \
-                 site has been promoted, it is the primary now: first run 'delete force' at the \
-                 former one. To end the session for good, run 'promote force' on its secondary, \
+                "the session was deleted, or its token was revoked: if a site has been promoted, \
+                 run 'delete force' at the other one, and set up a session from the promoted one; \
+                 otherwise {NEW_TOKEN}. To end the session for good, run 'promote force' on its secondary, \
                  and then 'delete force'"
             ))),
         }

@@ -23,7 +23,7 @@ pub fn age_secs(session: &GeoSession) -> Option<i64> {
     session
         .report
         .as_ref()
-        .filter(|it| it.content != 0 && !is_own)
+        .filter(|it| it.content != 0 && it.synced_secs != 0 && !is_own)
         .map(|it| now_secs().saturating_sub(it.synced_secs).max(0))
 }
 
@@ -106,6 +106,13 @@ pub fn problem_of(volume: &Volume, session: &GeoSession) -> Option<String> {
     let other = session.other();
     if let Some(why) = stall_of(volume, session) {
         return Some(format!("geo-replication with {other} is stalled: {why}"));
+    }
+    if let (GeoDemoted, GeoSecondary) | (GeoSecondary, GeoDemoted) =
+        (session.role(), session.other_role())
+    {
+        return Some(format!(
+            "neither this volume nor {other} accepts writes: run 'promote' at one of the sites"
+        ));
     }
     let cause = match session.settings().state() {
         GeoState::GeoCreated => {
@@ -192,7 +199,7 @@ pub fn json_of(volume: &Volume, session: &GeoSession) -> Value {
     let checkpoint = (settings.checkpoint != 0).then(|| {
         json!({
             "secs": settings.checkpoint_secs,
-            "completed": report.checkpoint == settings.checkpoint
+            "completed": report.checkpoint == settings.checkpoint && age.is_some()
         })
     });
     json!({

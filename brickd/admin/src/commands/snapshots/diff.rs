@@ -120,6 +120,12 @@ impl AdminService {
             Ok(differences.map(|it| (it, tree.operations())))
         });
         let compared = compared.await;
+        let has_failed = matches!(compared, Ok(Err(DiffError::Read(_))));
+        if has_failed && !temporary.is_empty() && self.has_full_disk(name).await {
+            return Err(Refusal::new(
+                "a disk is too full to keep a temporary snapshot: free space, or name two snapshots",
+            ));
+        }
         // If this fails, the upkeep deletes it.
         let _ = self.delete_snapshots(name, temporary).await;
         compared?.map_err(|error| match error {

@@ -61,9 +61,10 @@ impl AdminService {
         ids.retain(|id| read.iter().all(|it| it.id != *id));
         let note = self.delete_snapshots(name, ids).await?;
         let names = crate::commands::health::listed(read.iter().map(|it| it.name.clone()));
+        let first = read[0].lingering_name();
         Ok(format!(
             "Programs have just read {names}. The space is freed once they are done, after a day, or \
-             when a disk is full. To free it at once, repeat the command with --now.\n{note}"
+             when a disk is full. 'mortar snapshot delete {first} --now' ends the wait.\n{note}"
         ))
     }
 
@@ -97,7 +98,8 @@ impl AdminService {
         self.delete_snapshots(&volume.name, ended).await.map(drop)
     }
 
-    async fn has_full_disk(&self, name: &str) -> bool {
+    /// Returns whether a disk of the volume `name` is too full for any snapshot to linger.
+    pub(super) async fn has_full_disk(&self, name: &str) -> bool {
         self.volume_status(name).await.bricks.iter().any(|it| {
             bytes_usable(it) < it.bytes_total / FULL_DISK_PARTS
                 || it.inodes_free < it.inodes / FULL_DISK_PARTS

@@ -3,20 +3,39 @@
 //! A deletion often frees nothing, because an older snapshot needs the same data. So the replica
 //! sets say what each would free, and nothing is deleted unless that is enough.
 
+use std::time::Duration;
+
 use mortar_proto::data::FolderList;
 use mortar_proto::registry::change_snapshots::What;
 use mortar_proto::registry::{Schedule, Snapshot, SwapSchedule, Volume};
 
 use super::space::Space;
+use super::timetable::Timetable;
 use crate::commands::wall_clock::now_secs;
 use crate::commands::{AdminService, Refusal};
 
 /// A younger snapshot is never deleted for its space.
 const AGE_SECS_MIN: i64 = 86_400;
 
+/// Returns the snapshots of `schedule`, oldest first. An earlier schedule of that name may have left
+/// some of another directory.
 fn snapshots_of<'a>(volume: &'a Volume, schedule: &Schedule) -> Vec<&'a Snapshot> {
     let all = volume.ready_snapshots();
-    all.filter(|it| it.schedule == schedule.name).collect()
+    let mut own = Vec::from_iter(all.filter(|it| it.schedule == schedule.name));
+    if let Some(newest) = own.last().copied() {
+        own.retain(|it| it.has_scope_of(newest));
+    }
+    own
+}
+
+/// Returns whether `snapshot` is a day old. The clock may have jumped, so the `newer` snapshots of
+/// `schedule` must also be as many as it takes in that day.
+fn is_old(snapshot: &Snapshot, newer: usize, schedule: &Schedule) -> bool {
+    let day = Duration::from_secs(AGE_SECS_MIN.unsigned_abs());
+    newer > 0
+        && now_secs() - snapshot.created_secs >= AGE_SECS_MIN
+        && Timetable::of(schedule)
+            .is_ok_and(|it| it.count_within(snapshot.created_secs, day, newer + 1) <= newer)
 }
 
 impl AdminService {
@@ -44,11 +63,12 @@ impl AdminService {
     ) -> Result<(), Refusal> {
         let volume = self.current_volume(name).await?;
         let own = snapshots_of(&volume, schedule);
-        // The newest stays, even if the clock has jumped.
-        let older = own.iter().copied().take(own.len().saturating_sub(1));
-        let expendable = Vec::from_iter(older.filter(|it| {
-            now_secs() - it.created_secs >= AGE_SECS_MIN && self.registry.view().may_delete(it)
-        }));
+        let with_newer = own.iter().copied().zip((0..own.len()).rev());
+        let old = with_newer.filter(|(it, newer)| is_old(it, *newer, schedule));
+        let expendable = Vec::from_iter(
+            old.map(|it| it.0)
+                .filter(|it| self.registry.view().may_delete(it)),
+        );
         let ids = Vec::from_iter(expendable.iter().map(|it| it.id));
         let lists: Vec<FolderList> = self.measure_snapshots(&volume, &ids).await;
         let space = Space::new(&volume, &lists, &ids);

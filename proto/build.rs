@@ -22,6 +22,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .btree_map(".mortar.data.UsageTable.projects")
         .btree_map(".mortar.registry.Quotas")
         .btree_map(".mortar.registry.Snapshots")
+        .btree_map(".mortar.registry.Inventory")
         .boxed(".mortar.data.ListUsage.own")
         .boxed(".mortar.data.Op.op.snapshot_order")
         .btree_map(".mortar.control.BrickState.snapshot_bytes")

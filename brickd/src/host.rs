@@ -7,6 +7,7 @@ mod brick_shutdown;
 mod compat;
 mod cross_set;
 mod definitions;
+mod disks;
 mod layout_fence;
 mod link_events;
 mod local_bricks;
@@ -129,6 +130,15 @@ struct StartFailure {
     since: Instant,
     /// Number of consecutive attempts that failed with this message.
     attempts: u32,
+    cause: StartObstacle,
+}
+
+/// What keeps a brick from starting.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StartObstacle {
+    /// The registry cannot adopt the definition in the brick.
+    Definition,
+    Directory,
 }
 
 impl BrickHost {
@@ -381,9 +391,11 @@ impl BrickHost {
                     distributor.set_spill(spill_of(volume, replica.setting().set));
                     distributor.set_default_placement(Options::of(volume).placement);
                     distributor.set_access(Options::of(volume).access);
-                    replica
-                        .heal_driver()
-                        .set_brick_move(set_migration_of(volume, replica.setting().set));
+                    replica.heal_driver().set_brick_move(set_migration_of(
+                        view,
+                        volume,
+                        replica.setting().set,
+                    ));
                     let setting = replica.setting();
                     if let Some(set) = self.view_of_set(view, volume, setting.set, setting.me) {
                         replica.on_registry_view(set);
@@ -453,7 +465,9 @@ impl BrickHost {
         match self.reconcile_definition(view, volume, brick) {
             Ok(DefinitionStatus::Current) => {}
             Ok(DefinitionStatus::Replaced) => return,
-            Err(words) => return self.record_start_failure(volume, brick, &words),
+            Err(words) => {
+                return self.record_start_failure(volume, brick, StartObstacle::Definition, &words);
+            }
         }
         let options = Options::of(volume);
         let identity = brick_identity(volume, brick, set.index);
@@ -542,11 +556,22 @@ impl BrickHost {
             }
             Err(failure) => failure,
         };
-        self.record_start_failure(volume, brick, &failure.to_string());
+        self.record_start_failure(
+            volume,
+            brick,
+            StartObstacle::Directory,
+            &failure.to_string(),
+        );
         None
     }
 
-    fn record_start_failure(&self, volume: &Volume, brick: &reg::Brick, words: &str) {
+    fn record_start_failure(
+        &self,
+        volume: &Volume,
+        brick: &reg::Brick,
+        cause: StartObstacle,
+        words: &str,
+    ) {
         let mut failures = self.lock_start_failures();
         let same = (failures.get(&BrickId(brick.id))).filter(|old| old.message == words);
         let attempts = same.map_or(1, |old| old.attempts.saturating_add(1));
@@ -554,6 +579,7 @@ impl BrickHost {
             message: words.to_owned(),
             since: mortar_sys::now(),
             attempts,
+            cause,
         };
         failures.insert(BrickId(brick.id), failure);
         drop(failures);

@@ -58,6 +58,7 @@ sites! {
     RestoredEntry: "what a restore replaces",
     ReplicatedEntry: "what a round of geo-replication replaces",
     UnusedBrick: "`.mortar` of a partly initialized brick",
+    FormerBrick: "the directory of a former brick",
 }
 
 impl Site {

@@ -22,6 +22,8 @@ pub enum Kind {
     Eviction,
     /// An administrator has changed something.
     Command,
+    /// The disk planner has taken a step.
+    Planner,
 }
 
 impl Kind {
@@ -30,6 +32,7 @@ impl Kind {
         match self {
             Kind::Failover => "failover",
             Kind::Heal => "heal",
+            Kind::Planner => "planner",
             Kind::Eviction => "eviction",
             Kind::Command => "command",
         }

@@ -61,6 +61,24 @@ fn single_number(text: &str) -> Option<&str> {
     (!words.windows(2).any(is_split)).then(|| text.trim())
 }
 
+/// Formats `time` in its largest unit, rounded up.
+pub fn format_roughly(time: Duration) -> String {
+    match time.as_secs() + u64::from(time.subsec_nanos() > 0) {
+        secs @ ..120 => format!("{secs} s"),
+        secs @ ..7_200 => format!("{} min", secs.div_ceil(60)),
+        secs => format!("{} h", secs.div_ceil(3_600)),
+    }
+}
+
+/// Formats a byte count as gluster does: binary units with one decimal, such as `1.5KB`.
+pub fn format_bytes(bytes: u64) -> String {
+    let units = [(50, "PB"), (40, "TB"), (30, "GB"), (20, "MB"), (10, "KB")];
+    match units.iter().find(|(shift, _)| bytes >> shift > 0) {
+        Some((shift, unit)) => format!("{:.1}{unit}", bytes as f64 / (1u64 << shift) as f64),
+        None => format!("{bytes}Bytes"),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

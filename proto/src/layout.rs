@@ -42,10 +42,15 @@ impl Volume {
 
     /// Splits the brick ids of `set` into its original bricks (the first `replica` ids, one per
     /// replica of the volume) and the new bricks that the set is migrating to. The second slice is
-    /// empty if the set is not migrating.
+    /// empty if the set is not migrating. Neither has outgoing bricks.
     pub fn old_and_new_bricks<'a>(&self, set: &'a ReplicaSet) -> (&'a [u64], &'a [u64]) {
-        let replica = self.replica.max(1) as usize;
-        set.bricks.split_at(replica.min(set.bricks.len()))
+        let (replica, staying) = (self.replica.max(1) as usize, set.staying());
+        staying.split_at(replica.min(staying.len()))
+    }
+
+    /// Returns the member of a replica set that has this id.
+    pub fn brick(&self, id: u64) -> Option<&registry::Brick> {
+        self.bricks.iter().find(|it| it.id == id)
     }
 
     /// Builds the volume's [`Layout`], the map from hash slots to replica sets, from this registry
@@ -92,6 +97,22 @@ fn read_range(range: &registry::SlotRange) -> SlotRange {
 }
 
 impl ReplicaSet {
+    /// Returns the members that are not outgoing.
+    pub fn staying(&self) -> &[u64] {
+        &self.bricks[..self.bricks.len().saturating_sub(self.outgoing.len())]
+    }
+
+    /// Returns the successors that are still being copied.
+    pub fn copy_targets(&self) -> impl Iterator<Item = u64> {
+        let staying = self.staying().iter().copied();
+        staying.filter(|it| self.filling.contains(it))
+    }
+
+    /// Returns the number of bricks that the current epoch lists.
+    pub fn in_sync_count(&self) -> usize {
+        self.epoch.as_ref().map_or(0, |it| it.in_sync.len())
+    }
+
     /// Returns whether the replica set's current epoch lists `brick` as in sync, so that it has all
     /// acknowledged changes. Returns `false` if the set has no epoch yet.
     pub fn is_in_sync(&self, brick: u64) -> bool {

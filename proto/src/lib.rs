@@ -8,6 +8,7 @@ mod compat;
 pub mod delegation;
 pub mod frame;
 mod geo;
+mod inventory;
 mod latency;
 pub mod layout;
 pub mod lease;

@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use tests::trees::repository;
 
 /// The modules and crates that get the time and all other events as arguments.
-const PURE: [&str; 6] = [
+const PURE: [&str; 7] = [
+    "brickd/planner/src",
     "brickd/snapshots/src",
     "brickd/namespace/src",
     "brickd/replica/src/core",

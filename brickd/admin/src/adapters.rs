@@ -57,6 +57,14 @@ impl commands::Registry for AdminRegistry {
         self.0.min_peer_level()
     }
 
+    fn leader(&self) -> Option<(PeerId, u64)> {
+        self.0.leader()
+    }
+
+    fn voters(&self) -> usize {
+        self.0.voters()
+    }
+
     fn local(&self) -> Peer {
         self.0.local()
     }

@@ -12,6 +12,7 @@ mod capacity;
 mod check;
 mod compat;
 mod cut_over;
+mod disks;
 mod doctor;
 mod drain;
 mod expand;
@@ -64,6 +65,7 @@ use tonic::transport::Channel;
 
 pub use brickd_registry::check_no_snapshots;
 pub use bricks::BrickSpec;
+pub use disks::{disk_json, plan_json};
 pub use futures::future::BoxFuture;
 pub use peer_rpc::DirectPeers;
 pub use serve::{ServeError, serve_socket};
@@ -150,6 +152,10 @@ pub trait Registry: Send + Sync + 'static {
     /// Returns the lowest feature level (op-version) among the other peers. An unknown level counts
     /// as 0.
     fn min_peer_level(&self) -> u32;
+    /// Returns the registry's leader as far as this peer knows, and its term.
+    fn leader(&self) -> Option<(PeerId, u64)>;
+    /// Returns the number of the registry's voters, or 0 while they change.
+    fn voters(&self) -> usize;
     /// Returns this host's peer record, or the record it would have if it is not in a pool yet.
     fn local(&self) -> Peer;
     /// Proposes one registry change and waits for the result. If the state machine rejects the
@@ -200,6 +206,7 @@ pub struct AdminService {
     local: Arc<dyn LocalBricks>,
     local_calls: Arc<Semaphore>,
     usage_counts: Arc<capacity::UsageCounts>,
+    planner: Arc<mortar_sys::Mutex<disks::PlannerMemory>>,
 }
 
 impl AdminService {
@@ -216,6 +223,7 @@ impl AdminService {
             local,
             local_calls,
             usage_counts: Arc::default(),
+            planner: Arc::default(),
         }
     }
 

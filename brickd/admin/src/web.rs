@@ -23,7 +23,7 @@ use mortar_proto::control::{HealAction, RegistryMember, VolumeHealRequest};
 use mortar_proto::registry::VolumeStatus;
 use tokio::sync::Mutex;
 
-use crate::commands::AdminService;
+use crate::commands::{AdminService, disk_json, plan_json};
 use brick_metrics::BrickMetrics;
 use brickd_registry::{LocalBricks, Registry};
 use metrics::HostMetrics;
@@ -117,14 +117,18 @@ async fn serve_pool_json(State(cache): State<OverviewCache>) -> Response {
         Some((_, text)) => text.clone(),
         None => {
             let admin = &cache.admin;
-            let (overview, activities, (view, registry)) = tokio::join!(
+            let (overview, activities, (view, registry), disks, plan) = tokio::join!(
                 admin.pool_overview(),
                 admin.activities(),
-                admin.registry_state()
+                admin.registry_state(),
+                admin.list_disks(),
+                Box::pin(admin.plan_of_leader())
             );
             let mut json = pool::to_json(&overview);
             json["history"] = charts::to_json(&activities);
             json["registry"] = pool::registry(&registry);
+            json["disks"] = disks.iter().map(disk_json).collect();
+            json["plan"] = plan.iter().map(plan_json).collect();
             json["tls"] = pool::tls(&view);
             let text = json.to_string();
             *last = Some((mortar_sys::now(), text.clone()));

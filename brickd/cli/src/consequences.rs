@@ -118,7 +118,13 @@ async fn of(command: &Command, session: &Session<'_>) -> Option<Consequence> {
                 crate::service_locks::holder_of(&lock.name, session.global()).await?
             ),
         ),
-        Command::Peer(PeerCommand::Probe { .. } | PeerCommand::Status)
+        Command::Peer(
+            PeerCommand::Probe { .. }
+            | PeerCommand::Status
+            | PeerCommand::Zone { .. }
+            | PeerCommand::Maintenance { .. },
+        )
+        | Command::Disk(_)
         | Command::Brick(BrickCommand::Start { .. })
         | Command::Registry(
             RegistryCommand::Status

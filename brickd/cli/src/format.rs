@@ -5,6 +5,7 @@ use mortar_proto::registry::{Volume, VolumeStatus};
 use serde_json::{Value, json};
 
 pub(super) use brickd_admin::commands::health::brick_name;
+pub(super) use mortar_common::values::format_bytes;
 
 /// Returns the volume's status in gluster's wording: "Created", "Started" or "Stopped".
 pub(super) fn status_word(volume: &Volume) -> &'static str {
@@ -39,15 +40,6 @@ pub(super) fn escape_controls(text: &str) -> String {
         }
     }
     escaped
-}
-
-/// Formats a byte count as gluster does: binary units with one decimal, such as `1.5KB`.
-pub(super) fn format_bytes(bytes: u64) -> String {
-    let units = [(50, "PB"), (40, "TB"), (30, "GB"), (20, "MB"), (10, "KB")];
-    match units.iter().find(|(shift, _)| bytes >> shift > 0) {
-        Some((shift, unit)) => format!("{:.1}{unit}", bytes as f64 / (1u64 << shift) as f64),
-        None => format!("{bytes}Bytes"),
-    }
 }
 
 /// Formats a duration in seconds as `h:mm:ss`.

@@ -1,6 +1,7 @@
 //! The clap definition of the command line. Where gluster uses keywords instead of flags (`replica
 //! 2 transport tcp … force`), the arguments are collected as is and parsed by `keywords`.
 
+mod disk;
 mod examples;
 mod pool;
 mod snapshot;
@@ -14,7 +15,8 @@ use brickd_admin::commands::{DATA_DIR, SOCKET_NAME};
 use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
 use mortar_net::KeyDir;
 
-pub use pool::{ClientCommand, Enroll, PeerCommand, PoolCommand, TokenCommand};
+pub use disk::DiskCommand;
+pub use pool::{ClientCommand, Enroll, MaintenanceAction, PeerCommand, PoolCommand, TokenCommand};
 pub use snapshot::{ScheduleCommand, SnapshotCommand};
 pub use volume::VolumeCommand;
 
@@ -118,6 +120,9 @@ pub enum Command {
     Token,
     /// Join a secured pool with an enrollment token: at once with --host, otherwise at the next mount
     Enroll(Enroll),
+    /// Add and retire the disks on which the pool places and rebuilds bricks by itself
+    #[command(subcommand, infer_subcommands = true)]
+    Disk(DiskCommand),
     /// Create, configure and inspect volumes
     #[command(subcommand, infer_subcommands = true)]
     Volume(VolumeCommand),

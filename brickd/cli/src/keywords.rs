@@ -1,7 +1,7 @@
 //! Parsers for gluster's keyword arguments, which follow the volume name.
 
 use brickd_admin::commands::BrickSpec;
-use brickd_admin::commands::bricks::{check_request, parse};
+use brickd_admin::commands::bricks::{check_request, check_shape, parse};
 use mortar_common::name::volume_name_error;
 use mortar_common::values;
 use mortar_proto::control::{
@@ -35,7 +35,7 @@ pub enum StatusView {
     Locks,
 }
 
-/// Parses the arguments of `volume create NAME [replica N] [transport T] BRICK... [force]`, and
+/// Parses the arguments of `volume create NAME [replica N] [sets N] [transport T] [BRICK...] [force]`, and
 /// validates everything that can be checked without contacting the pool.
 pub fn create(name: &str, words: &[String]) -> Result<VolumeCreateRequest, Failure> {
     if let Some(refusal) = volume_name_error(name) {
@@ -45,7 +45,7 @@ pub fn create(name: &str, words: &[String]) -> Result<VolumeCreateRequest, Failu
         Some((last, rest)) if last == "force" => (rest, Force::Yes),
         _ => (words, Force::No),
     };
-    let mut replica = 1;
+    let (mut replica, mut sets) = (None, 0);
     let mut transport = "tcp".to_owned();
     let mut bricks = Vec::new();
     let mut words = words.iter();
@@ -58,8 +58,16 @@ pub fn create(name: &str, words: &[String]) -> Result<VolumeCreateRequest, Failu
         match word.as_str() {
             "replica" => {
                 let count = value("replica")?;
-                replica = count.parse().map_err(|_| {
+                replica = Some(count.parse().map_err(|_| {
                     Failure(format!("replica count must be a number, not '{count}'"))
+                })?);
+            }
+            "sets" => {
+                let count = value("sets")?;
+                sets = count.parse().ok().filter(|it| *it > 0).ok_or_else(|| {
+                    Failure(format!(
+                        "the number of sets must be 1 or more, not '{count}'"
+                    ))
                 })?;
             }
             "transport" => transport = values::keyword(value("transport")?),
@@ -72,8 +80,28 @@ pub fn create(name: &str, words: &[String]) -> Result<VolumeCreateRequest, Failu
             brick => bricks.push(brick.to_owned()),
         }
     }
-    let bricks = check_request(replica, &transport, &bricks)?;
+    let bricks = match (replica, bricks.is_empty()) {
+        (Some(replica), true) => check_shape(replica, &transport).map(|()| Vec::new())?,
+        // A single replica is never the choice of a pool that places the bricks itself.
+        (None, true) => {
+            return Err(Failure(
+                "no bricks given: write 'replica 2' to place them on the pool's disks, or specify \
+                 each as HOST:/ABSOLUTE/PATH"
+                    .to_owned(),
+            ));
+        }
+        (_, false) if sets > 0 => {
+            return Err(Failure(
+                "listed bricks determine the number of sets: leave out 'sets', or the bricks"
+                    .to_owned(),
+            ));
+        }
+        (replica, false) => check_request(replica.unwrap_or(1), &transport, &bricks)?,
+    };
+    let replica = replica.unwrap_or(1);
     Ok(VolumeCreateRequest {
+        sets,
+        is_dry_run: false,
         volume: name.to_owned(),
         replica,
         transport,

@@ -16,6 +16,7 @@ mod bitrot;
 mod check;
 mod compat;
 mod consequences;
+mod disk;
 mod doctor;
 mod enrollment;
 mod format;
@@ -356,6 +357,7 @@ async fn run_admin_command(command: Command, global: &Global) -> Result<Report, 
         Command::Pool(command) => peer::pool(command, &session).await,
         Command::Volume(command) => volume::run(command, &session).await,
         Command::Brick(command) => brick(command, &session).await,
+        Command::Disk(command) => disk::run(command, &session).await,
         Command::Registry(command) => registry::run(command, &session).await,
         Command::Client(command) => security::client(command, &session).await,
         Command::Csi(args) => mortar_csi::run(args).await.map(|exited| match exited {}),

@@ -3,22 +3,25 @@
 use std::fmt::Write;
 
 use mortar_common::PeerId;
+use mortar_proto::control::disk_request::What;
 use mortar_proto::control::{
-    Empty, PeerDetachRequest, PeerName, PeerState, PeerStatusReply, PoolAdminAllowRequest,
-    SecureRequest,
+    DiskRequest, Empty, MaintenanceRequest, MaintenanceStep, PeerDetachRequest, PeerName,
+    PeerState, PeerStatusReply, PoolAdminAllowRequest, SecureRequest, ZoneRequest,
 };
 use serde_json::{Value, json};
 
 use super::gluster::schema;
-use super::grammar::{PeerCommand, PoolCommand};
+use super::grammar::{MaintenanceAction, PeerCommand, PoolCommand};
 use super::keywords::{self, Force};
 use super::session::Session;
-use super::{Failure, Report, report_outcome};
+use super::{Failure, Report, disk, report_outcome};
 
 /// Minimum width of the hostname column in `pool list`.
 const HOST_WIDTH_MIN: usize = 8;
+/// A shorter maintenance could end before its handovers do.
+const MAINTENANCE_MIN: std::time::Duration = std::time::Duration::from_secs(10);
 
-/// Runs a `mortar peer` subcommand: `probe`, `detach` or `status`.
+/// Runs a `mortar peer` subcommand.
 pub async fn run(command: PeerCommand, session: &Session<'_>) -> Result<Report, Failure> {
     match command {
         PeerCommand::Probe { peer, token } => {
@@ -42,6 +45,40 @@ pub async fn run(command: PeerCommand, session: &Session<'_>) -> Result<Report, 
                 "peer detach",
                 session.call(client.peer_detach(request)).await?,
             )
+        }
+        PeerCommand::Zone { peer, zone } => {
+            let request = disk::request_of(What::Zone(ZoneRequest { host: peer, zone }));
+            disk::execute("peer zone", request, session).await
+        }
+        PeerCommand::Maintenance {
+            peer,
+            action,
+            words,
+            length,
+        } => {
+            let force = keywords::force(&words)? == Force::Yes;
+            let step = match action {
+                MaintenanceAction::Check => MaintenanceStep::MaintenanceCheck,
+                MaintenanceAction::Start => MaintenanceStep::MaintenanceStart,
+                MaintenanceAction::Stop => MaintenanceStep::MaintenanceStop,
+            };
+            if length < MAINTENANCE_MIN {
+                return Err(Failure(
+                    "peer maintenance: failed: --for must be at least 10s: write 30min or 4h"
+                        .to_owned(),
+                ));
+            }
+            let request = disk::request_of(What::Maintenance(MaintenanceRequest {
+                host: peer,
+                step: step.into(),
+                secs: length.as_secs(),
+            }));
+            disk::execute(
+                "peer maintenance",
+                DiskRequest { force, ..request },
+                session,
+            )
+            .await
         }
         PeerCommand::Status => {
             let reply = status(session).await?;

@@ -104,7 +104,8 @@ fn create_rejects_invalid_arguments_with_a_reason() {
         ),
         ("disperse 3 a:/b b:/b c:/b", "do not exist"),
         ("force", "no bricks given"),
-        ("replica 1 force", "no bricks given"),
+        ("replica 1 sets 0", "must be 1 or more"),
+        ("sets 2 h:/a", "leave out 'sets'"),
     ] {
         let message = error_message(keywords::create("v", &words(line)));
         assert!(message.contains(part), "{line}: {message}");

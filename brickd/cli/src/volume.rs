@@ -5,9 +5,10 @@ use std::fmt::Write;
 
 use brickd_admin::commands::health::listed;
 use mortar_common::{BrickId, Incarnation, VolumeId};
+use mortar_proto::control::disk_request::What;
 use mortar_proto::control::{
-    Empty, VolumeAddBrickRequest, VolumeName, VolumeReplaceBrickRequest, VolumeResetBrickRequest,
-    VolumeStartRequest,
+    DiskRequest, Empty, VolumeAddBrickRequest, VolumeCreateRequest, VolumeName,
+    VolumeReplaceBrickRequest, VolumeResetBrickRequest, VolumeStartRequest,
 };
 use mortar_proto::registry::{BrickStatus, Epoch, ReplicaSet, View, Volume, VolumeStatus};
 use serde_json::{Value, json};
@@ -23,8 +24,8 @@ use super::query::find_volume;
 use super::session::Session;
 use super::set_headings::SetHeadings;
 use super::{
-    Failure, Report, check, heal, profile, protection, rebalance, remove_brick, report_outcome,
-    volume_options, volume_status,
+    Failure, Report, check, disk, heal, profile, protection, rebalance, remove_brick,
+    report_outcome, volume_options, volume_status,
 };
 
 const STOP_QUESTION: &str =
@@ -40,7 +41,28 @@ const VOTERS_SAFE: usize = 3;
 /// Dispatches a `mortar volume` subcommand and returns its report.
 pub async fn run(command: VolumeCommand, session: &Session<'_>) -> Result<Report, Failure> {
     match command {
-        VolumeCommand::Create { name, words } => create(&name, &words, session).await,
+        VolumeCommand::Create {
+            name,
+            words,
+            dry_run,
+        } => create(&name, &words, dry_run, session).await,
+        VolumeCommand::Grow {
+            name,
+            stop,
+            dry_run,
+        } => {
+            let what = format!("volume grow: {name}");
+            check_name(&what, &name)?;
+            let request = DiskRequest {
+                is_dry_run: dry_run,
+                ..disk::request_of(if stop.is_some() {
+                    What::StopGrowing(name)
+                } else {
+                    What::Grow(name)
+                })
+            };
+            disk::execute(&what, request, session).await
+        }
         VolumeCommand::Start { name, words } => start(name, &words, session).await,
         VolumeCommand::Stop { name, words } => stop(name, &words, session).await,
         VolumeCommand::Delete { name, words } => delete(name, &words, session).await,
@@ -74,13 +96,31 @@ pub async fn run(command: VolumeCommand, session: &Session<'_>) -> Result<Report
     }
 }
 
-async fn create(name: &str, words: &[String], session: &Session<'_>) -> Result<Report, Failure> {
+async fn create(
+    name: &str,
+    words: &[String],
+    is_dry_run: bool,
+    session: &Session<'_>,
+) -> Result<Report, Failure> {
     let what = format!("volume create: {name}");
     let failed = |failure| Failure(format!("{what}: failed: {failure}"));
     let rewritten = Rewritten::new(words, 0).map_err(failed)?;
     let request = keywords::create(name, &rewritten.words).map_err(failed)?;
+    if is_dry_run && !request.bricks.is_empty() {
+        return Err(failed(Failure(
+            "--dry-run shows where the pool would place bricks: leave out the listed ones"
+                .to_owned(),
+        )));
+    }
     rewritten.check_witnesses(session).await.map_err(failed)?;
     let mut client = session.client().await?;
+    if is_dry_run {
+        let request = VolumeCreateRequest {
+            is_dry_run,
+            ..request
+        };
+        return report_outcome(&what, session.call(client.volume_create(request)).await?);
+    }
     let may_split = request.replica == 2
         && session.call(client.get_view(Empty {})).await?.peers.len() < VOTERS_SAFE;
     let is_forced = request.force;
@@ -156,7 +196,7 @@ async fn delete(name: String, words: &[String], session: &Session<'_>) -> Result
 /// Returns a note on what stays on the disks of the deleted `volume`.
 fn remains_of(view: &View, volume: &Volume) -> String {
     let bricks = volume.bricks.iter();
-    let bricks = listed(bricks.map(|it| brick_name(host_of(view, it.peer), &it.path)));
+    let bricks = listed(bricks.map(|it| brick_name(view.host_of(it.peer), &it.path)));
     let history = match volume.snapshots.as_ref().is_some_and(|it| it.highest > 0) {
         true => ", and old data of deleted snapshots may stay in their .mortar-history",
         false => "",
@@ -233,8 +273,9 @@ fn info_text(view: &View, volume: &Volume) -> String {
     let mut sets = SetHeadings::new(volume.bricks.iter().map(|brick| volume.set_of(brick.id)));
     for (at, brick) in volume.bricks.iter().enumerate() {
         sets.write_if_new_set(&mut text, volume.set_of(brick.id));
-        let host = host_of(view, brick.peer);
+        let host = view.host_of(brick.peer);
         let stopped = match (brick.status(), Dialect::current()) {
+            (_, Dialect::Mortar) if is_outgoing(volume, brick.id) => " (outgoing)",
             (BrickStatus::BrickDown, Dialect::Mortar) => " (stopped)",
             (BrickStatus::BrickUp, _) | (_, Dialect::Gluster) => "",
         };
@@ -256,18 +297,19 @@ fn info_text(view: &View, volume: &Volume) -> String {
 }
 
 /// Formats one volume for `volume info` as `{name, id, type, status, replica, transport, bricks:
-/// [{id, name, host, path, set, status}], options: {}, sets: [{index, bricks, epoch: {number, id,
+/// [{id, name, host, path, set, outgoing, status}], options: {}, sets: [{index, bricks, epoch: {number, id,
 /// primary, in_sync: [{brick, incarnation}]}}]}`. IDs are hexadecimal strings, and `primary` is
 /// null if the set has none.
 fn info_json(view: &View, volume: &Volume) -> Value {
     let bricks = volume.bricks.iter().map(|brick| {
-        let host = host_of(view, brick.peer);
+        let host = view.host_of(brick.peer);
         json!({
             "id": BrickId(brick.id).to_string(),
             "name": brick_name(host, &brick.path),
             "host": host,
             "path": brick.path,
             "set": volume.set_of(brick.id),
+            "outgoing": is_outgoing(volume, brick.id),
             "status": match brick.status() {
                 BrickStatus::BrickUp => "up",
                 BrickStatus::BrickDown => "stopped",
@@ -287,6 +329,10 @@ fn info_json(view: &View, volume: &Volume) -> Value {
         "geo_sessions": protection::sessions_json(volume),
         "sets": volume.sets.iter().map(set_json).collect::<Vec<Value>>(),
     })
+}
+
+fn is_outgoing(volume: &Volume, brick: u64) -> bool {
+    volume.sets.iter().any(|it| it.outgoing.contains(&brick))
 }
 
 fn set_json(set: &ReplicaSet) -> Value {
@@ -311,10 +357,6 @@ fn epoch_json(epoch: &Epoch) -> Value {
         "primary": (epoch.primary != 0).then(|| BrickId(epoch.primary).to_string()),
         "in_sync": in_sync.collect::<Vec<Value>>(),
     })
-}
-
-fn host_of(view: &View, peer: u64) -> &str {
-    view.peers.get(&peer).map_or("?", |peer| peer.host.as_str())
 }
 
 async fn replace_brick(

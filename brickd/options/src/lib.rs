@@ -208,6 +208,25 @@ const FAILBACK_DELAY: Spec = Spec {
          becomes primary again; 0 never moves a working primary.",
 };
 
+/// The option that `volume create` sets if it places the bricks itself.
+pub const MANAGED: Spec = Spec {
+    key: "cluster.managed",
+    kind: Kind::Switch,
+    min: 0,
+    max: 1,
+    default: "off",
+    description: "Whether the pool rebuilds and moves this volume's bricks on the disks of 'mortar disk add'. \
+         'volume create' without bricks turns this on.",
+};
+const REBUILD_DELAY: Spec = Spec {
+    key: "cluster.rebuild-delay",
+    kind: Kind::SecondsOrNever,
+    min: 10,
+    max: 30 * 86_400,
+    default: "1800",
+    description: "How long a brick of a managed volume must be absent before it is rebuilt on another disk.",
+};
+
 const WRITE_BEHIND: Spec = Spec {
     key: "performance.write-behind",
     kind: Kind::Switch,
@@ -281,6 +300,8 @@ pub const TABLE: &[Spec] = &[
     PLACEMENT,
     PRIMARY_PLACEMENT,
     FAILBACK_DELAY,
+    MANAGED,
+    REBUILD_DELAY,
     REBAL_THROTTLE,
     REBAL_MIN_FILE_SIZE,
     SPILL_FILES,
@@ -305,6 +326,7 @@ pub fn level_of(key: &str, value: &str) -> u32 {
     match key {
         key if key == ROOT_SQUASH.key => wire::LEVEL_SERVICES,
         key if key == READ_ONLY.key => wire::LEVEL_OPTIONS,
+        key if key == MANAGED.key => wire::LEVEL_DISKS,
         key if ACCESS_KEYS.contains(&key) => HostList::level_of(value),
         _ => 0,
     }
@@ -338,6 +360,17 @@ pub fn squashes_root(volume: &Volume) -> bool {
 /// to other sets.
 pub fn spills_files(volume: &Volume) -> bool {
     value(volume, &SPILL_FILES) == 1
+}
+
+/// Returns whether `cluster.managed` is on, which lets the planner rebuild and move the volume's bricks.
+pub fn is_managed(volume: &Volume) -> bool {
+    value(volume, &MANAGED) == 1
+}
+
+/// Returns how long a brick of `volume` must be absent before it is rebuilt, or `None` if it never is.
+pub fn rebuild_delay(volume: &Volume) -> Option<Duration> {
+    let secs = value(volume, &REBUILD_DELAY);
+    (secs != spec::NEVER).then(|| Duration::from_secs(secs))
 }
 
 /// Returns the options that are set explicitly on a newly created volume. They differ from the

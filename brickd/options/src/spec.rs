@@ -10,11 +10,16 @@ const PORTABLE_BYTE_UNITS: [&str; 11] = [
     "", "b", "k", "kb", "kib", "m", "mb", "mib", "g", "gb", "gib",
 ];
 
+/// The numeric value of `never`.
+pub(super) const NEVER: u64 = u64::MAX;
+
 /// The value type of an option.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// Whole seconds. Accepts `90`, `90s` and `1.5min`.
     Seconds,
+    /// The same, or `never`.
+    SecondsOrNever,
     /// Whole percent.
     Percent,
     /// Bytes. Accepts `64MiB`, `64M` and `1.5GB`, all as binary units, like GlusterFS.
@@ -54,7 +59,8 @@ impl Spec {
     /// Fails for an invalid value, stating what is allowed.
     pub fn parse(&self, text: &str) -> Result<u64, InvalidOption> {
         let read = match self.kind {
-            Kind::Seconds => values::duration(text)
+            Kind::SecondsOrNever if values::keyword(text) == "never" => return Ok(NEVER),
+            Kind::Seconds | Kind::SecondsOrNever => values::duration(text)
                 .filter(|it| it.subsec_nanos() == 0)
                 .map(|it| it.as_secs()),
             Kind::Percent => text.trim().trim_end_matches('%').trim().parse().ok(),
@@ -94,7 +100,7 @@ impl Spec {
             Kind::Keyword(_) => return Ok(values::keyword(text)),
             Kind::Hosts if text.eq_ignore_ascii_case("all") => return Ok("*".to_owned()),
             Kind::Hosts if text.eq_ignore_ascii_case("none") => return Ok("none".to_owned()),
-            Kind::Switch | Kind::Hosts => true,
+            Kind::Switch | Kind::Hosts | Kind::SecondsOrNever => true,
             Kind::Seconds | Kind::Percent | Kind::Count => matches!(unit, "" | "s" | "%"),
             Kind::Bytes => PORTABLE_BYTE_UNITS.contains(&values::keyword(unit).as_str()),
         };
@@ -119,7 +125,7 @@ impl Spec {
     /// Returns the name of the option's unit for display, such as "seconds".
     pub fn unit(&self) -> &'static str {
         match self.kind {
-            Kind::Seconds => "seconds",
+            Kind::Seconds | Kind::SecondsOrNever => "seconds",
             Kind::Percent => "percent",
             Kind::Bytes => "bytes",
             Kind::Count => "number",
@@ -132,6 +138,7 @@ impl Spec {
     fn unit_suffix(&self) -> &'static str {
         match self.kind {
             Kind::Seconds => " seconds",
+            Kind::SecondsOrNever => " seconds, or never",
             Kind::Percent => " percent",
             Kind::Bytes | Kind::Count | Kind::Switch | Kind::Keyword(_) | Kind::Hosts => "",
         }

@@ -1,4 +1,4 @@
-//! Moves the Raft leadership away from a partial partition.
+//! Moves the Raft leadership away from a partial partition, and from a host in maintenance.
 //!
 //! A peer that is cut off from the leader alone receives no views, and cannot win an election. Its
 //! primaries keep their backups, but serve no client that has a newer layout. So the leader hands over
@@ -35,12 +35,21 @@ pub(super) async fn run(inner: Weak<LocalPeer>) {
         let metrics = node.metrics();
         let silent = peers_silent_for(&metrics, SILENCE);
         ticks = if silent == last_silent { ticks + 1 } else { 1 };
+        let instance = inner.instance();
+        let in_maintenance = |peer| instance.applied.state().view.maintenance_of(peer).is_some();
         let candidates = Vec::from_iter(
             metrics
                 .membership_config
                 .voter_ids()
-                .filter(|it| *it != metrics.id && !silent.contains(it)),
+                .filter(|it| *it != metrics.id && !silent.contains(it) && !in_maintenance(*it)),
         );
+        if metrics.state.is_leader()
+            && in_maintenance(metrics.id)
+            && let Some(successor) = candidates.iter().cycle().nth(ticks)
+            && let Some(successor) = inner.peer(*successor)
+        {
+            node.invite_to_lead(&successor).await;
+        }
         let is_due = ticks.is_power_of_two() || ticks.is_multiple_of(PROBE_TICKS_MAX);
         if is_due && !silent.is_empty() && !candidates.is_empty() {
             probes += 1;

@@ -68,6 +68,12 @@ pub fn level_of(command: &Command) -> u32 {
             | What::NewGeneration(_)
             | What::ReplaceBrick(_),
         ) => 0,
+        Some(
+            What::ChangeInventory(_)
+            | What::ChangeMembers(_)
+            | What::SetMovable(_)
+            | What::ForgetBrick(_),
+        ) => wire::LEVEL_DISKS,
         Some(What::ChangeSnapshots(it)) => level_of_snapshots(it),
         Some(What::SetSnapshotSettings(_)) => wire::LEVEL_SNAPSHOTS,
         Some(What::AllowFileMoves(_)) => wire::LEVEL_SPILL,

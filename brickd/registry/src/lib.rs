@@ -87,7 +87,7 @@ pub use state::{
     ANCESTRY_MAX, BRICKS_MAX, NOT_SECURED, PEERS_MAX, VOLUMES_MAX, apply, check_client_name,
     definition, revisions,
 };
-pub use state::{check_no_snapshots, quotas_disabled};
+pub use state::{MEMBERS_MAX, check_no_snapshots, obstacle_to_maintenance, quotas_disabled};
 
 /// Number of worker threads that run Raft. A second worker would be woken by every timer and
 /// message. No task may block while a Raft node runs.
@@ -238,6 +238,12 @@ impl Registry {
     /// in no pool.
     pub fn voters(&self) -> usize {
         self.inner.node().map_or(0, |node| node.voters())
+    }
+
+    /// Returns the Raft leader as far as this peer knows, and its term.
+    pub fn leader(&self) -> Option<(PeerId, u64)> {
+        let metrics = self.inner.node()?.metrics();
+        Some((PeerId(metrics.current_leader?), metrics.current_term))
     }
 
     /// Returns this peer's id. A peer gets a new id when it leaves its pool.

@@ -3,8 +3,9 @@
 use std::net::IpAddr;
 
 use mortar_proto::control::{
-    BrickState, CheckPage, CheckRequest, PrepareBrickReply, PrepareBrickRequest, RootNames,
-    RootNamesRequest, SessionsReply, SessionsRequest, VolumeHealReply, VolumeHealRequest,
+    BrickState, CheckPage, CheckRequest, LocalDiskReply, LocalDiskRequest, PrepareBrickReply,
+    PrepareBrickRequest, RootNames, RootNamesRequest, SessionsReply, SessionsRequest,
+    VolumeHealReply, VolumeHealRequest,
 };
 use mortar_proto::{SetCall, data};
 
@@ -30,6 +31,10 @@ pub trait LocalBricks: Send + Sync {
     /// Executes one step of provisioning a brick directory, such as validating it, initializing it
     /// or reverting the initialization.
     fn prepare(&self, request: &PrepareBrickRequest) -> PrepareBrickReply;
+    /// Reports on this host's disks, marks one, or deletes a former brick.
+    fn disks(&self, _request: &LocalDiskRequest) -> LocalDiskReply {
+        LocalDiskReply::default()
+    }
     /// Executes a `volume heal` request on this host: starts a heal, reports heal status or
     /// resolves a split-brain.
     fn heal(&self, request: &VolumeHealRequest) -> VolumeHealReply;

@@ -1,6 +1,6 @@
 //! The membership reconciler, which keeps the Raft membership in line with the pool. The leader
 //! adds each new peer as a learner and promotes it once it has caught up, one change at a time and
-//! always by joint consensus. It also replaces dead voters with learners.
+//! always by joint consensus. It also replaces dead voters with learners, and spreads the voters over the zones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -133,6 +133,28 @@ fn replace_dead(
     (voters != now.voters).then_some(MembershipStep::SetVoters(voters))
 }
 
+/// Returns the change that swaps one voter for a `ready` learner, if that evens out the voters of the zones.
+/// `zone_of` returns `None` for a host that is a zone by itself. The leader `local` stays.
+fn spread_voters<'a>(
+    local: u64,
+    now: &Membership,
+    ready: &BTreeSet<u64>,
+    zone_of: impl Fn(u64) -> Option<&'a str>,
+) -> Option<MembershipStep> {
+    let voters_beside = |peer: &u64| {
+        let is_beside =
+            |it: &&u64| *it == peer || zone_of(**it).is_some_and(|it| Some(it) == zone_of(*peer));
+        now.voters.iter().filter(is_beside).count()
+    };
+    let others = now.voters.iter().copied().filter(|it| *it != local);
+    let crowded = others.max_by_key(voters_beside)?;
+    let learner = ready.iter().copied().min_by_key(voters_beside)?;
+    (voters_beside(&crowded) > voters_beside(&learner) + 1).then(|| {
+        let kept = now.voters.iter().copied().filter(|it| *it != crowded);
+        MembershipStep::SetVoters(kept.chain([learner]).collect())
+    })
+}
+
 /// Reconciles the Raft membership with the pool while this peer is the leader, and logs leader
 /// changes and fatal Raft errors. Runs until the registry stops.
 pub async fn run(inner: Weak<LocalPeer>) {
@@ -162,13 +184,25 @@ pub async fn run(inner: Weak<LocalPeer>) {
             let members = inner.instance().applied.state().members.clone();
             let metrics = node.metrics();
             let (now, ready) = (current_membership(&metrics), ready_learners(&metrics));
-            next_step(node.pool.peer, &members, &now, &ready, silent).or_else(|| {
-                // A new leader has no heartbeat history yet.
-                let dead = Duration::from_millis(DEAD_MS);
-                let can_judge =
-                    leads_since.elapsed() >= dead && silent.len() * 2 < now.voters.len();
-                can_judge.then(|| replace_dead(&now, &ready, &voters_silent_for(&metrics, dead)))?
-            })
+            next_step(node.pool.peer, &members, &now, &ready, silent)
+                .or_else(|| {
+                    // A new leader has no heartbeat history yet.
+                    let dead = Duration::from_millis(DEAD_MS);
+                    let can_judge =
+                        leads_since.elapsed() >= dead && silent.len() * 2 < now.voters.len();
+                    can_judge
+                        .then(|| replace_dead(&now, &ready, &voters_silent_for(&metrics, dead)))?
+                })
+                .or_else(|| {
+                    let instance = inner.instance();
+                    let view = &instance.applied.state().view;
+                    // A maintenance was granted for the present voters.
+                    let is_calm = silent.is_empty()
+                        && members.iter().all(|it| view.maintenance_of(*it).is_none());
+                    is_calm.then(|| {
+                        spread_voters(node.pool.peer, &now, &ready, |it| view.zone_of(it))
+                    })?
+                })
         };
         if step(&BTreeSet::new()).is_none() {
             continue;
@@ -534,6 +568,23 @@ mod tests {
             Some(MembershipStep::RemoveLearners(set(&[9])))
         );
         assert_eq!(step(&[], &[1], &[1], &[]), None);
+    }
+
+    #[test]
+    fn no_zone_keeps_a_majority_of_the_voters() {
+        let zone_of = |peer: u64| Some(["a", "b", "c"][peer as usize / 10]);
+        let nodes = set(&[1, 2, 3, 4, 5, 11, 12, 21, 22]);
+        let mut now = Membership {
+            voters: set(&[1, 2, 3, 4, 5, 11, 21]),
+            ..Membership::default()
+        };
+        while let Some(MembershipStep::SetVoters(voters)) =
+            spread_voters(5, &now, &(&nodes - &now.voters), zone_of)
+        {
+            now.voters = voters;
+        }
+        assert_eq!(now.voters, set(&[1, 2, 5, 11, 12, 21, 22]));
+        assert_eq!(spread_voters(5, &now, &set(&[3]), |_| None), None);
     }
 
     #[test]

@@ -10,10 +10,10 @@ use mortar_proto::control::pool_server::{Pool, PoolServer};
 use mortar_proto::control::raft_server::{Raft, RaftServer};
 use mortar_proto::control::{
     Activity, BarrierReply, CheckPage, CheckRequest, Done, Empty, Examined, HealAction, Identity,
-    JoinReply, JoinRequest, LeaveRequest, LocalBricksReply, PrepareBrickReply, PrepareBrickRequest,
-    RaftMessage, RecallReply, RecallRequest, RegistryStatusReply, RootNames, RootNamesRequest,
-    SessionsReply, SessionsRequest, VolumeHealReply, VolumeHealRequest, VolumeName,
-    WatchViewRequest,
+    JoinReply, JoinRequest, LeaveRequest, LocalBricksReply, LocalDiskReply, LocalDiskRequest,
+    PrepareBrickReply, PrepareBrickRequest, RaftMessage, RecallReply, RecallRequest,
+    RegistryStatusReply, RootNames, RootNamesRequest, SessionsReply, SessionsRequest,
+    VolumeHealReply, VolumeHealRequest, VolumeName, WatchViewRequest,
 };
 use mortar_proto::registry::{Command, Outcome, Right, View};
 use mortar_proto::wire;
@@ -298,6 +298,14 @@ impl Pool for RegistryService {
     ) -> Result<Response<PrepareBrickReply>, Status> {
         let request = request.into_inner();
         self.with_bricks(move |bricks| bricks.prepare(&request))
+            .await
+    }
+
+    async fn local_disks(
+        &self,
+        request: Request<LocalDiskRequest>,
+    ) -> Result<Response<LocalDiskReply>, Status> {
+        self.with_bricks(move |bricks| bricks.disks(request.get_ref()))
             .await
     }
 

@@ -5,6 +5,9 @@
 pub mod definition;
 mod drain;
 pub mod geo;
+mod inventory;
+mod maintenance;
+mod members;
 mod quotas;
 mod replace;
 mod replicas;
@@ -28,6 +31,8 @@ use serde::{Deserialize, Serialize};
 use super::host_names::same_host;
 use super::levels::level_of;
 use super::types::Change;
+pub use maintenance::obstacle_to_maintenance;
+pub use members::MEMBERS_MAX;
 pub use quotas::quotas_disabled;
 use replace::SetData;
 pub use security::{NOT_SECURED, check_client_name};
@@ -219,10 +224,20 @@ fn apply_command(view: &mut View, command: &Command) -> Result<(), String> {
         What::SetBrickStatus(command) => set_brick_status(view, command),
         What::ReplaceBrick(command) => replace::replace_brick(view, command, SetData::Kept),
         What::GiveUpSet(command) => replace::replace_brick(view, command, SetData::Lost),
-        What::AdoptDefinition(stored) => definition::adopt(view, stored),
+        What::AdoptDefinition(stored) => {
+            definition::adopt(view, stored).map(|()| inventory::adopt(view, stored))
+        }
         What::RollForward(command) => revisions::roll_forward(view, command),
         What::ChangeCopies(command) => replicas::change_replicas(view, command),
         What::MoveSet(command) => replicas::move_set(view, command),
+        What::ChangeInventory(command) => inventory::change(view, command),
+        What::ChangeMembers(command) => members::change(view, command),
+        What::ForgetBrick(command) => members::forget_brick(view, command),
+        What::SetMovable(command) => {
+            let volume = volume_mut(view, &command.volume)?;
+            volume.movable.clone_from(&command.bricks);
+            Ok(())
+        }
         What::AddSets(command) => sets::add_sets(view, command),
         What::AddMisplaced(command) => sets::add_misplaced(view, command),
         What::SetSoleSync(command) => sets::set_sole_sync(view, command),
@@ -283,6 +298,7 @@ fn new_generation(view: &mut View, command: &NewGeneration) -> Result<(), String
     }
     view.generation = command.generation;
     view.volumes.values_mut().for_each(quotas::cancel_deletions);
+    inventory::pause_after_recovery(view);
     // This state may lack uses and revocations.
     view.security
         .iter_mut()
@@ -317,6 +333,7 @@ fn put_peer(view: &mut View, command: &PutPeer) -> Result<(), String> {
                 brick.peer = peer.id;
             }
         }
+        inventory::replace_peer(view, replaces, peer.id);
     }
     if !view.peers.contains_key(&peer.id) && view.peers.len() >= PEERS_MAX {
         return Err(format!(
@@ -346,6 +363,8 @@ fn remove_peer(view: &mut View, id: u64) -> Result<(), String> {
              from the peer and attempt the peer detach again."
         ));
     }
+    members::check_detach(view, host)?;
+    inventory::remove_peer(view, id);
     view.peers.remove(&id);
     security::set_peer_key(view, id, None);
     Ok(())
@@ -514,6 +533,9 @@ fn set_brick_status(view: &mut View, command: &SetBrickStatus) -> Result<(), Str
             )
         })?;
     brick.set_status(wanted);
+    let sets = volume.sets.iter_mut();
+    sets.filter(|it| it.dismissed == command.brick)
+        .for_each(|it| it.dismissed = 0);
     Ok(())
 }
 
@@ -522,6 +544,8 @@ fn set_brick_status(view: &mut View, command: &SetBrickStatus) -> Result<(), Str
 /// change succeeds. The old epoch moves to the set's bounded ancestry, followed by any epochs that
 /// the proposer created without quorum.
 fn change_epoch(view: &mut View, command: &ChangeEpoch) -> Result<(), String> {
+    // The registries of older releases would not record it, and then differ.
+    let tracks_members = view.level >= mortar_proto::wire::LEVEL_DISKS;
     let volume = volume_mut(view, &command.volume)?;
     let name = volume.name.clone();
     let set = volume
@@ -550,6 +574,8 @@ fn change_epoch(view: &mut View, command: &ChangeEpoch) -> Result<(), String> {
         ));
     }
     check_epoch(set, &now, next)?;
+    let is_forced = !command.lone.is_empty()
+        || !now.in_sync.is_empty() && !now.in_sync.iter().any(|it| next.lists(it.brick));
     if now.id != 0 {
         set.history.push(now);
     }
@@ -557,6 +583,10 @@ fn change_epoch(view: &mut View, command: &ChangeEpoch) -> Result<(), String> {
     let surplus = set.history.len().saturating_sub(ANCESTRY_MAX);
     set.history.drain(..surplus);
     set.epoch = Some(next.clone());
+    members::record_epoch(set);
+    if is_forced && tracks_members {
+        members::record_forced_start(volume, command.set);
+    }
     Ok(())
 }
 

@@ -108,7 +108,11 @@ impl Drop for ViewStream {
 /// Returns the part of the registry state `view` that a mount of the volume `name` needs.
 fn for_mount(view: &View, name: &str) -> View {
     let without_ancestry = |volume: &Volume| {
-        let mut volume = volume.clone();
+        let mut volume = Volume {
+            revisions: Vec::new(),
+            former_bricks: Vec::new(),
+            ..volume.clone()
+        };
         volume
             .sets
             .iter_mut()

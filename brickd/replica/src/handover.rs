@@ -9,16 +9,27 @@ use tracing::info;
 
 use super::Replica;
 
+/// When a primary hands its role over.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Urgency {
+    /// Once all bricks have been in sync for this long, and not during a scrub, which would have to start over.
+    OnceStable(Duration),
+    /// As soon as all bricks are in sync.
+    Now,
+}
+
 impl Replica {
-    /// Hands the primary role to the backup `to` in the background, if all bricks have been in sync
-    /// for `stable`. Does nothing during a scrub, which would have to start over, or while it is
-    /// undecided whether to keep a change that a disk could not store.
-    pub fn hand_over(&self, to: BrickId, stable: Duration) {
-        let stable_ms = stable.as_millis() as u64;
+    /// Hands the primary role to the backup `to` in the background, if `urgency` allows it. Does nothing
+    /// while it is undecided whether to keep a change that a disk could not store.
+    pub fn hand_over(&self, to: BrickId, urgency: Urgency) {
+        let stable_ms = match urgency {
+            Urgency::OnceStable(time) => time.as_millis() as u64,
+            Urgency::Now => 0,
+        };
         let may_hand_over = self.lock_core().may_hand_over(to, stable_ms, now_ms());
         if !may_hand_over
             || self.min_peer_level() < LEVEL_HANDOVER
-            || self.scrubs().latest().is_some_and(|it| !it.has_ended())
+            || urgency != Urgency::Now && self.scrubs().latest().is_some_and(|it| !it.has_ended())
         {
             return;
         }

@@ -98,6 +98,8 @@ impl Integrity<'_> {
             .filter(|_| self.replica.role().0 == Role::Primary);
         ChecksumState {
             scrubbed_objects: scrub.as_ref().map_or(0, |it| it.counts().0),
+            differences: scrub.as_ref().map_or(0, |it| it.finding_count()),
+            scrubbed_epoch: self.replica.scrubs().scrubbed_epoch(),
             is_scrubbing: scrub.is_some_and(|it| !it.has_ended()),
             damaged_objects: self.replica.damaged_files().count(),
             ..self

@@ -79,6 +79,7 @@ use self::split_brain::SplitBrainState;
 use crate::link::StopFlag;
 
 pub use self::backup::follow::Follower;
+pub use self::handover::Urgency;
 pub use self::integrity::Integrity;
 pub use self::ports::Ports;
 pub use self::primary::heal_driver::{BrickMove, HealDriver};

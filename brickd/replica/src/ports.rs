@@ -41,6 +41,10 @@ pub trait Ports: Send + Sync {
     fn last_in_sync(&self, brick: BrickId, before: u64) -> Option<EpochRef>;
     /// Returns the ids of all bricks in the replica set, including this one.
     fn bricks(&self) -> Vec<BrickId>;
+    /// Returns how many of those bricks have a successor among the others.
+    fn outgoing_count(&self) -> usize {
+        0
+    }
     /// Returns the display name (`HOST:/path`) of `brick`.
     fn name_of(&self, brick: BrickId) -> String;
     /// Returns the lowest pool level (like GlusterFS's op-version) among the other peers, counting

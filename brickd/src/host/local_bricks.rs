@@ -7,9 +7,9 @@ use mortar_client::session::Requester;
 use mortar_common::{BrickId, VolumeId};
 use mortar_proto::SetCall;
 use mortar_proto::control::{
-    BrickState, CheckAsk, CheckPage, CheckRequest, PrepareBrickReply, PrepareBrickRequest,
-    RootNames, RootNamesRequest, SessionsReply, SessionsRequest, VolumeHealReply,
-    VolumeHealRequest,
+    BrickState, CheckAsk, CheckPage, CheckRequest, LocalDiskReply, LocalDiskRequest,
+    PrepareBrickReply, PrepareBrickRequest, RootNames, RootNamesRequest, SessionsReply,
+    SessionsRequest, VolumeHealReply, VolumeHealRequest,
 };
 use mortar_proto::data::{self, Role};
 
@@ -26,6 +26,10 @@ impl LocalBricks for BrickHost {
 
     fn prepare(&self, request: &PrepareBrickRequest) -> PrepareBrickReply {
         self.prepare_brick_directory(request)
+    }
+
+    fn disks(&self, request: &LocalDiskRequest) -> LocalDiskReply {
+        self.serve_disk_request(request)
     }
 
     fn heal(&self, request: &VolumeHealRequest) -> VolumeHealReply {

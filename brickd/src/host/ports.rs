@@ -257,6 +257,15 @@ impl Ports for SetPorts {
             .map_or_else(Vec::new, |view| view.bricks)
     }
 
+    fn outgoing_count(&self) -> usize {
+        let view = self.host.upgrade().map(|it| it.registry.view());
+        let volume = view
+            .as_ref()
+            .and_then(|it| self.set.volume(it, &self.volume));
+        let set = volume.and_then(|it| it.set(self.set.index));
+        set.map_or(0, |it| it.outgoing.len())
+    }
+
     fn name_of(&self, brick: BrickId) -> String {
         let Some(host) = self.host.upgrade() else {
             return brick.to_string();

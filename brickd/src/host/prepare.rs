@@ -44,6 +44,16 @@ impl BrickHost {
             brick: BrickId(request.brick),
             set: request.set,
         };
+        // While it is open, the path leads to the same file system.
+        let _disk = match super::disks::open_disk_of(request.disk, path) {
+            Ok(disk) => disk,
+            Err(refusal) => {
+                return PrepareBrickReply {
+                    refusal,
+                    ..PrepareBrickReply::default()
+                };
+            }
+        };
         if request.step() == PrepareStep::PrepareCheck {
             self.reclaim_incomplete_brick(path);
         }

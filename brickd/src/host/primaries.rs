@@ -10,6 +10,7 @@ use std::collections::{HashMap, HashSet};
 
 use brickd_distribute::Distributor;
 use brickd_options::{PrimaryPlacement, failback_delay, primary_placement};
+use brickd_replica::Urgency;
 use brickd_replica::core::VotingMode;
 use mortar_common::BrickId;
 use mortar_proto::registry::{RebalanceStatus, ReplicaSet, View, Volume};
@@ -54,7 +55,7 @@ fn choose(view: &View, votes: VotingMode) -> HashSet<u64> {
         let mut in_volume = HashMap::<u64, usize>::new();
         for set in &volume.sets {
             let mut bricks = set
-                .bricks
+                .staying()
                 .iter()
                 .filter_map(|it| Some((*it, *peers.get(it)?)));
             let best = match placement {
@@ -93,12 +94,22 @@ fn brick_beside_lead_primary(volume: &Volume, set: &ReplicaSet) -> Option<u64> {
 impl BrickHost {
     /// Makes the local brick of `distributor` hand the primary role to its set's preferred primary,
     /// subject to `cluster.failback-delay`. Does nothing while files or bricks are being migrated,
-    /// because a handover would interrupt that.
+    /// because a handover would interrupt that. A host in maintenance hands the role to any other at once.
     pub(super) fn fail_back(&self, view: &View, volume: &Volume, distributor: &Distributor) {
         let replica = distributor.replica();
         let Some(set) = volume.set(replica.setting().set) else {
             return;
         };
+        let stays_up = |brick: &u64| {
+            let brick = volume.brick(*brick);
+            brick.is_some_and(|it| view.maintenance_of(it.peer).is_none())
+        };
+        if view.maintenance_of(self.me().0).is_some() {
+            if let Some(successor) = set.bricks.iter().copied().find(stays_up) {
+                replica.hand_over(BrickId(successor), Urgency::Now);
+            }
+            return;
+        }
         let is_rebalancing = volume.rebalance.is_some_and(|run| {
             let progress = distributor.rebalance_progress();
             run.status() == RebalanceStatus::RebalanceRuns
@@ -113,9 +124,9 @@ impl BrickHost {
             false => self.preferred_primaries.of(view, votes, set),
         };
         if let Some(delay) = failback_delay(volume).filter(|_| !is_rebalancing && !is_moving)
-            && let Some(preferred) = preferred
+            && let Some(preferred) = preferred.filter(stays_up)
         {
-            replica.hand_over(BrickId(preferred), delay);
+            replica.hand_over(BrickId(preferred), Urgency::OnceStable(delay));
         }
     }
 }

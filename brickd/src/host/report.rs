@@ -20,12 +20,13 @@ use mortar_proto::control::{
 use mortar_proto::registry::{self as reg, View, Volume};
 
 use super::volume_paths::VolumePaths;
-use super::{BrickHost, reserve_from_options};
+use super::{BrickHost, StartObstacle, reserve_from_options};
 
 /// Maximum time to wait for the local registry view to catch up with the requesting host's.
 const VIEW_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a heal report may ask other replica sets for paths. Its caller waits 2.5 s in all.
 pub(super) const PATHS_TIMEOUT: Duration = Duration::from_secs(1);
+const HEAL_IN_PROGRESS: &str = "heal in progress";
 
 pub(super) fn states(host: &BrickHost, volume: &str) -> Vec<BrickState> {
     let view = host.registry.view();
@@ -92,6 +93,7 @@ fn state(host: &BrickHost, volume: &Volume, brick: &reg::Brick, me: &reg::Peer) 
             let problems = host.lock_start_failures();
             if let Some(problem) = problems.get(&BrickId(brick.id)) {
                 state.detail = problem.message.clone();
+                state.has_later_definition = problem.cause == StartObstacle::Definition;
             }
             drop(problems);
             if host.is_brick_still_open(BrickId(brick.id)) {
@@ -171,8 +173,13 @@ fn describe_replica(state: &mut BrickState, distributor: &Distributor) {
                 ),
             };
             let halted = replica.is_stopped();
+            state.has_disk_failed = !halted && replica.self_stop_reason().is_none();
             (CopyRole::CopyDown, if halted { words } else { again })
         }
+    };
+    state.is_heal_stalled = match shown {
+        CopyRole::CopySyncing => detail != HEAL_IN_PROGRESS,
+        _ => replica.damaged_files().may_block_heal(),
     };
     state.set_role(shown);
     state.detail = detail;
@@ -229,7 +236,7 @@ fn heal_status_note(replica: &Replica) -> String {
             "heal in progress, but the disk refuses a change ({why}): check its free space, its limits \
              and the attributes of that file and its directory (lsattr)"
         ),
-        None => "heal in progress".to_owned(),
+        None => HEAL_IN_PROGRESS.to_owned(),
     }
 }
 
@@ -297,9 +304,10 @@ pub(super) fn heal(host: &BrickHost, request: &VolumeHealRequest) -> VolumeHealR
             }
             // These set a volume option, which the bricks pick up from the registry.
             HealAction::HealEnable | HealAction::HealDisable => {}
-            HealAction::HealScrub => {
+            HealAction::HealScrub if [0, replica.setting().me.0].contains(&request.brick_id) => {
                 host.scrub(&replica, brickd_repair::heal::scrub::ScrubScope::All)
             }
+            HealAction::HealScrub => {}
             HealAction::HealInfo | HealAction::HealInfoSplitBrain | HealAction::HealInfoDamaged => {
                 let mut report = report(host, volume, &replica);
                 // The volume's names may differ from those of a fenced replica.

@@ -1,12 +1,14 @@
 //! Derives brick settings from a volume's registry entry.
 
 use brickd_distribute::{Purpose, Rebalance};
-use brickd_options::Options;
+use brickd_options::{Options, SelfHeal};
 use brickd_replica::BrickMove;
 use brickd_store::brick::{BrickIdentity, Reserve};
 use mortar_common::placement::Layout;
 use mortar_common::{BrickId, VolumeId};
-use mortar_proto::registry::{self as reg, Limits, RebalanceStatus, Volume};
+use mortar_proto::registry::{
+    self as reg, Limits, RebalanceStatus, ReplicaSet, View, Volume, VolumeStatus,
+};
 use mortar_proto::wire::LEVEL_OPTIONS;
 use tracing::error;
 
@@ -64,12 +66,40 @@ fn migration_settings(volume: &Volume, purpose: Purpose, run_id: u64) -> Rebalan
 
 /// Returns the destination bricks and the throttle setting for moving replica set `set` to new
 /// bricks, or `None` if the set is not being moved.
-pub(super) fn set_migration_of(volume: &Volume, set: u32) -> Option<BrickMove> {
+pub(super) fn set_migration_of(view: &View, volume: &Volume, set: u32) -> Option<BrickMove> {
     let set = volume.sets.iter().find(|it| it.index == set)?;
-    let (_, new) = volume.old_and_new_bricks(set);
-    (!new.is_empty()).then(|| BrickMove {
-        to: new.iter().copied().map(BrickId).collect(),
+    let (_, listed) = volume.old_and_new_bricks(set);
+    let successors = set.copy_targets().filter(|_| !is_rebuilding(volume, set));
+    let to = Vec::from_iter(listed.iter().copied().chain(successors).map(BrickId));
+    (!to.is_empty()).then(|| BrickMove {
+        to,
         pace: Options::of(volume).rebalance_pace,
+        yields_to_rebuild: listed.is_empty() && shares_host_with_rebuild(view, volume, set),
+    })
+}
+
+/// Returns whether `set` lacks a replica, and is copying to a new one. That copy is not throttled.
+fn is_rebuilding(volume: &Volume, set: &ReplicaSet) -> bool {
+    set.copy_targets().next().is_some() && set.in_sync_count() < volume.replica as usize
+}
+
+/// Returns whether the source or the target of the copy in `set` is on a host that is busy with a rebuild.
+fn shares_host_with_rebuild(view: &View, volume: &Volume, set: &ReplicaSet) -> bool {
+    let hosts = |volume: &Volume, set: &ReplicaSet| {
+        let ends = set
+            .copy_targets()
+            .chain(set.epoch.iter().map(|it| it.primary));
+        Vec::from_iter(ends.filter_map(|it| Some(volume.brick(it)?.peer)))
+    };
+    let own = hosts(volume, set);
+    let healing = view.volumes.values().filter(|it| {
+        it.status() == VolumeStatus::VolumeStarted && Options::of(it).self_heal == SelfHeal::On
+    });
+    { healing }.any(|volume| {
+        let rebuilds = volume.sets.iter().filter(|it| is_rebuilding(volume, it));
+        rebuilds
+            .flat_map(|it| hosts(volume, it))
+            .any(|it| own.contains(&it))
     })
 }
 

@@ -30,6 +30,7 @@ mod inode_cache;
 mod inode_index;
 mod link_locks;
 mod lost_ranges;
+mod managed_disk;
 mod negative_cache;
 mod newest_gfid;
 mod objects;
@@ -90,6 +91,7 @@ pub use digests::{
     BrickDigests, COVERED, Checksumming, Donation, Donors, LastStop, Prospect, Redundancy,
     Standing, total_of,
 };
+pub use managed_disk::{BRICKS_DIR, Decider, ManagedDisk};
 pub use objects::Objects;
 pub use open_brick::SharedDisk;
 pub use page_cache_id::PageCacheId;

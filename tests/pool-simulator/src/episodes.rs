@@ -130,7 +130,11 @@ pub fn run(world: &World, theme: Theme, random: &mut Random) -> usize {
         episodes.run_one();
     }
     episodes.tree.settle();
-    match world.secondary.is_some() && disk::is_simulated() && random.percent(70) {
+    match world.secondary.is_some()
+        && theme != Theme::Disks
+        && disk::is_simulated()
+        && random.percent(70)
+    {
         true => episodes.roll_primary_back(),
         false if [Theme::Crashes, Theme::Takeovers].contains(&theme) => {
             let meanwhile = Meanwhile::Replacement(episodes.sets);
@@ -161,6 +165,12 @@ impl<'a> Episodes<'a> {
         });
         match kind {
             Kind::Damage => world.pool.wait_in_sync(),
+            // A lost host may be away until the conclusion.
+            Kind::DiskTrouble | Kind::DiskTroubleWithDamage => {}
+            _ if world.plan.has(&Part::Managed) => {
+                self.pools().for_each(Pool::wait_healed);
+                world.pool.wait_until_planned(world.plan.replicas);
+            }
             _ => self.pools().for_each(Pool::wait_healed),
         }
         // A logged change that only some disks refuse cannot be undone.

@@ -12,6 +12,7 @@ mod faults;
 mod geo;
 mod kernel;
 mod maintenance;
+mod managed;
 mod os;
 mod pauses;
 mod plan;

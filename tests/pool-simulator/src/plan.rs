@@ -50,6 +50,8 @@ pub enum Part {
     SplitBrain,
     /// The last peer gets no bricks.
     Witness,
+    /// Each peer has two disks, on which the pool places the bricks. Six peers are in three zones.
+    Managed,
     /// The last client mounts only the directory of the workloads.
     SubdirectoryMount,
     /// The volume begins with files that a scrub has repaired.
@@ -200,6 +202,8 @@ impl Plan {
             Theme::Geo | Theme::Sites => vec![Part::Geo],
             Theme::Directories | Theme::Stalls if random.percent(50) => vec![buffering.clone()],
             Theme::Space => vec![Part::VolumeOption(QUICK_FAILBACK)],
+            Theme::Disks if random.percent(10) => vec![Part::Managed, Part::Geo],
+            Theme::Disks => vec![Part::Managed],
             Theme::Durability
             | Theme::Crashes
             | Theme::Failovers
@@ -224,6 +228,7 @@ impl Plan {
         });
         let peers = match theme {
             Theme::Geo | Theme::Sites | Theme::Failovers => PEERS.len(),
+            Theme::Disks => random.pick(&[3, 4, 6, 6, 6, 6]),
             Theme::Stalls
             | Theme::Takeovers
             | Theme::Directories
@@ -236,6 +241,7 @@ impl Plan {
             // No failover cuts off the stalled primary of a single replica.
             Theme::Stalls | Theme::Crashes => random.pick(&[1, 1, 1, 1, 1, 2]),
             Theme::Failovers => 2,
+            Theme::Disks => random.pick(&[2, 2, 2, 3]),
             Theme::Refusals => random.pick(&[2, 3, 3]),
             Theme::Directories | Theme::Jobs | Theme::Space => {
                 random.pick(&[1, 2, 2, 2, 2, 2, 2, 3])
@@ -243,7 +249,10 @@ impl Plan {
             _ => random.pick(&[1, 2, 2, 2, 2, 3]),
         };
         let replicas = replicas.min(peers);
-        parts.extend((replicas == 2 && peers > 2 && random.percent(40)).then_some(Part::Witness));
+        parts.extend(
+            (replicas == 2 && peers > 2 && theme != Theme::Disks && random.percent(40))
+                .then_some(Part::Witness),
+        );
         parts.extend(
             random
                 .percent(80)
@@ -251,6 +260,7 @@ impl Plan {
         );
         let (sets, may_log) = match theme {
             Theme::Space => (1, false),
+            Theme::Disks => (random.pick(&[1, 2, 3]), false),
             Theme::Logs | Theme::Crashes | Theme::Directories | Theme::Stalls => {
                 (random.pick(&[2, 3]), false)
             }
@@ -276,6 +286,7 @@ impl Plan {
             Theme::Directories,
             Theme::Crashes,
             Theme::Failovers,
+            Theme::Disks,
         ]
         .contains(&theme)
             && disks == Disks::Real

@@ -32,6 +32,8 @@ pub struct Pool {
     peers: AtomicUsize,
     pub hosts: &'static [Host],
     pub brick_hosts: &'static [Host],
+    /// The hosts that are lost, so that no command is sent there.
+    pub lost: Mutex<Vec<Host>>,
     commands: AtomicUsize,
     bricks: AtomicUsize,
 }
@@ -190,8 +192,11 @@ impl Pool {
         let turn = self.commands.fetch_add(1, Ordering::Relaxed);
         let (count, joined) = (self.hosts.len(), self.joined());
         let mut peers = (turn..turn + count).map(|it| self.hosts[it % count]);
-        let is_running =
-            |it: &Host| joined.contains(it) && self.servers[it.0].lock().unwrap().is_some();
+        let is_running = |it: &Host| {
+            joined.contains(it)
+                && !self.lost.lock().unwrap().contains(it)
+                && self.servers[it.0].lock().unwrap().is_some()
+        };
         let host = peers.find(is_running).ok_or("no peer is running")?;
         self.mortar_on(host, words)
     }

@@ -12,6 +12,7 @@ mod client_restarts;
 mod crashes;
 mod damaged_snapshots;
 mod disasters;
+mod disks;
 mod failovers;
 mod former_holders;
 mod full_sets;
@@ -145,6 +146,7 @@ pub fn all() -> impl Iterator<Item = &'static Scenario> {
         client_restarts::ALL,
         crashes::ALL,
         disasters::ALL,
+        disks::ALL,
         failovers::ALL,
         former_holders::ALL,
         full_sets::ALL,

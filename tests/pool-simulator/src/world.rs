@@ -10,6 +10,7 @@ use crate::checker::{Checker, Excuse};
 use crate::geo::{self, Secondary};
 use crate::kernel::{App, Failed, Mount};
 use crate::maintenance::Task;
+use crate::managed::REBUILD_DELAY;
 use crate::os::Host;
 use crate::os::disk::Disk;
 use crate::os::incidents::{evictions, has_handed_over_since};
@@ -66,14 +67,24 @@ impl World {
         } else {
             1
         };
-        let bricks =
-            Vec::from_iter((0..first_sets).map(|it| pool.new_set(it * spacing, plan.replicas)))
-                .join(" ");
+        let bricks = match plan.has(&Part::Managed) {
+            true => pool.install_disks(first_sets),
+            false => {
+                Vec::from_iter((0..first_sets).map(|it| pool.new_set(it * spacing, plan.replicas)))
+                    .join(" ")
+            }
+        };
         let run = |words: &str| pool.run(words);
         run(&format!(
             "create v replica {} {bricks} force",
             plan.replicas
         ));
+        if plan.has(&Part::Managed) {
+            run(&format!(
+                "set v cluster.rebuild-delay {}",
+                REBUILD_DELAY.as_secs()
+            ));
+        }
         for (_, part, _) in &plan.parts {
             if let Part::VolumeOption(option) = part {
                 run(&format!("set v {option}"));
@@ -155,6 +166,7 @@ impl World {
                     Part::VolumeOption(_)
                     | Part::SplitBrain
                     | Part::Witness
+                    | Part::Managed
                     | Part::SubdirectoryMount
                     | Part::UnreplicatedSecondary => {}
                     Part::Quota => disturbers.push(scope.spawn(|| quotas::churn(self, random))),

@@ -143,10 +143,9 @@ impl Cluster {
         self.bootstrap_with_bricks(peers, bricks, bricks.len());
     }
 
-    /// Starts brickd on `peers`, joins them into a pool, and starts [`VOLUME`] on `bricks`, with
-    /// `replica` bricks per replica set. Waits until all replicas are in sync.
+    /// Starts brickd on `peers`, and joins them into a pool.
     #[track_caller]
-    pub fn bootstrap_with_bricks(&self, peers: &[&str], bricks: &[String], replica: usize) {
+    pub fn form_pool(&self, peers: &[&str]) {
         for peer in peers {
             self.host(peer).start_brickd();
         }
@@ -160,6 +159,14 @@ impl Cluster {
         if crate::runner::Variant::Secured.is_active() {
             self.secure();
         }
+    }
+
+    /// Starts brickd on `peers`, joins them into a pool, and starts [`VOLUME`] on `bricks`, with
+    /// `replica` bricks per replica set. Waits until all replicas are in sync.
+    #[track_caller]
+    pub fn bootstrap_with_bricks(&self, peers: &[&str], bricks: &[String], replica: usize) {
+        self.form_pool(peers);
+        let first = self.host(peers[0]);
         let replica = if replica > 1 {
             format!("replica {replica}")
         } else {

@@ -76,6 +76,22 @@ pub fn check_request(
     transport: &str,
     bricks: &[String],
 ) -> Result<Vec<BrickSpec>, Refusal> {
+    check_shape(replica, transport)?;
+    let specs = parse(bricks)?;
+    if specs.len() % replica as usize != 0 {
+        return Err(Refusal(format!(
+            "number of bricks is not a multiple of replica count: {} bricks, replica {replica}",
+            specs.len()
+        )));
+    }
+    Ok(specs)
+}
+
+/// Checks the replica count and the transport of a new volume.
+///
+/// # Errors
+/// The first problem found, as the message that the CLI prints.
+pub fn check_shape(replica: u32, transport: &str) -> Result<(), Refusal> {
     if !matches!(transport, "" | "tcp") {
         return Err(Refusal(format!(
             "incorrect transport protocol specified: '{transport}'; Mortar supports only tcp"
@@ -86,14 +102,7 @@ pub fn check_request(
             "replica count must be between 1 and {REPLICA_MAX}, not {replica}"
         )));
     }
-    let specs = parse(bricks)?;
-    if specs.len() % replica as usize != 0 {
-        return Err(Refusal(format!(
-            "number of bricks is not a multiple of replica count: {} bricks, replica {replica}",
-            specs.len()
-        )));
-    }
-    Ok(specs)
+    Ok(())
 }
 
 /// Parses a non-empty list of `HOST:/PATH` brick arguments and rejects duplicates.

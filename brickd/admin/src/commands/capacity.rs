@@ -210,6 +210,27 @@ impl AdminService {
         })
     }
 
+    /// Returns the bytes and inodes that the volume's files use on the brick `replica`, however long the
+    /// count takes.
+    pub(super) async fn measure_whole_brick(
+        &self,
+        volume: &Volume,
+        replica: &BrickState,
+    ) -> Result<DiskSpace, Refusal> {
+        let unlimited = DiskSpace {
+            bytes: u64::MAX,
+            objects: u64::MAX,
+        };
+        self.usage_counts.take(replica.id);
+        loop {
+            let count = self.measure_brick_usage(volume, replica, unlimited).await?;
+            if count.is_complete {
+                self.usage_counts.take(replica.id);
+                return Ok(count.taken);
+            }
+        }
+    }
+
     /// Sums the bytes and inodes that the volume's files use on the brick `replica`, until the
     /// count is complete or `COUNT_TIMEOUT` has passed. A partial sum is saved for the next call to
     /// continue, unless it already exceeds the space `available`.

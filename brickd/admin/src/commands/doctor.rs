@@ -52,8 +52,12 @@ impl AdminService {
         )
         .await;
         let examined = self.diagnose_peers(view.peers.values());
-        let (hosts, overview, failed_peers) =
-            tokio::join!(examined, self.pool_overview(), self.registry.failed_peers());
+        let (hosts, overview, failed_peers, of_disks) = tokio::join!(
+            examined,
+            self.pool_overview(),
+            self.registry.failed_peers(),
+            Box::pin(self.disk_findings())
+        );
         let (dead, network_faults) = network::findings(&hosts);
         let has_network_fault = !network_faults.is_empty();
         let mut findings = [dead, network_faults, network::clock_skew_findings(&hosts)].concat();
@@ -65,6 +69,7 @@ impl AdminService {
             findings.extend(mounts::findings(&volume.status));
         }
 
+        findings.extend(of_disks);
         findings.extend(mixed_releases_hint(&hosts));
         if view.peers.len() + 1 == VOTERS_SAFE && !view.volumes.is_empty() {
             findings.push(hint(
@@ -198,6 +203,22 @@ fn volume_findings(
                 issue.to_owned(),
                 "fix the network fault above first".to_owned(),
             ),
+            _ if brickd_options::is_managed(known) && issue.starts_with("the disk of") => (
+                issue.clone(),
+                format!(
+                    "remove files, or run 'mortar disk add HOST:/PATH' and 'mortar volume grow {name}'"
+                ),
+            ),
+            _ if brickd_options::is_managed(known)
+                && brick.role() == CopyRole::CopyDown
+                && !issue.contains("'mortar ") =>
+            {
+                (
+                    issue.clone(),
+                    "bring its disk back, or let the pool rebuild it: see 'mortar disk plan'"
+                        .to_owned(),
+                )
+            }
             _ => (issue.clone(), suggested_fix(name, brick, &issue)),
         };
         findings.push(fault(&format!("{name}: {issue}"), &cure));

@@ -33,22 +33,33 @@ impl AdminService {
         if !request.force && shares_a_host_in_its_set(&placed, replica) {
             return Err(Refusal::new(bricks::SAME_HOST));
         }
-        let states = self.brick_states(&view, &volume.name).await;
-        check_expandable(&volume, states.values())?;
-        self.check_no_split_brain_files(&volume).await?;
-        if volume.former_layouts.len() >= FORMER_LAYOUTS_MAX {
-            self.allow_directory_moves(&volume).await?;
-        }
-        let volume = self.volume(&request.volume)?;
         let first = volume.next_set_index();
         let planned = |(at, (peer, spec)): (usize, (_, BrickSpec))| PlannedBrick {
             peer,
             spec,
             id: BrickId::random(),
             set: first + at as u32 / replica,
+            disk: 0,
         };
         let planned = placed.into_iter().enumerate().map(planned).collect();
-        let provisioning = Provisioning::for_volume(&volume, planned, request.force)?;
+        self.expand(&volume, planned, request.force).await
+    }
+
+    /// Adds the replica sets of the `planned` bricks to `volume`.
+    pub(super) async fn expand(
+        &self,
+        volume: &Volume,
+        planned: Vec<PlannedBrick>,
+        force: bool,
+    ) -> Result<String, Refusal> {
+        let states = self.brick_states(&self.registry.view(), &volume.name).await;
+        check_expandable(volume, states.values())?;
+        self.check_no_split_brain_files(volume).await?;
+        if volume.former_layouts.len() >= FORMER_LAYOUTS_MAX {
+            self.allow_directory_moves(volume).await?;
+        }
+        let volume = self.volume(&volume.name)?;
+        let provisioning = Provisioning::for_volume(&volume, planned, force)?;
         let completed = volume.rebalance.filter(|it| {
             it.status() == RebalanceStatus::RebalanceRuns && volume.is_rebalanced(states.values())
         });

@@ -1,7 +1,7 @@
 //! Runs the background jobs that the registry's state calls for: those of quotas, snapshots, restores and
-//! geo-replication.
+//! geo-replication, and the disk planner.
 //!
-//! The host of a volume's first primary runs them ([`Volume::job_peer`]). A job keeps its progress in
+//! The host of a volume's first primary runs its jobs ([`Volume::job_peer`]). A job keeps its progress in
 //! the registry or in the volume, so the next such host resumes it.
 
 use std::collections::{HashMap, HashSet};
@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use mortar_proto::registry::{View, Volume};
+use mortar_proto::wire::LEVEL_DISKS;
 use tokio::sync::watch;
 
 use super::AdminService;
@@ -32,6 +33,8 @@ enum Task {
     Restore(u64),
     /// This site's half of the geo-replication session with this id.
     GeoSession(u64),
+    /// It belongs to no volume, and acts only while this peer leads the registry.
+    Planner,
 }
 
 impl Task {
@@ -53,7 +56,7 @@ impl Task {
     fn pause_max(&self) -> Duration {
         Duration::from_secs(match self {
             // Their attempts are cheap, and Kubernetes waits for them.
-            Task::Quota(_) | Task::SnapshotUpkeep => 3,
+            Task::Quota(_) | Task::SnapshotUpkeep | Task::Planner => 3,
             Task::GeoSession(_) => 20,
             Task::Restore(_) => 30,
         })
@@ -126,7 +129,11 @@ fn due_jobs(view: &View, me: u64) -> HashSet<Job> {
             task,
         })
     });
-    jobs.collect()
+    let planner = (view.level >= LEVEL_DISKS).then(|| Job {
+        volume: String::new(),
+        task: Task::Planner,
+    });
+    jobs.chain(planner).collect()
 }
 
 impl AdminService {
@@ -172,6 +179,7 @@ impl AdminService {
                 Err(_) => retries.pause(|| true).await,
             },
             Task::SnapshotUpkeep => self.tend_snapshots(volume, me).await,
+            Task::Planner => Box::pin(self.run_planner()).await,
             Task::Restore(id) => self.run_restore(volume, *id, me, &mut retries).await,
             Task::GeoSession(id) => Box::pin(self.run_session(volume, *id, &mut retries)).await,
         }

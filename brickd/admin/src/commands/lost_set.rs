@@ -7,12 +7,12 @@
 use std::time::Duration;
 
 use mortar_proto::control::{PrepareStep, VolumeReplaceBrickRequest};
-use mortar_proto::registry::{Brick, BrickStatus, Volume};
+use mortar_proto::registry::{Brick, BrickStatus, ReplicaSet, View, Volume};
 
 use super::POLL_INTERVAL;
 use super::health::brick_name;
 use super::move_targets::choose_move_targets;
-use super::provisioning::Provisioning;
+use super::provisioning::{PlannedBrick, Provisioning};
 use super::replace::{OutgoingBrick, recreated_empty_message};
 use super::{AdminService, Refusal, bricks};
 
@@ -56,22 +56,18 @@ impl AdminService {
         let set = self.set_with_exactly(volume, &leaving)?;
         self.check_set_is_unreadable(first).await?;
         let view = self.registry.view();
-        let places =
-            choose_move_targets(&view, volume, set, &self.brick_states(&view, name).await)?;
-        let provisioning = Provisioning::for_volume(volume, Vec::new(), true)?;
-        for place in &places {
-            let check = provisioning.request(&place.planned, PrepareStep::PrepareCheck);
-            self.check_sibling_dir(check, &place.planned, place.beside)
-                .await?;
-        }
+        let places = match brickd_options::is_managed(volume) {
+            true => {
+                self.place_on_disks(volume, set.index..set.index + 1)
+                    .await?
+            }
+            false => self.place_beside_other_sets(&view, volume, set).await?,
+        };
         for one in &leaving {
             self.set_brick_status(name, one.brick.id, BrickStatus::BrickDown)
                 .await?;
         }
-        let new: Vec<String> = places
-            .iter()
-            .map(|it| it.planned.spec.to_string())
-            .collect();
+        let new: Vec<String> = places.iter().map(|it| it.spec.to_string()).collect();
         for (old, new) in leaving.iter().zip(&new) {
             let request = VolumeReplaceBrickRequest {
                 volume: name.clone(),
@@ -92,6 +88,24 @@ impl AdminService {
             recreated_empty_message(volume, first.brick.id),
             new.join(" and ")
         ))
+    }
+
+    /// Chooses and checks new directories for the bricks of `set`, beside those of other sets.
+    async fn place_beside_other_sets(
+        &self,
+        view: &View,
+        volume: &Volume,
+        set: &ReplicaSet,
+    ) -> Result<Vec<PlannedBrick>, Refusal> {
+        let states = self.brick_states(view, &volume.name).await;
+        let places = choose_move_targets(view, volume, set, &states)?;
+        let provisioning = Provisioning::for_volume(volume, Vec::new(), true)?;
+        for place in &places {
+            let check = provisioning.request(&place.planned, PrepareStep::PrepareCheck);
+            self.check_sibling_dir(check, &place.planned, place.beside)
+                .await?;
+        }
+        Ok(places.into_iter().map(|it| it.planned).collect())
     }
 
     /// Waits until the registry lists a running brick as the primary of replica set `set`. Gives up
@@ -130,7 +144,11 @@ impl AdminService {
     pub(super) async fn check_set_is_lost(&self, leaving: &OutgoingBrick) -> Result<(), Refusal> {
         self.check_set_is_unreadable(leaving).await?;
         let volume = &leaving.volume;
-        match bricks_of_set(leaving).find(|brick| brick.status() != BrickStatus::BrickDown) {
+        // No command names an outgoing brick. It leaves with the set's data, and keeps its files.
+        let is_outgoing = |it: &Brick| volume.sets.iter().any(|set| set.outgoing.contains(&it.id));
+        match bricks_of_set(leaving)
+            .find(|it| it.status() != BrickStatus::BrickDown && !is_outgoing(it))
+        {
             None => Ok(()),
             Some(brick) => Err(Refusal(format!(
                 "cannot remove {}: no other in-sync replica is reachable. Bring {} back online, \

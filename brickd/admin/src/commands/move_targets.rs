@@ -66,6 +66,7 @@ pub(super) fn choose_move_targets<'a>(
                 spec,
                 id,
                 set: set.index,
+                disk: 0,
             };
             Some(MoveTarget { planned, beside })
         })

@@ -1,5 +1,6 @@
 //! An overview of the pool's current state: peers, volumes, pending heals and problems.
 
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use futures::future::join_all;
@@ -89,31 +90,31 @@ impl VolumeOverview {
     }
 }
 
-/// Returns the (total, free) bytes of a volume, summed over its replica sets. Each set contributes
-/// the smallest total and the smallest free space among its bricks; bricks that report no size are
-/// skipped. Sets on the same disks count once. Free bytes exclude reserved space.
+/// Returns the (total, free) bytes of a volume, summed over its replica sets. The sets on one disk share
+/// it equally, and each contributes the smallest of its shares. Bricks that report no size are skipped.
+/// Free bytes exclude reserved space.
 pub fn capacity(volume: &Volume, bricks: &[BrickState]) -> (u64, u64) {
-    let mut counted: Vec<Vec<(&str, &str)>> = Vec::new();
-    let mut sum = (0, 0);
-    for set in volume.sets.iter().map(|set| set.index) {
-        let known = bricks.iter().filter(|it| it.bytes_total > 0);
-        let of_set: Vec<&BrickState> = known.filter(|it| volume.set_of(it.id) == set).collect();
-        let disks = of_set
-            .iter()
-            .map(|it| (it.host.as_str(), it.device.as_str()));
-        let disks: Vec<(&str, &str)> = disks.collect();
-        let sizes = of_set
-            .iter()
-            .map(|it| (it.bytes_total, health::bytes_usable(it)));
-        let least = sizes.reduce(|one, other| (one.0.min(other.0), one.1.min(other.1)));
-        if let Some((total, free)) = least
-            && !counted.contains(&disks)
-        {
-            sum = (sum.0 + total, sum.1 + free);
-            counted.push(disks);
-        }
+    let known = bricks.iter().filter(|it| it.bytes_total > 0);
+    let known = Vec::from_iter(known.map(|it| (volume.set_of(it.id), it)));
+    let mut sharers = HashMap::<(&str, &str), BTreeSet<u32>>::new();
+    for (set, brick) in &known {
+        sharers
+            .entry((&brick.host, &brick.device))
+            .or_default()
+            .insert(*set);
     }
-    sum
+    let mut shares = BTreeMap::<u32, (u64, u64)>::new();
+    for (set, brick) in known {
+        let count = sharers[&(brick.host.as_str(), brick.device.as_str())].len() as u64;
+        let (total, free) = (
+            brick.bytes_total / count,
+            health::bytes_usable(brick) / count,
+        );
+        let least = shares.entry(set).or_insert((total, free));
+        *least = (least.0.min(total), least.1.min(free));
+    }
+    let shares = shares.into_values();
+    shares.fold((0, 0), |sum, it| (sum.0 + it.0, sum.1 + it.1))
 }
 
 /// Returns one entry per mount of `volume`, with its byte counts summed over all replica sets. Each

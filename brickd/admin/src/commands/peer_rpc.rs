@@ -4,11 +4,13 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use futures::future::join_all;
+use mortar_proto::control::admin_client::AdminClient;
 use mortar_proto::control::pool_client::PoolClient;
 use mortar_proto::control::{
-    Activity, BrickState, CheckPage, CheckRequest, Empty, Examined, Identity, PrepareBrickReply,
-    PrepareBrickRequest, SessionsReply, SessionsRequest, VolumeHealReply, VolumeHealRequest,
-    VolumeName,
+    Activity, BrickState, CheckPage, CheckRequest, DiskReply, DiskRequest, Empty, Examined,
+    Identity, LocalDiskReply, LocalDiskRequest, PrepareBrickReply, PrepareBrickRequest,
+    SessionsReply, SessionsRequest, VolumeHealReply, VolumeHealRequest, VolumeName,
+    local_disk_request,
 };
 use mortar_proto::registry::{Peer, View};
 use mortar_sys::Mutex;
@@ -144,6 +146,43 @@ impl AdminService {
         self.require_connected(peer).await?;
         let mut client = self.pool_client(peer)?;
         await_reply_with_timeout(DISK_WORK_TIMEOUT, peer, client.prepare_brick(request)).await
+    }
+
+    /// Sends `request` to the disks of `peer`. A refusal by the peer is returned as an error.
+    pub(super) async fn disks_on(
+        &self,
+        peer: &Peer,
+        request: LocalDiskRequest,
+    ) -> Result<LocalDiskReply, Refusal> {
+        let timeout = match request.what {
+            Some(local_disk_request::What::Report(_)) => PEER_TIMEOUT,
+            _ => self
+                .require_connected(peer)
+                .await
+                .map(|()| DISK_WORK_TIMEOUT)?,
+        };
+        let reply = if self.is_local(peer) {
+            self.call_local_with_timeout(timeout, peer, move |local| local.disks(&request))
+                .await?
+        } else {
+            let mut client = self.pool_client(peer)?;
+            await_reply_with_timeout(timeout, peer, client.local_disks(request)).await?
+        };
+        match reply.refusal.is_empty() {
+            true => Ok(reply),
+            false => Err(Refusal(reply.refusal)),
+        }
+    }
+
+    /// Has the admin service of `peer` answer a query about disks, in which it asks all hosts twice.
+    pub(super) async fn forward_disk_query(
+        &self,
+        peer: &Peer,
+        request: DiskRequest,
+    ) -> Result<DiskReply, Refusal> {
+        self.require_connected(peer).await?;
+        let mut client = AdminClient::new(self.peers.channel(peer)?);
+        await_reply_with_timeout(3 * PEER_TIMEOUT, peer, client.disks(request)).await
     }
 
     /// Sends `peer` a request to start a heal or to report the heal status of its bricks.

@@ -1,6 +1,7 @@
 //! Brick provisioning: checks and initializes brick directories, and releases them on failure or
 //! removal.
 
+use brickd_store::brick::BRICKS_DIR;
 use futures::future::join_all;
 use mortar_common::placement::Layout;
 use mortar_common::{BrickId, VolumeId};
@@ -22,9 +23,33 @@ pub(super) struct PlannedBrick {
     pub id: BrickId,
     /// The index of its replica set.
     pub set: u32,
+    /// The disk on which the pool places it, or 0 if a command names its path.
+    pub disk: u64,
 }
 
 impl PlannedBrick {
+    /// Plans a brick for the replica set `set` of `volume` on the pool's disk with the id `disk`.
+    pub fn on_disk(view: &View, volume: &str, set: u32, disk: u64) -> Result<Self, Refusal> {
+        let disk = view.disk(disk);
+        let (disk, peer) = disk
+            .and_then(|it| Some((it, view.peers.get(&it.peer)?)))
+            .ok_or_else(|| Refusal::new("a disk has left the pool meanwhile: try again"))?;
+        let id = BrickId::random();
+        Ok(PlannedBrick {
+            peer: peer.clone(),
+            spec: BrickSpec {
+                host: peer.host.clone(),
+                path: format!(
+                    "{}/{BRICKS_DIR}/{volume}.{set}.{:08x}",
+                    disk.path, id.0 as u32
+                ),
+            },
+            id,
+            set,
+            disk: disk.id,
+        })
+    }
+
     /// Returns the registry record for the planned brick, with status up.
     pub fn brick(&self) -> Brick {
         Brick {
@@ -32,6 +57,7 @@ impl PlannedBrick {
             peer: self.peer.id,
             path: self.spec.path.clone(),
             status: BrickStatus::BrickUp.into(),
+            disk: self.disk,
         }
     }
 }
@@ -178,6 +204,7 @@ impl Provisioning {
                 spec,
                 id: BrickId(brick.id),
                 set: volume.set_of(brick.id),
+                disk: 0,
             })
         });
         Provisioning::for_volume(volume, planned.collect(), false)
@@ -189,8 +216,10 @@ impl Provisioning {
             volume_id: self.id.0.to_vec(),
             brick: planned.id.0,
             path: planned.spec.path.clone(),
-            force: self.force,
+            // `disk add` has checked the place.
+            force: self.force || planned.disk != 0 && step != PrepareStep::PrepareUndo,
             step: step.into(),
+            disk: planned.disk,
             set: planned.set,
             ..PrepareBrickRequest::default()
         }
@@ -207,6 +236,10 @@ impl Provisioning {
     /// are divided evenly among the replica sets. No set has a primary yet.
     pub fn volume_record(&self, replica: u32, limits: Limits) -> Volume {
         let sets = new_sets(&self.planned);
+        let mut options = brickd_options::of_new_volume();
+        if self.planned.iter().any(|it| it.disk != 0) {
+            options.insert(brickd_options::MANAGED.key.to_owned(), "on".to_owned());
+        }
         Volume {
             snapshots: None,
             revisions: Vec::new(),
@@ -223,7 +256,7 @@ impl Provisioning {
             bricks: self.planned.iter().map(PlannedBrick::brick).collect(),
             layout: to_ranges(&Layout::even(sets.len() as u32)),
             sets,
-            options: brickd_options::of_new_volume(),
+            options,
             limits: Some(limits),
             created_secs: now_secs(),
             layout_version: 0,
@@ -232,6 +265,8 @@ impl Provisioning {
             layout_fenced: false,
             restored: None,
             misplaced: Vec::new(),
+            former_bricks: Vec::new(),
+            movable: Vec::new(),
         }
     }
 }

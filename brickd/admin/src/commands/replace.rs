@@ -9,6 +9,7 @@
 mod eviction;
 mod overlap;
 mod redundancy;
+mod successor;
 
 use std::time::Duration;
 
@@ -70,6 +71,9 @@ impl AdminService {
             return Ok(format!(
                 "replace-brick commit force operation successful: {done}"
             ));
+        }
+        if self.is_planner_in_charge(&outgoing) {
+            return self.replace_with_successor(&outgoing, &incoming).await;
         }
         let overlaps = self.can_overlap(&outgoing).await?;
         if !overlaps {
@@ -278,6 +282,11 @@ impl AdminService {
         let found = find_brick(&view, &volume, &spec)
             .cloned()
             .ok_or_else(|| Refusal(format!("brick: {spec} does not exist in volume: {name}")))?;
+        if volume.sets.iter().any(|it| it.outgoing.contains(&found.id)) {
+            return Err(Refusal(format!(
+                "{spec} has been replaced already, and leaves by itself: see 'mortar disk plan'"
+            )));
+        }
         let id = volume_id_of(&volume)?;
         Ok(OutgoingBrick {
             peer: view.peers.get(&found.peer).cloned(),
@@ -465,6 +474,7 @@ impl IncomingBrick {
             peer: self.peer.id,
             path: self.spec.path.clone(),
             status: BrickStatus::BrickUp.into(),
+            disk: 0,
         }
     }
 

@@ -28,6 +28,7 @@ impl AdminService {
             return self.add_sets(request).await;
         }
         check_no_set_moving(&volume)?;
+        check_no_outgoing(&volume)?;
         let more = replicas_to_add(&volume, request.replica)?;
         let specs = bricks::parse(&request.bricks)?;
         check_brick_count(&volume, "added", more, specs.len())?;
@@ -42,6 +43,7 @@ impl AdminService {
                 spec,
                 id: BrickId::random(),
                 set: volume.sets[at / more as usize].index,
+                disk: 0,
             })
             .collect();
         if !request.force && shares_a_host(&volume, &planned) {
@@ -96,6 +98,7 @@ impl AdminService {
         if request.replica == 0 {
             return self.remove_lost_set(&volume, &request.bricks).await;
         }
+        check_no_outgoing(&volume)?;
         let fewer = replicas_to_remove(&volume, request.replica)?;
         let specs = bricks::parse(&request.bricks)?;
         check_brick_count(&volume, "removed", fewer, specs.len())?;
@@ -208,6 +211,17 @@ pub(super) fn check_no_set_moving(volume: &Volume) -> Result<(), Refusal> {
             set.index
         ))),
         None => Ok(()),
+    }
+}
+
+/// Fails while the planner replaces a brick of `volume`.
+fn check_no_outgoing(volume: &Volume) -> Result<(), Refusal> {
+    match volume.sets.iter().all(|it| it.outgoing.is_empty()) {
+        true => Ok(()),
+        false => Err(Refusal(format!(
+            "a brick of volume {} is being replaced: wait until 'mortar disk plan' no longer lists it",
+            volume.name
+        ))),
     }
 }
 

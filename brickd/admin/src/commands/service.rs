@@ -4,13 +4,13 @@ use futures::TryFutureExt;
 use mortar_common::events::{self, Kind};
 use mortar_proto::control::admin_server::Admin;
 use mortar_proto::control::{
-    BrickName, DoctorReply, Done, Empty, HealAction, PeerDetachRequest, PeerName, PeerStatusReply,
-    PoolAdminAllowRequest, QuotaAction, RegistryRecoverRequest, RegistryStatusReply, SessionsReply,
-    SessionsRequest, VolumeAddBrickRequest, VolumeCreateRequest, VolumeHealReply,
-    VolumeHealRequest, VolumeName, VolumeQuotaReply, VolumeQuotaRequest, VolumeRebalanceRequest,
-    VolumeRemoveBrickRequest, VolumeReplaceBrickRequest, VolumeResetBrickRequest,
-    VolumeResetRequest, VolumeSetRequest, VolumeSnapshotReply, VolumeSnapshotRequest,
-    VolumeStartRequest, VolumeStatusReply,
+    BrickName, DiskReply, DiskRequest, DoctorReply, Done, Empty, HealAction, PeerDetachRequest,
+    PeerName, PeerStatusReply, PoolAdminAllowRequest, QuotaAction, RegistryRecoverRequest,
+    RegistryStatusReply, SessionsReply, SessionsRequest, VolumeAddBrickRequest,
+    VolumeCreateRequest, VolumeHealReply, VolumeHealRequest, VolumeName, VolumeQuotaReply,
+    VolumeQuotaRequest, VolumeRebalanceRequest, VolumeRemoveBrickRequest,
+    VolumeReplaceBrickRequest, VolumeResetBrickRequest, VolumeResetRequest, VolumeSetRequest,
+    VolumeSnapshotReply, VolumeSnapshotRequest, VolumeStartRequest, VolumeStatusReply,
 };
 use mortar_proto::registry::{BrickStatus, View};
 use tonic::{Request, Response, Status};
@@ -25,6 +25,17 @@ type RpcResult<T> = Result<Response<T>, Status>;
 impl Admin for AdminService {
     type VolumeCheckStream = super::check::CheckReplyStream;
     type SnapshotDiffStream = super::snapshots::diff::DiffReplyStream;
+
+    async fn disks(&self, request: Request<DiskRequest>) -> RpcResult<DiskReply> {
+        let (admin, request) = (self.clone(), request.into_inner());
+        // An interrupted CLI cancels its RPC, but the command must still complete or roll back.
+        let reply = tokio::spawn(async move { admin.run_disk_command(request).await }).await;
+        reply.map(Response::new).map_err(|error| {
+            Status::internal(format!(
+                "the admin command terminated unexpectedly: {error}"
+            ))
+        })
+    }
 
     async fn peer_probe(&self, request: Request<PeerName>) -> RpcResult<Done> {
         let PeerName { host, token } = request.into_inner();

@@ -31,7 +31,7 @@ fn create(name: &str, replica: u32, bricks: &[&str]) -> VolumeCreateRequest {
         replica,
         transport: "tcp".to_owned(),
         bricks: bricks.iter().map(|brick| (*brick).to_owned()).collect(),
-        force: false,
+        ..VolumeCreateRequest::default()
     }
 }
 

@@ -75,7 +75,10 @@ impl AdminService {
         let mut keys = keys.collect::<Result<Vec<String>, InvalidOption>>()?;
         // No key means all. What `volume create` may have set is removed only by name.
         let (count, initial) = (options.len(), brickd_options::of_new_volume());
-        options.retain(|key, value| key != ARBITER_KEY && initial.get(key) != Some(value));
+        options.retain(|key, value| {
+            ![ARBITER_KEY, brickd_options::MANAGED.key].contains(&key.as_str())
+                && initial.get(key) != Some(value)
+        });
         let keeps_some = keys.is_empty() && options.len() < count;
         if keeps_some {
             keys.extend(options.into_keys());

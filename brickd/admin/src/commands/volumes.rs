@@ -12,7 +12,7 @@ use mortar_proto::control::{
 };
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{
-    Brick, BrickStatus, CreateVolume, DeleteVolume, Peer, SetBrickStatus, SetOldClients,
+    Brick, BrickStatus, CreateVolume, DeleteVolume, Limits, Peer, SetBrickStatus, SetOldClients,
     SetVolumeStatus, View, Volume, VolumeStatus,
 };
 
@@ -41,11 +41,17 @@ impl AdminService {
             return Err(Refusal(refusal));
         }
         let replica = request.replica.max(1);
-        let specs = bricks::check_request(replica, &request.transport, &request.bricks)?;
+        bricks::check_shape(replica, &request.transport)?;
         let view = self.registry.view();
         if view.volumes.contains_key(&name) {
             return Err(Refusal(format!("Volume {name} already exists")));
         }
+        if request.bricks.is_empty() {
+            return self
+                .create_managed(name, replica, request.sets, request.is_dry_run)
+                .await;
+        }
+        let specs = bricks::check_request(replica, &request.transport, &request.bricks)?;
         let placed = resolve_brick_hosts(&self.known_peers(&view), specs).await?;
         bricks::check_no_overlap(&view, &placed)?;
         if !request.force && shares_a_host_in_its_set(&placed, replica) {
@@ -59,6 +65,7 @@ impl AdminService {
                 spec,
                 id: BrickId::random(),
                 set: at as u32 / replica,
+                disk: 0,
             })
             .collect();
         let provisioning = Provisioning {
@@ -80,7 +87,7 @@ impl AdminService {
         }
     }
 
-    async fn provision_volume(
+    pub(super) async fn provision_volume(
         &self,
         provisioning: Provisioning,
         replica: u32,
@@ -88,6 +95,17 @@ impl AdminService {
         let limits = self
             .run_prepare_step(&provisioning, PrepareStep::PrepareCheck)
             .await?;
+        let limits = match provisioning.planned.iter().any(|it| it.disk != 0) {
+            // A rebuild may then use any disk.
+            true => self
+                .registry
+                .view()
+                .disks()
+                .filter(|it| !it.is_retiring)
+                .flat_map(|it| it.limits)
+                .fold(limits, Limits::intersect),
+            false => limits,
+        };
         let volume = Some(provisioning.volume_record(replica, limits));
         self.provision_bricks(&provisioning, What::CreateVolume(CreateVolume { volume }))
             .await?;

@@ -94,6 +94,7 @@ function showPool(pool) {
   ]);
   update("main", "main", {}, [
     make("div", { class: "pool" }, peersPart(pool), tlsPart(pool.tls)),
+    disksPart(pool),
     chartsPart(pool.history),
     pool.volumes.length === 0 ? noVolume() : pool.volumes.map((volume) => volumePart(volume, pool.time_ms)),
     eventsPart(pool.history, pool.time_ms),
@@ -138,6 +139,22 @@ function tlsPart(tls) {
   return make("section", { class: "words" }, make("h2", {}, `TLS is ${tls.state}`),
     tls.state !== "required" && make("p", {}, "Hosts need no key until ", make("code", {}, "mortar pool secure"), " succeeds."),
     tls.clients.length > 0 && longList(["Client", "Rights"], tls.clients.map((it) => [name(it.name), name(rights(it))])));
+}
+
+function disksPart({ disks = [], plan = [] }) {
+  if (disks.length + plan.length === 0) return null;
+  const how = { online: WELL, offline: WRONG, failed: WRONG, working: BUSY, waiting: BUSY, blocked: WRONG };
+  const rows = disks.map((disk) => [
+    [state(how[disk.status] ?? BUSY, name(disk.name)), note([disk.status, disk.problem].filter(Boolean).join(": "))],
+    disk.zone ? name(disk.zone) : NOT_KNOWN,
+    disk.bytes_total ? [bytes(disk.bytes_free), meter(disk)] : NOT_KNOWN,
+    disk.bricks,
+  ]);
+  const bar = (progress) => progress?.bytes_total > 0
+    && make("progress", { max: progress.bytes_total, value: progress.bytes, "aria-label": "copied" });
+  return make("section", {}, make("h2", {}, "Disks"),
+    plan.map((line) => make("p", {}, state(how[line.outlook] ?? "", line.text), " ", bar(line.progress))),
+    rows.length > 0 && longList(["Disk", "Zone", "Free", "Bricks"], rows));
 }
 
 function noVolume() {

@@ -9,6 +9,7 @@
 mod compare;
 mod interruption;
 mod pool;
+mod rebuild;
 mod steps;
 mod workload;
 
@@ -33,6 +34,9 @@ pub struct DemoArgs {
     /// Number of replica sets in the volume, each with two bricks
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=8))]
     pub sets: u8,
+    /// Let the pool place the bricks on three disks, lose one host for good, and watch its rebuild
+    #[arg(long, conflicts_with_all = ["sets", "keep"])]
+    pub rebuild: bool,
 }
 
 /// Timeout for healing the restarted brick.
@@ -95,11 +99,16 @@ fn shell_quote(word: &str) -> String {
 fn run_and_clean_up(args: &DemoArgs) -> Result<(), String> {
     let mut steps = StepLog::begin();
     let mut pool = Pool::new(args.dir.as_deref(), usize::from(args.sets))?;
-    println!(
-        "A pool of three peers on loopback: {} bricks and a witness.\n",
-        2 * args.sets
-    );
-    let outcome = run_scenario(&mut pool, &mut steps);
+    let outcome = if args.rebuild {
+        println!("A pool of three peers on loopback, each with one disk.\n");
+        rebuild::run_scenario(&mut pool, &mut steps)
+    } else {
+        println!(
+            "A pool of three peers on loopback: {} bricks and a witness.\n",
+            2 * args.sets
+        );
+        run_scenario(&mut pool, &mut steps)
+    };
     if let Err(reason) = outcome {
         pool.show_logs();
         return Err(reason);
@@ -140,8 +149,8 @@ fn run_scenario(pool: &mut Pool, steps: &mut StepLog) -> Result<(), String> {
     compare_bricks(pool, steps)
 }
 
-/// Starts three peers, joins them into a pool, then creates, starts and mounts the demo volume.
-fn set_up_pool(pool: &mut Pool, steps: &mut StepLog) -> Result<(), String> {
+/// Starts three peers, and joins them into a pool.
+fn start_peers(pool: &mut Pool, steps: &mut StepLog) -> Result<(), String> {
     for peer in 0..3 {
         pool.start_peer(peer)?;
     }
@@ -153,6 +162,12 @@ fn set_up_pool(pool: &mut Pool, steps: &mut StepLog) -> Result<(), String> {
     pool.mortar(&["peer", "probe", &hosts[1]])?;
     pool.mortar(&["peer", "probe", &hosts[2]])?;
     steps.report("the three peers form a trusted pool");
+    Ok(())
+}
+
+/// Starts the pool, then creates, starts and mounts the demo volume.
+fn set_up_pool(pool: &mut Pool, steps: &mut StepLog) -> Result<(), String> {
+    start_peers(pool, steps)?;
     let of_set = |set| [pool.brick_spec(0, set), pool.brick_spec(1, set)];
     let bricks: Vec<String> = (0..pool.sets()).flat_map(of_set).collect();
     let mut create = vec!["volume", "create", "v01", "replica", "2"];

@@ -111,6 +111,11 @@ impl Pool {
         self.dir.join(format!("peer{}", peer + 1)).join(brick)
     }
 
+    /// Returns the directory that stands for the disk of `peer`.
+    pub fn disk_path(&self, peer: usize) -> PathBuf {
+        self.dir.join(format!("disk{}", peer + 1))
+    }
+
     /// Returns the `HOST:/PATH` name of the brick that `peer` hosts for replica set `set`.
     pub fn brick_spec(&self, peer: usize, set: usize) -> String {
         format!(
@@ -254,7 +259,8 @@ impl Pool {
         Ok((2 * self.sets as u64).saturating_sub(serving))
     }
 
-    fn json(&self, args: &[&str]) -> Result<serde_json::Value, String> {
+    /// Like [`Pool::mortar`], with `--json`.
+    pub fn json(&self, args: &[&str]) -> Result<serde_json::Value, String> {
         let mut all = vec!["--json"];
         all.extend(args);
         serde_json::from_str(&self.mortar(&all)?).map_err(|error| error.to_string())

@@ -170,6 +170,7 @@ pub(super) async fn of(command: &VolumeCommand, session: &Session<'_>) -> Option
             )
         }
         VolumeCommand::Create { .. }
+        | VolumeCommand::Grow { .. }
         | VolumeCommand::Info { .. }
         | VolumeCommand::List
         | VolumeCommand::GeoReplication { .. }

@@ -7,8 +7,8 @@ use serde_json::json;
 
 use super::xml::Element;
 use crate::grammar::{
-    ClientCommand, Command, MemberCommand, PoolCommand, RegistryCommand, ScheduleCommand,
-    SnapshotCommand, TokenCommand, VolumeCommand,
+    ClientCommand, Command, DiskCommand, MemberCommand, PoolCommand, RegistryCommand,
+    ScheduleCommand, SnapshotCommand, TokenCommand, VolumeCommand,
 };
 use crate::session::Session;
 use crate::{Failure, Report};
@@ -58,6 +58,7 @@ pub fn check_has_xml(command: &Command) -> Result<(), Failure> {
             other,
             Command::Status
                 | Command::Doctor
+                | Command::Disk(DiskCommand::List | DiskCommand::Plan)
                 | Command::Snapshot(
                     SnapshotCommand::Schedule(ScheduleCommand::List { .. })
                         | SnapshotCommand::Jobs { .. }

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 
 const RIGHTS_HELP: &str = "RIGHT is read-only, read-write, admin or none. VOLUME may be 'all', and \
     all=admin also administers the pool. VOLUME/PATH confines the client to a directory with a quota. \
@@ -32,6 +32,42 @@ pub enum PeerCommand {
     },
     /// Show the other peers and whether they are connected
     Status,
+    /// Put a host in a zone, such as a rack; the replicas of a managed volume go to different zones
+    Zone {
+        /// Host name or address
+        #[arg(value_name = "HOST")]
+        peer: String,
+        /// A name, or 'none' to make the host a zone by itself
+        zone: String,
+    },
+    /// Ask whether a host may be shut down now, and move its primaries away first
+    #[command(
+        override_usage = "mortar peer maintenance <HOST> {check | start [--for <TIME>] [force] | stop}"
+    )]
+    Maintenance {
+        /// Host name or address
+        #[arg(value_name = "HOST")]
+        peer: String,
+        /// What to do
+        action: MaintenanceAction,
+        /// 'force': start although a volume or the registry needs the host
+        #[arg(value_name = "force")]
+        words: Vec<String>,
+        /// The maintenance ends by itself after this time, and the host's bricks can then be rebuilt
+        #[arg(long = "for", value_name = "TIME", default_value = "4h", value_parser = super::time)]
+        length: Duration,
+    },
+}
+
+/// The actions of `mortar peer maintenance`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum MaintenanceAction {
+    /// Exit with 0 if the pool can do without the host.
+    Check,
+    /// Check that, hand over its primaries, and rebuild none of its bricks.
+    Start,
+    /// End the maintenance.
+    Stop,
 }
 
 /// Subcommands of `mortar pool`.

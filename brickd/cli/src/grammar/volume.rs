@@ -5,16 +5,32 @@ use clap::Subcommand;
 /// Subcommands of `mortar volume`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum VolumeCommand {
-    /// Create a volume from bricks, which are directories on the pool's hosts
+    /// Create a volume on the pool's disks, or from listed bricks, which are directories on its hosts
     #[command(
-        override_usage = "mortar volume create <NAME> [replica <COUNT> [arbiter 1|thin-arbiter 1]] [transport tcp] <HOST:/PATH>... [force]"
+        override_usage = "mortar volume create <NAME> replica <COUNT> [sets <COUNT>] [--dry-run]
+       mortar volume create <NAME> [replica <COUNT> [arbiter 1|thin-arbiter 1]] [transport tcp] <HOST:/PATH>... [force]"
     )]
     Create {
         /// Volume name: letters, digits, '-' and '_'
         name: String,
-        /// Replica count, transport (tcp), bricks as HOST:/PATH, and 'force' to skip checks
+        /// Replica count, number of replica sets, transport (tcp), bricks as HOST:/PATH, and 'force' to skip checks
         #[arg(value_name = "WORDS", required = true)]
         words: Vec<String>,
+        /// Without bricks: only show where they would be placed
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// Spread a managed volume over all disks, after 'mortar disk add'; 'stop' cancels that
+    #[command(override_usage = "mortar volume grow <NAME> [stop] [--dry-run]")]
+    Grow {
+        /// Volume name
+        name: String,
+        /// 'stop': begin no more moves
+        #[arg(value_parser = ["stop"], conflicts_with = "dry_run")]
+        stop: Option<String>,
+        /// Only show what would be added or moved
+        #[arg(long)]
+        dry_run: bool,
     },
     /// Start a volume; 'force' also starts stopped bricks, and 'force HOST:/PATH' treats that
     /// brick's data as authoritative

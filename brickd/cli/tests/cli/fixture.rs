@@ -197,6 +197,13 @@ impl Admin for MockAdmin {
     type SnapshotDiffStream =
         tokio_stream::Empty<Result<mortar_proto::control::SnapshotDiffReply, Status>>;
 
+    async fn disks(
+        &self,
+        _: Request<mortar_proto::control::DiskRequest>,
+    ) -> RpcResult<mortar_proto::control::DiskReply> {
+        Err(Status::unimplemented(""))
+    }
+
     async fn snapshot_diff(
         &self,
         _: Request<mortar_proto::control::SnapshotDiffRequest>,

@@ -27,6 +27,7 @@ pub fn volume(name: &str) -> Volume {
         peer,
         path: format!("/data/{name}"),
         status: BrickStatus::BrickUp.into(),
+        disk: 0,
     };
     let epoch = Epoch {
         number: 3,
@@ -63,6 +64,7 @@ pub fn volume_of_two_sets(name: &str) -> Volume {
             peer,
             path: "/more".to_owned(),
             status: BrickStatus::BrickUp.into(),
+            disk: 0,
         });
     }
     volume.sets.push(ReplicaSet {

@@ -27,6 +27,7 @@ pub fn of(view: &View, volume: &Volume) -> View {
         admin_allow: view.admin_allow.clone(),
         claims: Vec::new(),
         security: view.security.clone(),
+        inventory: super::inventory::of_volume(view, volume),
     }
 }
 
@@ -44,6 +45,7 @@ pub fn is_same(one: &View, other: &View) -> bool {
         for set in view.volumes.values_mut().flat_map(|it| &mut it.sets) {
             (set.epoch, set.history, set.sole_sync) = (None, Vec::new(), None);
             set.generation = 0;
+            set.skipped.clear();
         }
         view
     };
@@ -381,6 +383,8 @@ fn with_state_of(volume: &Volume, theirs: &Volume, peers: &HashMap<u64, Peer>) -
         if number(ours) > number(set) && ours.epoch.as_ref().is_some_and(fits) {
             (set.epoch, set.history) = (ours.epoch.clone(), ours.history.clone());
         }
+        // The definition may be older than the end of a copy.
+        set.filling.clear();
     }
     next
 }

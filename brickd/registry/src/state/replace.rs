@@ -83,6 +83,13 @@ pub(super) fn replace_brick(
              before it can be replaced"
         ));
     }
+    if set.outgoing.contains(&old) {
+        return Err(format!(
+            "brick {old:016x} of volume {name} has been replaced already: see 'mortar disk plan'"
+        ));
+    }
+    super::members::unlist(set, old);
+    let index = set.index;
     if data == SetData::Lost {
         set.given_up = true;
         volume.layout_version = volume.layout_version.saturating_add(1);
@@ -95,6 +102,9 @@ pub(super) fn replace_brick(
     }
     for brick in volume.bricks.iter_mut().filter(|brick| brick.id == old) {
         *brick = new.clone();
+    }
+    if data == SetData::Lost {
+        super::members::give_up_outgoing(volume, index);
     }
     volume.limits = common_limits(volume.limits, command.limits);
     Ok(())

@@ -18,6 +18,9 @@ pub(super) fn change_replicas(view: &mut View, command: &ChangeCopies) -> Result
     if is_applied(&volume, command) {
         return Ok(());
     }
+    if let Some(set) = volume.sets.iter().find(|it| !it.outgoing.is_empty()) {
+        return Err(outgoing_refusal(&name, set));
+    }
     for id in &command.remove {
         remove(&mut volume, *id)?;
     }
@@ -59,6 +62,9 @@ pub(super) fn move_set(view: &mut View, command: &MoveSet) -> Result<(), String>
         return Err(format!("a volume must have 1 to {BRICKS_MAX} bricks"));
     }
     if let Some(set) = volume.sets.iter_mut().find(|set| set.index == index) {
+        if !set.outgoing.is_empty() {
+            return Err(outgoing_refusal(&name, set));
+        }
         let (replica, last) = (
             volume.replica.max(1) as usize,
             set.bricks.len().saturating_sub(1),
@@ -91,7 +97,7 @@ pub(super) fn move_set(view: &mut View, command: &MoveSet) -> Result<(), String>
     }
     let replica = volume.replica.max(1) as usize;
     let wrong = |set: &&ReplicaSet| match set.replaced {
-        0 => ![replica, 2 * replica].contains(&set.bricks.len()),
+        0 => ![replica, 2 * replica].contains(&set.staying().len()),
         _ => set.bricks.len() != replica + 1,
     };
     if let Some(set) = volume.sets.iter().find(wrong) {
@@ -109,7 +115,15 @@ pub(super) fn move_set(view: &mut View, command: &MoveSet) -> Result<(), String>
     Ok(())
 }
 
-fn sort_by_set(volume: &mut Volume) {
+fn outgoing_refusal(volume: &str, set: &ReplicaSet) -> String {
+    format!(
+        "a brick of replica set {} of volume {volume} is being replaced: wait until 'mortar disk \
+         plan' no longer lists the set",
+        set.index
+    )
+}
+
+pub(super) fn sort_by_set(volume: &mut Volume) {
     let sets = volume.sets.iter();
     let in_order: Vec<u64> = sets.flat_map(|set| set.bricks.clone()).collect();
     let place_of = |id: u64| in_order.iter().position(|other| *other == id);
@@ -124,7 +138,7 @@ fn is_applied(volume: &Volume, command: &ChangeCopies) -> bool {
         && !command.remove.iter().any(|id| known.contains(id))
 }
 
-fn remove(volume: &mut Volume, id: u64) -> Result<(), String> {
+pub(super) fn remove(volume: &mut Volume, id: u64) -> Result<(), String> {
     let name = &volume.name;
     let set = volume.sets.iter_mut().find(|set| set.bricks.contains(&id));
     let set = set.ok_or_else(|| format!("brick {id:016x} is not part of volume {name}"))?;
@@ -136,6 +150,7 @@ fn remove(volume: &mut Volume, id: u64) -> Result<(), String> {
         ));
     }
     set.bricks.retain(|brick| *brick != id);
+    super::members::unlist(set, id);
     volume.bricks.retain(|brick| brick.id != id);
     Ok(())
 }

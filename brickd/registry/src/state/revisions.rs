@@ -11,10 +11,10 @@ use mortar_proto::registry::command::What;
 use mortar_proto::registry::{RollForward, View, Volume};
 
 use super::super::types::Change;
-use super::definition;
+use super::{definition, inventory};
 
 /// Maximum length of a list. A registry that is further behind is compared field by field.
-const REVISIONS_MAX: usize = 64;
+const REVISIONS_MAX: usize = 1024;
 
 /// Returns whether `stored`, the volume definition in a brick, is a later revision of `volume`: its
 /// list of changes contains the latest change of `volume`, followed by at least one more.
@@ -72,6 +72,9 @@ fn changed_volume(what: &What) -> Option<&String> {
         What::SetOldClients(it) => Some(&it.volume),
         What::DrainSet(it) | What::RetireSet(it) => Some(&it.volume),
         What::MoveRoot(it) => Some(&it.volume),
+        What::ChangeMembers(it) => Some(&it.volume),
+        What::SetMovable(it) => Some(&it.volume),
+        What::ForgetBrick(it) => Some(&it.volume),
         // An outdated registry does these by itself, or for its restore, before it has met all bricks.
         What::SetVolumeStatus(_)
         | What::ChangeEpoch(_)
@@ -83,6 +86,7 @@ fn changed_volume(what: &What) -> Option<&String> {
         | What::DeleteVolume(_)
         | What::RemovePeer(_)
         | What::ChangeSecurity(_)
+        | What::ChangeInventory(_)
         | What::SetAdminAllow(_)
         | What::SetSnapshotSettings(_)
         | What::TakeClaim(_)
@@ -100,7 +104,7 @@ pub(super) fn roll_forward(view: &mut View, command: &RollForward) -> Result<(),
         .as_ref()
         .ok_or("malformed command: the volume definition is missing")?;
     match view.index == command.expect_index {
-        true => definition::replace(view, stored),
+        true => definition::replace(view, stored).map(|()| inventory::adopt(view, stored)),
         false => Err("the registry has changed meanwhile".to_owned()),
     }
 }

@@ -41,6 +41,7 @@ fn volume(name: &str, first_brick: u64) -> Volume {
         peer: 1 + at,
         path: format!("/bricks/{name}"),
         status: BrickStatus::BrickUp as i32,
+        disk: 0,
     };
     Volume {
         name: name.to_owned(),
@@ -475,6 +476,7 @@ fn new_brick(id: u64, peer: u64, path: &str) -> Brick {
         peer,
         path: path.to_owned(),
         status: BrickStatus::BrickUp as i32,
+        disk: 0,
     }
 }
 

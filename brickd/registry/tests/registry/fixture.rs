@@ -192,6 +192,7 @@ pub fn create(name: &str, peers: &[u64]) -> Command {
             peer: *peer,
             path: format!("/bricks/{name}"),
             status: 0,
+            disk: 0,
         })
         .collect();
     let set = ReplicaSet {

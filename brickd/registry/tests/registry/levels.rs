@@ -8,9 +8,10 @@ use mortar_proto::Program;
 use mortar_proto::control::pool_server::{Pool, PoolServer};
 use mortar_proto::control::{
     Activity, BarrierReply, CheckPage, CheckRequest, Done, Empty, Examined, Identity, JoinReply,
-    JoinRequest, LeaveRequest, LocalBricksReply, PrepareBrickReply, PrepareBrickRequest,
-    RecallReply, RecallRequest, RegistryStatusReply, RootNames, RootNamesRequest, SessionsReply,
-    SessionsRequest, VolumeHealReply, VolumeHealRequest, VolumeName, WatchViewRequest,
+    JoinRequest, LeaveRequest, LocalBricksReply, LocalDiskReply, LocalDiskRequest,
+    PrepareBrickReply, PrepareBrickRequest, RecallReply, RecallRequest, RegistryStatusReply,
+    RootNames, RootNamesRequest, SessionsReply, SessionsRequest, VolumeHealReply,
+    VolumeHealRequest, VolumeName, WatchViewRequest,
 };
 use mortar_proto::registry::change_snapshots::What;
 use mortar_proto::registry::{
@@ -89,6 +90,9 @@ impl Pool for OldPeer {
         unavailable()
     }
     async fn prepare_brick(&self, _: Request<PrepareBrickRequest>) -> RpcResult<PrepareBrickReply> {
+        unavailable()
+    }
+    async fn local_disks(&self, _: Request<LocalDiskRequest>) -> RpcResult<LocalDiskReply> {
         unavailable()
     }
     async fn local_heal(&self, _: Request<VolumeHealRequest>) -> RpcResult<VolumeHealReply> {

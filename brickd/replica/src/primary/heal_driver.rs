@@ -100,6 +100,8 @@ pub struct BrickMove {
     pub to: Vec<BrickId>,
     /// How much the heals are throttled in favour of applications.
     pub pace: RebalanceThrottle,
+    /// They wait, because a host of this set is busy with a set that lacks a replica.
+    pub yields_to_rebuild: bool,
 }
 
 /// The part of a replica that runs the heals of the other replicas.

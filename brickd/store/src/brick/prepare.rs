@@ -426,7 +426,7 @@ pub(super) fn open(path: &Path, identity: &BrickIdentity) -> Result<OpenedBrick,
 
 /// Takes an exclusive flock on `.mortar`, so that only one process uses the brick. Retries briefly,
 /// because a forked child keeps a just-released lock alive until it calls exec.
-fn lock_brick(path: &Path, private: &OwnedFd) -> Result<(), SetupError> {
+pub(super) fn lock_brick(path: &Path, private: &OwnedFd) -> Result<(), SetupError> {
     for _ in 0..LOCK_TRIES {
         match rustix::fs::flock(private, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => return Ok(()),

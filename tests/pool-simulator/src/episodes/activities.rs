@@ -4,6 +4,7 @@ mod busy_restore;
 mod clone;
 mod directory_race;
 mod disk_images;
+mod disk_trouble;
 mod full_directories;
 mod full_volume;
 mod large_files;
@@ -43,6 +44,7 @@ use crate::snapshots::Image;
 use crate::world::{TOP, World};
 use directory_race::DirectoryRace;
 use disk_images::DiskImages;
+use disk_trouble::DiskTrouble;
 use full_directories::{Class, FullDirectories};
 use full_volume::make_room;
 use large_files::LargeFiles;
@@ -115,6 +117,10 @@ pub enum Kind {
     /// Files or names are damaged on one replica.
     Damage,
     DiskImages,
+    /// A disk or a host of a managed volume is lost, retired or rebooted.
+    DiskTrouble,
+    /// The same, while another replica is damaged.
+    DiskTroubleWithDamage,
 }
 
 pub enum Activity {
@@ -144,6 +150,7 @@ pub enum Activity {
     SiteSwitch(Random),
     Damage(Box<SilentDamage>),
     DiskImages(DiskImages),
+    DiskTrouble(Box<DiskTrouble>),
     /// This host returns, and has missed some calls.
     Heal(Host),
     /// The replica set with these bricks is drained.
@@ -202,6 +209,8 @@ impl Kind {
             | Kind::Refusals
             | Kind::FullDirectories
             | Kind::Damage
+            | Kind::DiskTrouble
+            | Kind::DiskTroubleWithDamage
             | Kind::Takeover => Faults::OwnAndStruck,
             Kind::Outage => Faults::Own(&[
                 Strike::Nothing,
@@ -246,7 +255,31 @@ impl Kind {
     /// Returns whether the mounts can use the tree meanwhile.
     pub fn allows_calls(self) -> bool {
         self.may_have_logger()
-            || [Kind::FullVolume, Kind::RefusingBackup, Kind::AlteredBrick].contains(&self)
+            || [
+                Kind::FullVolume,
+                Kind::RefusingBackup,
+                Kind::AlteredBrick,
+                Kind::DiskTrouble,
+            ]
+            .contains(&self)
+    }
+
+    /// Returns whether it can do with bricks that are on any disk, and that move.
+    fn suits_managed_volume(self) -> bool {
+        [
+            Kind::Calls,
+            Kind::NameRace,
+            Kind::RangeLocks,
+            Kind::Heal,
+            Kind::Expansion,
+            Kind::Snapshot,
+            Kind::SnapshotDeletion,
+            Kind::Restore,
+            Kind::Round,
+            Kind::DiskTrouble,
+            Kind::DiskTroubleWithDamage,
+        ]
+        .contains(&self)
     }
 
     pub fn may_have_logger(self) -> bool {
@@ -293,6 +326,7 @@ impl Activity {
     /// Returns whether a replica may leave its set, because it is replaced or has a damaged directory.
     pub fn may_evict(&self) -> bool {
         matches!(self, Activity::Damage(it) if it.may_evict())
+            || matches!(self, Activity::DiskTrouble(_))
     }
 
     /// Lets a replica that has left its set be healed. Until then, `doctor` must name the cause. A brick that has gone
@@ -351,6 +385,7 @@ impl Activity {
             Activity::ManyFiles(files) => files.run(world),
             Activity::Damage(damage) => damage.run(world, excuses),
             Activity::DiskImages(images) => images.run(world, excuses),
+            Activity::DiskTrouble(trouble) => trouble.run(world, excuses),
             Activity::SiteSwitch(random) => site_switch::run(world, random.clone()),
             Activity::RangeLocks(random) => range_locks::run(world, excuses, random.clone()),
             Activity::LargeFiles(files) => files.run(world, excuses),
@@ -401,6 +436,7 @@ impl Episodes<'_> {
         let has_secondary = self.world.secondary.is_some();
         let may_refuse = is_simulated() && !has_logs(self.world);
         let can_fail_over = plan.replicas > 1 && plan.peers > 2;
+        let is_managed = plan.has(&Part::Managed);
         let kinds = [
             (Kind::Calls, true),
             (Kind::Restart, !has_logs(self.world)),
@@ -461,8 +497,11 @@ impl Episodes<'_> {
             (Kind::RoundWithoutRoom, has_secondary),
             (Kind::SiteSwitch, has_secondary),
             (Kind::Demotion, has_secondary),
+            (Kind::DiskTrouble, is_managed),
+            (Kind::DiskTroubleWithDamage, is_managed && !has_secondary),
         ];
-        Vec::from_iter(kinds.iter().filter(|it| it.1).map(|it| it.0))
+        let possible = kinds.iter().filter(|it| it.1).map(|it| it.0);
+        Vec::from_iter(possible.filter(|it| !is_managed || it.suits_managed_volume()))
     }
 
     /// Makes some durable changes, without a fault.
@@ -583,6 +622,9 @@ impl Episodes<'_> {
             Kind::DiskImages => {
                 Activity::DiskImages(DiskImages::prepare(world, self.random.fork()))
             }
+            Kind::DiskTrouble | Kind::DiskTroubleWithDamage => {
+                self.begin_disk_trouble(kind, excuses)
+            }
             Kind::SiteSwitch => Activity::SiteSwitch(self.random.fork()),
             Kind::RoundWithoutRoom => {
                 pool.brick_hosts
@@ -680,6 +722,25 @@ impl Episodes<'_> {
         }
     }
 
+    fn begin_disk_trouble(&mut self, kind: Kind, excuses: &Excuses) -> Activity {
+        let world = self.world;
+        let damage = (kind == Kind::DiskTroubleWithDamage).then(|| {
+            self.delete_snapshots();
+            // The loss of a replica counts for the damage as any other strike does.
+            excuses.record_strike();
+            SilentDamage::prepare(world, self.number, self.random.fork()).for_rebuild()
+        });
+        let set = world.set_of(damage.as_ref().map_or(ROOT, SilentDamage::directory));
+        let victim = self.random.pick(&world.pool.replicas_of(set));
+        let trouble = DiskTrouble::prepare(world, &victim, damage, self.random.fork());
+        excuses.pauses.allow_each_call(pauses::OF_SILENCE);
+        if trouble.has_second_loss() {
+            excuses.pauses.allow(&CLIENTS, pauses::UNBOUNDED);
+            excuses.allow_interruption(&CLIENTS);
+        }
+        Activity::DiskTrouble(Box::new(trouble))
+    }
+
     fn delete_snapshots(&mut self) {
         self.snapshots.clear();
         crate::snapshots::delete_all(self.world);
@@ -745,6 +806,11 @@ impl Episodes<'_> {
             Activity::ManyFiles(files) => files.conclude(world),
             Activity::Damage(damage) => damage.conclude(world, excuses),
             Activity::DiskImages(images) => images.conclude(world, excuses),
+            Activity::DiskTrouble(trouble) => {
+                excuses.pauses.allow(&CLIENTS, pauses::UNBOUNDED);
+                trouble.conclude(world, excuses);
+                self.sets = world.pool.bricks().len() / world.plan.replicas;
+            }
             Activity::StalledLog(..)
             | Activity::RefusedLog(_)
             | Activity::RemovedLinks(..)

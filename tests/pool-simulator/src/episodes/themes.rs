@@ -31,10 +31,12 @@ pub enum Theme {
     Damage,
     /// Crashes part the data of files from their checksums.
     Checksums,
+    /// The disks and hosts of a managed volume come and go.
+    Disks,
 }
 
 impl Theme {
-    pub const ALL: [Theme; 15] = [
+    pub const ALL: [Theme; 16] = [
         Theme::Durability,
         Theme::Crashes,
         Theme::Failovers,
@@ -50,6 +52,7 @@ impl Theme {
         Theme::Sites,
         Theme::Damage,
         Theme::Checksums,
+        Theme::Disks,
     ];
 
     /// Consecutive seeds take the themes in turn.
@@ -62,6 +65,7 @@ impl Theme {
         match self {
             Theme::Jobs => 10,
             Theme::Sites => 4,
+            Theme::Disks => 5,
             Theme::Space | Theme::Stalls | Theme::Failovers | Theme::Damage | Theme::Checksums => {
                 14
             }
@@ -130,6 +134,11 @@ impl Theme {
             Theme::Sites => &[(Kind::SiteSwitch, 1)],
             Theme::Damage => &[(Kind::Damage, 1)],
             Theme::Checksums => &[(Kind::DiskImages, 1)],
+            Theme::Disks => &[
+                (Kind::DiskTrouble, 5),
+                (Kind::DiskTroubleWithDamage, 3),
+                (Kind::Snapshot, 1),
+            ],
         }
     }
 
@@ -154,6 +163,7 @@ impl Theme {
             | Theme::Jobs
             | Theme::Space
             | Theme::Damage
+            | Theme::Disks
             | Theme::Sites => &[],
         }
     }
@@ -163,6 +173,12 @@ impl Theme {
             Theme::Durability => &[Strike::Blackout],
             Theme::Crashes => &[Strike::Kill, Strike::KillWithCaller],
             Theme::Refusals => &[Strike::Kill],
+            Theme::Disks => &[
+                Strike::Nothing,
+                Strike::Kill,
+                Strike::PowerLoss,
+                Strike::Blackout,
+            ],
             Theme::Damage => &[
                 Strike::Nothing,
                 Strike::Nothing,

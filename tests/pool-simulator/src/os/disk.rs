@@ -1,4 +1,4 @@
-//! The disks of the simulated hosts. Each has one for its bricks, and one for its data directory.
+//! The disks of the simulated hosts. Each has one or two for its bricks, and one for its data directory.
 
 mod backup;
 pub mod comparison;
@@ -18,7 +18,9 @@ use super::scheduler::{self, observe};
 use super::{Host, Process};
 use crate::random::Random;
 pub use backup::{Backup, Original};
-pub use simulated::{Effect, enlarge_directory, file_clock, fill_directory, while_denied};
+pub use simulated::{
+    Effect, break_down, enlarge_directory, file_clock, fill_directory, unmount, while_denied,
+};
 
 /// Holds all files of the simulation. The real directory is hidden.
 const TOP: &str = "/run";
@@ -116,7 +118,7 @@ pub fn close_files(host: Host) {
     let (home, disk) = (home(host), Disk(host).path());
     match disks() {
         Disks::Real => ext4::close_all(&home, &disk),
-        Disks::Simulated(_) => [home, disk].iter().for_each(|it| simulated::close_all(it)),
+        Disks::Simulated(_) => simulated::close_all(host),
     }
 }
 
@@ -157,15 +159,28 @@ impl Disk {
         }
     }
 
+    /// Returns the mount points of this disk and of a second one, which only a host of a managed volume has.
+    pub fn both_paths(self) -> [PathBuf; 2] {
+        [self.path(), home(self.0).join("second")]
+    }
+
+    /// Mounts a new file system at `path`, in place of any that is there. The disks must be simulated.
+    pub fn install(self, path: &Path) {
+        let Disks::Simulated(formats) = disks() else {
+            panic!("real disks are not exchanged");
+        };
+        match fs::create_dir(path) {
+            Ok(()) => sync(&home(self.0)),
+            Err(_) => drop(simulated::unmount(path)),
+        }
+        simulated::mount(path, formats[self.0.0 % formats.len()], self.0);
+    }
+
     /// Discards what has not been synced on the host, or a part of it. No file may be open.
     pub fn lose_power(self) {
         match disks() {
             Disks::Real => ext4::lose_power(&self.path()),
-            Disks::Simulated(_) => observe(|| {
-                [home(self.0), self.path()]
-                    .iter()
-                    .for_each(|it| simulated::lose_power(it));
-            }),
+            Disks::Simulated(_) => observe(|| simulated::lose_power(self.0)),
         }
     }
 
@@ -177,7 +192,10 @@ impl Disk {
     }
 
     pub fn sync(self) {
-        sync(&self.path());
+        let paths = self.both_paths().into_iter();
+        paths
+            .filter(|it| observe(|| it.exists()))
+            .for_each(|it| sync(&it));
     }
 
     /// Keeps the directories from growing beyond `kib`, if given.
@@ -234,7 +252,12 @@ impl Disk {
 }
 
 fn sync(path: &Path) {
-    observe(|| rustix::fs::syncfs(File::open(path).unwrap()).unwrap());
+    // A dead disk has nothing to sync.
+    observe(|| {
+        File::open(path)
+            .map(|it| rustix::fs::syncfs(it).unwrap())
+            .ok()
+    });
 }
 
 /// Makes the next write of file data on `host` take `time`.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt::{Debug, Write};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{LazyLock, Mutex};
 use std::time::Duration;
 
@@ -38,6 +38,10 @@ const REPLICA_TARGET: &str = "brickd_replica";
 static LOCK_BROKEN_AT: Mutex<Option<Duration>> = Mutex::new(None);
 const TAKEOVERS_TARGET: &str = "brickd_replica::primary::silent_sessions";
 
+/// The number of the disk planner's log lines.
+static PLANNER_EVENTS: AtomicUsize = AtomicUsize::new(0);
+const PLANNER_TARGET: &str = "brickd_admin::commands::disks::runner";
+
 /// The modules whose warnings report damage.
 const DAMAGE_TARGETS: [&str; 5] = [
     "brickd_store::brick::digests::directories",
@@ -56,6 +60,10 @@ pub fn allowing_unclean_stops(work: impl FnOnce()) {
     ALLOWS_UNCLEAN_STOPS.store(true, Ordering::Relaxed);
     work();
     ALLOWS_UNCLEAN_STOPS.store(false, Ordering::Relaxed);
+}
+
+pub fn planner_events() -> usize {
+    PLANNER_EVENTS.load(Ordering::Relaxed)
 }
 
 pub fn offline_reasons() -> Vec<String> {
@@ -107,6 +115,7 @@ impl Subscriber for Log {
             *rate = (second, if rate.0 == second { rate.1 + 1 } else { 1 });
             assert!(rate.1 < EVENTS_PER_SECOND_MAX, "{target} spins");
         }
+        PLANNER_EVENTS.fetch_add(usize::from(target == PLANNER_TARGET), Ordering::Relaxed);
         let is_collected = [WAITS_TARGET, REPLICA_TARGET, TAKEOVERS_TARGET].contains(&target);
         let is_alarm =
             level == Level::WARN && DAMAGE_TARGETS.iter().any(|it| target.starts_with(it));

@@ -5,6 +5,7 @@ mod large_directory;
 mod large_files;
 mod open_files;
 mod rebalance;
+mod rebuild;
 mod replace;
 mod replica_count;
 mod round_trip;

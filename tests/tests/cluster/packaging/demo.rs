@@ -184,6 +184,16 @@ fn demo_with_two_sets_distributes_files_over_four_bricks() {
     assert_demo_prints(&["--sets", "2"], &steps);
 }
 
+#[test]
+fn demo_shows_a_rebuild() {
+    let steps = [
+        "erased its disk",
+        "rebuilt without a command",
+        "0 errors in",
+    ];
+    assert_demo_prints(&["--rebuild"], &steps);
+}
+
 #[test(busy)]
 fn ctrl_c_at_any_step_leaves_nothing() {
     for step in [

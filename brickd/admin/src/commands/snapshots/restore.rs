@@ -330,7 +330,7 @@ impl AdminService {
         Ok(self.register_job(name, job).await?)
     }
 
-    /// Creates the volume of a clone, with a brick beside each of the original's, and starts the
+    /// Creates the volume of a clone, with a brick beside each of the original's unless that is managed, and starts the
     /// job that copies the snapshot into it.
     pub(in crate::commands) async fn begin_clone(
         &self,
@@ -362,7 +362,8 @@ impl AdminService {
             .iter()
             .flat_map(|it| it.bricks.iter().take(volume.replica as usize));
         let bricks = ids
-            .filter_map(|id| volume.bricks.iter().find(|it| it.id == *id))
+            .filter(|_| !brickd_options::is_managed(&volume))
+            .filter_map(|id| volume.brick(*id))
             .filter_map(|it| {
                 Some(format!(
                     "{}:{}-{name}",
@@ -374,6 +375,7 @@ impl AdminService {
             volume: name.clone(),
             replica: volume.replica,
             bricks: bricks.collect(),
+            sets: volume.sets.len() as u32,
             force: request.force,
             ..VolumeCreateRequest::default()
         })

@@ -159,6 +159,7 @@ impl Pool {
                 .id,
             path: (*path).to_owned(),
             status: BrickStatus::BrickUp.into(),
+            disk: 0,
         };
         let bricks: Vec<Brick> = bricks.iter().map(brick).collect();
         let set = ReplicaSet {
@@ -360,6 +361,14 @@ impl Registry for FakeRegistry {
 
     fn min_peer_level(&self) -> u32 {
         mortar_proto::wire::LEVEL
+    }
+
+    fn leader(&self) -> Option<(PeerId, u64)> {
+        Some((PeerId(1), 1))
+    }
+
+    fn voters(&self) -> usize {
+        self.state.lock().peers.len()
     }
 
     fn local(&self) -> Peer {

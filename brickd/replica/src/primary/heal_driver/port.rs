@@ -139,9 +139,15 @@ impl DriverPort {
     /// are not throttled. Fails if the heal has stopped.
     fn throttle_if_moving(&self) -> Result<(), TargetLost> {
         let replica = self.check_running()?;
-        let brick_move = replica.heal_state.brick_move.lock().clone();
-        let Some(brick_move) = brick_move.filter(|brick_move| brick_move.to.contains(&self.target))
-        else {
+        let own_move = || {
+            let brick_move = replica.heal_state.brick_move.lock().clone();
+            brick_move.filter(|it| it.to.contains(&self.target))
+        };
+        while own_move().is_some_and(|it| it.yields_to_rebuild) {
+            replica.stop.sleep(WORK_MAX);
+            self.check_running()?;
+        }
+        let Some(brick_move) = own_move() else {
             return Ok(());
         };
         let worked = self.paused_at.lock().elapsed();

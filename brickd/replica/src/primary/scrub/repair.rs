@@ -6,7 +6,7 @@ use brickd_namespace::Origin;
 use brickd_namespace::keys::{Key, Keys, Mode, keys_of};
 use brickd_namespace::lease_table::{Author, broken_by};
 use brickd_repair::heal::query::{if_exists, parse_seek_reply, scrub_stat_query, seek_data_query};
-use brickd_repair::heal::scrub::{Mismatch, VoteOutcome, majority_vote};
+use brickd_repair::heal::scrub::{Mismatch, VoteOutcome};
 use bytes::Bytes;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
@@ -137,7 +137,7 @@ impl Scrubber<'_> {
             };
             let mut still = Vec::new();
             for piece in pieces(range.start..range.end.min(object.size), FINE_SUM_BYTES) {
-                if majority_vote(&self.data_sums(gfid, &piece)?) == VoteOutcome::NoMajority {
+                if self.vote_on_data(&self.data_sums(gfid, &piece)?) == VoteOutcome::NoMajority {
                     add_range(&mut still, piece);
                 }
             }

@@ -36,6 +36,8 @@ enum Use {
     Replacement,
     /// Their replica set is drained.
     Migration,
+    /// Another activity takes a replica away.
+    Rebuild,
 }
 
 impl Use {
@@ -162,6 +164,18 @@ impl SilentDamage {
         sleep(Duration::from_secs(61));
     }
 
+    /// Leaves the fault to the caller, who does not call [`Self::run`].
+    pub fn for_rebuild(self) -> Self {
+        SilentDamage {
+            usage: Use::Rebuild,
+            ..self
+        }
+    }
+
+    pub fn directory(&self) -> &str {
+        &self.directory
+    }
+
     /// Returns whether a replica may leave its set.
     pub fn may_evict(&self) -> bool {
         self.incomplete.is_some() || self.usage == Use::Replacement
@@ -173,7 +187,7 @@ impl SilentDamage {
             std::mem::take(&mut *self.subjects.lock().unwrap()),
         );
         let calls = match self.usage {
-            Use::Nothing => 0,
+            Use::Nothing | Use::Rebuild => 0,
             Use::Reads | Use::ReadsAndWrites => 2 * FILES,
             Use::Replacement => {
                 let pool = (&world.pool, world.plan.replicas);

@@ -113,20 +113,44 @@ fn announce(mount: usize) {
     fs::write(format!("{settings}/journal_task"), "1\n").unwrap();
 }
 
-/// Closes all descriptors of the file system at `path`.
-pub fn close_all(path: &Path) {
-    let mount = node_at(path).mount;
-    lock().vfs.close_all(mount);
+/// Returns the file systems of `host`, also those that are not mounted. The root belongs to no host.
+fn mounts_of(host: Host) -> Vec<usize> {
+    let mounts = &lock().vfs.mounts;
+    (1..mounts.len())
+        .filter(|it| mounts[*it].host == host)
+        .collect()
 }
 
-/// Keeps a random legal subset of what is not synced on the file system at `path`. No file may be open.
-pub fn lose_power(path: &Path) {
-    let mount = node_at(path).mount;
-    {
-        let State { vfs, random, .. } = &mut *lock();
-        vfs.mounts[mount].lose_power(random);
+/// Closes all descriptors of the file systems of `host`.
+pub fn close_all(host: Host) {
+    mounts_of(host)
+        .into_iter()
+        .for_each(|it| lock().vfs.close_all(it));
+}
+
+/// Keeps a random legal subset of what is not synced on each file system of `host`. No file may be open.
+pub fn lose_power(host: Host) {
+    for mount in mounts_of(host) {
+        {
+            let State { vfs, random, .. } = &mut *lock();
+            vfs.mounts[mount].lose_power(random);
+        }
+        announce(mount);
     }
-    announce(mount);
+}
+
+/// Unmounts the file system at `path`, on which no file may be open. Returns the function that mounts it again.
+pub fn unmount(path: &Path) -> impl FnOnce() + use<> {
+    let mount = node_at(path).mount;
+    let point = lock().vfs.unmount(mount);
+    move || lock().vfs.remount(point, mount)
+}
+
+/// Makes all calls on the file system at `path` fail with EIO. Returns the function that ends this.
+pub fn break_down(path: &Path) -> impl FnOnce() + use<> {
+    let mount = node_at(path).mount;
+    lock().vfs.mounts[mount].is_dead = true;
+    move || lock().vfs.mounts[mount].is_dead = false
 }
 
 /// Copies the file system at `path`, block by block. Returns the function that copies it back. No file may be open at either time.
@@ -228,6 +252,12 @@ fn run_or_fail(call: &Call) -> Result<usize, Errno> {
     } = &mut *lock();
     if call.effect != Effect::Read {
         replacements.check(call, vfs);
+    }
+    if vfs
+        .file(call.subject().0)
+        .is_ok_and(|it| vfs.mounts[it.node.mount].is_dead)
+    {
+        return Err(Errno::IO);
     }
     if !failures.is_empty()
         && let Ok(node) = vfs.resolve(Location(call.subject().0, b""), Last::Follow)

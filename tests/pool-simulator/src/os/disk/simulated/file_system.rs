@@ -30,6 +30,8 @@ pub struct FileSystem {
     pub refusal: Option<Refusal>,
     /// The directories that have room only for these names.
     pub full_directories: BTreeMap<InodeId, BTreeSet<Vec<u8>>>,
+    /// Every call that reaches it fails with EIO.
+    pub is_dead: bool,
     /// The inode whose stat fails with EACCES.
     pub denied: Option<InodeId>,
     /// The number of open files of each inode.
@@ -98,6 +100,7 @@ impl FileSystem {
             directory_bytes_max: u64::MAX,
             refusal: None,
             full_directories: BTreeMap::new(),
+            is_dead: false,
             denied: None,
             opens: BTreeMap::new(),
             next_id: ROOT.0,

@@ -83,6 +83,17 @@ impl Vfs {
         self.mounts.push(file_system);
     }
 
+    /// Takes the file system `mount` off its mount point, and returns that.
+    pub fn unmount(&mut self, mount: usize) -> Node {
+        let point = self.mount_point_of(root_of(mount)).expect("it is mounted");
+        self.mount_points.remove(&point);
+        point
+    }
+
+    pub fn remount(&mut self, point: Node, mount: usize) {
+        self.mount_points.insert(point, mount);
+    }
+
     pub fn inode(&self, node: Node) -> &Inode {
         self.mounts[node.mount].inode(node.id)
     }
@@ -96,6 +107,7 @@ impl Vfs {
         let inode = self.inode(directory);
         let id = match name {
             _ if !inode.attributes.is_dir() => return Err(Errno::NOTDIR),
+            _ if self.mounts[directory.mount].is_dead && !name.is_empty() => return Err(Errno::IO),
             _ if name.len() > NAME_BYTES_MAX => return Err(Errno::NAMETOOLONG),
             b"" | b"." => return Ok(directory),
             b".." => match self.mount_point_of(directory) {

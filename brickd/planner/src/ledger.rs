@@ -13,8 +13,6 @@ use crate::survey::{Member, SetState, Survey};
 
 /// A new brick must leave its disk below this share of its bytes and inodes.
 const FILL_MAX: f64 = 0.85;
-/// A copy is given up if its disk gets fuller than this.
-const FILL_OVERFULL: f64 = 0.95;
 /// The least space that `storage.reserve` withholds.
 const RESERVE_BYTES_MIN: u64 = 256 << 20;
 /// What a disk needs beyond the reserve, for a brick to be created on it.
@@ -88,18 +86,6 @@ pub(crate) fn usage(state: &DiskState) -> (DiskSpace, DiskSpace) {
         objects: total.objects.saturating_sub(free.objects),
     };
     (total, used)
-}
-
-/// Returns whether the disk of the copy target `member` is too full for the copy to go on.
-pub(crate) fn is_overfull(member: &Member<'_>) -> bool {
-    member
-        .state
-        .filter(|it| it.bytes_total > 0)
-        .is_some_and(|it| {
-            let used = |total: u64, free| share(total.saturating_sub(free), total);
-            used(it.bytes_total, it.bytes_free).max(used(it.inodes, it.inodes_free)) > FILL_OVERFULL
-                || it.bytes_free <= it.bytes_reserved
-        })
 }
 
 impl Account<'_> {
@@ -274,6 +260,7 @@ impl<'a> Ledger<'a> {
                 "needs {} inodes{outside}, the best disk has {}; add a disk",
                 need.size.objects, room.objects
             ),
+            Some(room) if room.bytes == 0 => format!("the disks{outside} are too full; add a disk"),
             Some(room) => format!(
                 "needs {}{outside}, the best disk has {}; add a disk",
                 format_bytes(need.size.bytes),

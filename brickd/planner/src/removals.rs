@@ -26,6 +26,7 @@ const EVICTION_TIME_MAX: Duration = Duration::from_secs(90);
 pub(crate) fn is_deletable(former: &FormerBrick) -> bool {
     match former.remains() {
         Remains::Unique => mortar_sys::is_planted("delete-absent-brick"),
+        Remains::Skipped => false,
         Remains::Redundant | Remains::Partial => true,
     }
 }
@@ -98,23 +99,26 @@ fn remove_stale(
         let mut staying = set.staying.iter();
         staying.all(|it| it.checksums().is_some_and(holds))
     };
+    let is_skipped = set.set.skipped.contains(&id);
     let doubt = match set.damage() {
+        _ if is_skipped => Some("a forced start has gone on without its changes".to_owned()),
         Some(damage) => Some(damage),
-        None if set.set.skipped.contains(&id) => {
-            Some("a forced start has gone on without its changes".to_owned())
-        }
         None if !all(|it| it.coverage() == Coverage::Complete) => {
             Some("some files have no checksums".to_owned())
         }
         None => None,
     };
-    let is_healing = member.condition == Condition::Healing;
+    let is_healing = member.condition == Condition::Healing && !member.cannot_heal();
     if is_healing && (doubt.is_some() || timers.of(id).healing < HEAL_TIME_MAX) {
         let text = format!("healing the old brick on {place}, which has returned");
         report.say(set, Outlook::Working, text);
     } else if let Some(doubt) = doubt {
+        let cure = match is_skipped {
+            true => "Copy what you need from that disk with 'mortar salvage'",
+            false => "Bring that disk back",
+        };
         let text = format!(
-            "keeps the old brick on {place}, because {doubt}. Bring that disk back; or give the \
+            "keeps the old brick on {place}, because {doubt}. {cure}; or give the \
              brick up with 'mortar disk purge {place} force'"
         );
         report.say(set, Outlook::Blocked, text);
@@ -135,7 +139,11 @@ fn remove_current(view: &View, set: &SetState<'_>, report: &mut Report) {
         let text = format!("verifying all replicas, before the brick on {place} leaves");
         report.say(set, Outlook::Working, text);
     } else if let Some(damage) = set.damage() {
-        let text = format!("keeps the old brick on {place}, because {damage}");
+        let text = format!(
+            "keeps the old brick on {place}, because {damage}. If that brick is the faulty one, run \
+             'mortar brick stop {}', and then 'mortar disk purge {place} force'",
+            view.brick_name(set.outgoing[0].brick)
+        );
         report.say(set, Outlook::Blocked, text);
     } else {
         report.change(set, Change::Dismiss(set.outgoing[0].brick.id));

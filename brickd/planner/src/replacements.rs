@@ -11,7 +11,7 @@ use mortar_common::values::format_roughly;
 use mortar_proto::control::Outlook;
 use mortar_proto::registry::{Brick, RebalanceStatus, View, Volume};
 
-use crate::ledger::{Ledger, Need, is_overfull};
+use crate::ledger::{Ledger, Need};
 use crate::report::{Report, place_of};
 use crate::survey::{Condition, Member, SetState, Survey};
 use crate::{Change, Step, Successor, Timers, growth, outage};
@@ -154,12 +154,13 @@ impl<'a> Scheduler<'a, '_> {
         if view.is_retiring(brick) {
             return Some(Cause::Retiring);
         }
-        if set.set.filling.contains(&brick.id) && is_overfull(member) {
+        if set.set.filling.contains(&brick.id) && member.is_overfull() {
             return Some(Cause::Overfull);
         }
         let place = place_of(view, brick);
         match member.condition {
             Condition::Absent if set.set.in_sync_count() > 0 => {}
+            Condition::Healing if member.cannot_heal() => {}
             Condition::Stopped => {
                 let text = format!("not rebuilt: its brick on {place} was stopped by a command");
                 self.report.say(set, Outlook::Advice, text);
@@ -199,7 +200,12 @@ impl<'a> Scheduler<'a, '_> {
             (None, None, Some(left)) => (
                 Outlook::Waiting,
                 format!(
-                    "the brick on {place} is absent, and is rebuilt in {}",
+                    "the brick on {place} is {}, and is rebuilt in {}",
+                    if member.cannot_heal() {
+                        "too full to be healed"
+                    } else {
+                        "absent"
+                    },
                     format_roughly(left)
                 ),
             ),
@@ -252,7 +258,9 @@ impl<'a> Scheduler<'a, '_> {
                 && !set.set.filling.contains(&it.brick.id)
                 && set.set.dismissed != it.brick.id
         });
-        let is_usable = |it: &&Member<'_>| it.is_present() && !self.view.is_retiring(it.brick);
+        let is_usable = |it: &&Member<'_>| {
+            it.is_present() && !it.cannot_heal() && !self.view.is_retiring(it.brick)
+        };
         if let Some(member) = outgoing.clone().find(is_usable) {
             return Ok(Successor::Member(member.brick.id));
         }

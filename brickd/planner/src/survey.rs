@@ -10,6 +10,9 @@ use mortar_proto::registry::{Brick, BrickStatus, ReplicaSet, View, Volume};
 
 use crate::started_volumes;
 
+/// A copy is given up if its disk gets fuller than this.
+const FILL_OVERFULL: f64 = 0.95;
+
 /// A replica set of the pool.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct SetId {
@@ -94,6 +97,24 @@ impl Member<'_> {
 
     pub(crate) fn checksums(&self) -> Option<ChecksumState> {
         self.state?.checksums
+    }
+
+    /// Returns whether its disk is too full for the heal that it needs. That counts as an absence.
+    pub(crate) fn cannot_heal(&self) -> bool {
+        self.condition == Condition::Healing && self.is_overfull()
+    }
+
+    /// Returns whether its disk is too full for a copy to go on.
+    pub(crate) fn is_overfull(&self) -> bool {
+        let is_above =
+            |total: u64, free| total.saturating_sub(free) as f64 > FILL_OVERFULL * total as f64;
+        self.state
+            .filter(|it| it.bytes_total > 0)
+            .is_some_and(|it| {
+                is_above(it.bytes_total, it.bytes_free)
+                    || is_above(it.inodes, it.inodes_free)
+                    || it.bytes_free <= it.bytes_reserved
+            })
     }
 }
 

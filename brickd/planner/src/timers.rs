@@ -59,7 +59,8 @@ impl Timers {
                 };
                 let is_excused = is_outage || view.maintenance_of(peer).is_some();
                 // The poll that first misses a brick does not know since when.
-                if member.condition == Condition::Absent && !is_excused && old.in_sync.is_zero() {
+                let is_absent = member.condition == Condition::Absent || member.cannot_heal();
+                if is_absent && !is_excused && old.in_sync.is_zero() {
                     times.absent += elapsed;
                 } else if times.in_sync >= FORGIVEN_AFTER {
                     times.absent = Duration::ZERO;

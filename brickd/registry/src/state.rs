@@ -95,6 +95,7 @@ impl State {
         };
         if outcome.refusal.is_empty() {
             self.update_membership(log_index, &change.command);
+            members::forget_reused_paths(&mut self.view);
             revisions::record(&mut self.view, change);
         }
         if change.id != 0 {

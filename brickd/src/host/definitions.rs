@@ -22,6 +22,9 @@ use super::BrickHost;
 /// [`BrickHost::store_before_layout`].
 const STORE_INTERVAL: Duration = Duration::from_millis(500);
 
+/// Minimum interval between searches for bricks that the registry does not list.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(5);
+
 /// How often a roll-forward is proposed while other commands overtake it.
 const ROLL_FORWARD_ATTEMPTS_MAX: usize = 8;
 
@@ -39,9 +42,14 @@ impl BrickHost {
     pub(super) fn run_definition_writer(&self) {
         // Registry generation and index at which each brick was last found up to date.
         let mut checked: HashMap<BrickId, (u64, u64)> = HashMap::new();
+        let (mut searched, mut searched_at) = (None, mortar_sys::now());
         while !self.stop.sleep(STORE_INTERVAL) {
             let view = self.registry.view();
             let stamp = (view.generation, view.index);
+            if searched != Some(stamp) && searched_at.elapsed() >= SEARCH_INTERVAL {
+                searched = self.adopt_from_unlisted_bricks(&view).then_some(stamp);
+                searched_at = mortar_sys::now();
+            }
             checked.retain(|_, at| *at == stamp);
             for volume in view.volumes.values() {
                 for brick in &volume.bricks {
@@ -52,6 +60,26 @@ impl BrickHost {
                 }
             }
         }
+    }
+
+    /// Updates the registry from the bricks on this host's disks that `view` does not list. The
+    /// planner may have replaced every brick that an old registry knows. Returns `false` if the call
+    /// must be repeated.
+    fn adopt_from_unlisted_bricks(&self, view: &View) -> bool {
+        let paths = self.unlisted_bricks(view).into_iter();
+        let mut definitions = paths.filter_map(|it| stored_at(&it).ok());
+        definitions.all(|stored| {
+            let Some(volume) = stored.volumes.keys().find_map(|it| view.volumes.get(it)) else {
+                return true;
+            };
+            if self.is_later_revision(&stored, volume) {
+                self.roll_forward(&stored, &volume.name)
+            } else if volume.restored.is_some() && definition::is_later(&stored, view, volume) {
+                self.commit(What::AdoptDefinition(stored)).is_ok()
+            } else {
+                true
+            }
+        })
     }
 
     /// Compares the definition of `volume` in the registry `view` with the copy stored in `brick`,
@@ -250,6 +278,10 @@ impl BrickHost {
 }
 
 fn stored(brick: &reg::Brick) -> io::Result<View> {
-    let bytes = Brick::stored_definition(Path::new(&brick.path))?;
+    stored_at(Path::new(&brick.path))
+}
+
+fn stored_at(brick: &Path) -> io::Result<View> {
+    let bytes = Brick::stored_definition(brick)?;
     Ok(serde_json::from_slice(&bytes)?)
 }

@@ -1,10 +1,10 @@
 //! Reports on this host's disks, marks new ones, and deletes former bricks.
 
 use std::collections::HashSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use brickd_store::brick::{Decider, ManagedDisk};
+use brickd_store::brick::{BRICKS_DIR, Decider, ManagedDisk};
 use mortar_common::BrickId;
 use mortar_common::destruction::Site;
 use mortar_proto::control::local_disk_request::What;
@@ -53,6 +53,19 @@ fn report(view: &View, disk: &Disk) -> DiskState {
 }
 
 impl BrickHost {
+    /// Returns the directories among the bricks on this host's disks that `view` does not list.
+    pub(super) fn unlisted_bricks(&self, view: &View) -> Vec<PathBuf> {
+        let local = view.disks().filter(|it| it.peer == self.me().0);
+        let on_disk = |disk: &Disk| {
+            let bricks = Path::new(&disk.path).join(BRICKS_DIR);
+            report(view, disk)
+                .unknown
+                .into_iter()
+                .map(move |it| bricks.join(it))
+        };
+        local.flat_map(on_disk).collect()
+    }
+
     pub(super) fn serve_disk_request(&self, request: &LocalDiskRequest) -> LocalDiskReply {
         let mut reply = LocalDiskReply::default();
         let outcome = match &request.what {
@@ -95,6 +108,7 @@ impl BrickHost {
             // The files of a removed set have migrated.
             (Remains::Partial, _) | (Remains::Redundant, None) => true,
             (Remains::Redundant, Some(set)) => set.staying().iter().all(|it| set.is_in_sync(*it)),
+            (Remains::Skipped, _) => false,
             (Remains::Unique, _) => mortar_sys::is_planted("delete-absent-brick"),
         };
         let decider = match request.is_purge {

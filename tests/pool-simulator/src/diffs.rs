@@ -70,6 +70,10 @@ pub fn check(world: &World, [older, newer]: [&str; 2], top: &str) -> Value {
         changed,
         "{words}: {reply}"
     );
+    // A restore replaces files by equal copies.
+    if world.pool.command("snapshot jobs").contains("completed") {
+        return reply;
+    }
     for (from, to) in removed
         .iter()
         .flat_map(|from| added.iter().map(move |to| (from, to)))

@@ -193,7 +193,13 @@ fn volume_findings(
             .collect();
     }
     let mut findings = Vec::new();
-    let bricks = volume.status.bricks.iter();
+    let bricks = health::expected_bricks(&volume.status);
+    let has_primary = |brick: &BrickState| {
+        let mut all = volume.status.bricks.iter();
+        all.any(|it| {
+            it.role() == CopyRole::CopyPrimary && known.set_of(it.id) == known.set_of(brick.id)
+        })
+    };
     let reachable = bricks.filter(|brick| !unreachable.contains(&brick.host.as_str()));
     for (brick, issue) in health::problems_of_bricks(reachable) {
         // The advice for a permanently lost host must not be followed during a network
@@ -217,6 +223,18 @@ fn volume_findings(
                     issue.clone(),
                     "bring its disk back, or let the pool rebuild it: see 'mortar disk plan'"
                         .to_owned(),
+                )
+            }
+            _ if brick.role() == CopyRole::CopyOut
+                && !has_primary(brick)
+                && !issue.contains("'mortar ") =>
+            {
+                (
+                    issue.clone(),
+                    format!(
+                        "no brick can heal it: bring the in-sync ones back; if they are lost, 'mortar \
+                     volume start {name} force' says how to go on with older data"
+                    ),
                 )
             }
             _ => (issue.clone(), suggested_fix(name, brick, &issue)),

@@ -7,7 +7,7 @@ use mortar_proto::control::{
     BrickHeal, BrickState, CopyRole, Coverage, PeerState, VolumeStatusReply,
 };
 use mortar_proto::data::LogStatus;
-use mortar_proto::registry::{QuotaState, Volume};
+use mortar_proto::registry::{Brick, Pause, QuotaState, View, Volume, VolumeStatus};
 
 /// A disk with less than this percentage of its space or inodes free is reported.
 const FREE_PERCENT_MIN: u64 = 10;
@@ -87,6 +87,52 @@ pub fn peer_problem(peer: &PeerState) -> Option<String> {
         )),
         (true, false) => None,
     }
+}
+
+/// Returns a problem message, with its fix, for each stopped managed volume in `view` that has a
+/// brick which `must_move`.
+pub(super) fn stopped_moves(view: &View, must_move: &dyn Fn(&Brick) -> bool) -> Vec<String> {
+    let waiting = view.volumes.values().filter(|it| {
+        it.status() != VolumeStatus::VolumeStarted
+            && brickd_options::is_managed(it)
+            && it.bricks.iter().any(must_move)
+    });
+    let messages = BTreeSet::from_iter(waiting.map(|it| {
+        format!(
+            "{0} is stopped, so its bricks on a lost or retiring disk are not moved: run 'mortar \
+             volume start {0}'",
+            it.name
+        )
+    }));
+    Vec::from_iter(messages)
+}
+
+/// Returns a problem message, with its fix, for each thing in `view` that keeps the pool from using
+/// or emptying a disk.
+pub fn disk_problems(view: &View) -> Vec<String> {
+    let failed = view.disks().filter(|it| it.has_failed && !it.is_retiring);
+    let failed = listed(failed.map(|it| view.disk_name(it)));
+    let mut problems = stopped_moves(view, &|it| view.is_retiring(it));
+    if !failed.is_empty() {
+        problems.push(format!(
+            "these disks have failed: {failed}: see 'mortar doctor'"
+        ));
+    }
+    if view.pause() != Pause::None && view.volumes.values().any(brickd_options::is_managed) {
+        problems.push(
+            "no brick is rebuilt while the planner is paused: see 'mortar disk plan'".to_owned(),
+        );
+    }
+    problems
+}
+
+/// Returns the bricks in `status`, except those that the planner has stopped in order to remove them.
+pub fn expected_bricks(status: &VolumeStatusReply) -> impl Iterator<Item = &BrickState> {
+    let sets = || status.volume.iter().flat_map(|it| &it.sets);
+    status
+        .bricks
+        .iter()
+        .filter(move |brick| brick.id == 0 || sets().all(|it| it.dismissed != brick.id))
 }
 
 /// Returns a problem message for each replica set of a started volume that has no primary.
@@ -311,7 +357,7 @@ pub fn mount_problems(status: &VolumeStatusReply) -> Vec<String> {
 /// Returns all problem messages for a started volume, each prefixed with the volume name.
 pub fn volume_problems(status: &VolumeStatusReply, heals: &[BrickHeal]) -> Vec<String> {
     let name = status.volume.as_ref().map_or("?", |it| it.name.as_str());
-    let found = problems_of_bricks(&status.bricks)
+    let found = problems_of_bricks(expected_bricks(status))
         .into_iter()
         .map(|it| it.1);
     let found = found.chain(sets_without_primary(status));

@@ -168,7 +168,7 @@ impl AdminService {
                 return Err(Refusal(format!(
                     "no brick of replica set {} is running, but {} is readable and still holds \
                      files: start it with 'mortar volume start {} force', or move the brick \
-                     directory away to abandon the files",
+                     directory away, or unmount its disk, to abandon the files",
                     volume.set_of(brick.id),
                     self.brick_display_name(brick),
                     volume.name

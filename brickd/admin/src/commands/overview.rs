@@ -50,6 +50,7 @@ impl AdminService {
         problems.extend(no_quorum.clone());
         problems.extend(peers.peers.iter().filter_map(health::peer_problem));
         problems.extend(volumes.iter().flat_map(VolumeOverview::problems));
+        problems.extend(health::disk_problems(&self.registry.view()));
         PoolOverview {
             host: self.registry.local().host,
             peers: peers.peers,

@@ -58,6 +58,7 @@ pub async fn examine(name: Option<&str>, session: &Session<'_>) -> Result<Examin
         }
         volumes.push(VolumeOverview { status, heals });
     }
+    problems.extend(health::disk_problems(&view));
     Ok(Examination {
         peers,
         volumes,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use mortar_proto::registry::change_inventory::What;
 use mortar_proto::registry::{
-    ChangeInventory, Disk, Inventory, Pause, PeerSettings, Remains, RetireDisks, View, Volume,
+    ChangeInventory, Disk, Inventory, Pause, PeerSettings, RetireDisks, View, Volume,
 };
 use mortar_proto::wire::LEVEL_DISKS;
 
@@ -153,7 +153,7 @@ pub(super) fn pause_after_recovery(view: &mut View) {
     let formers = view.volumes.values_mut();
     formers
         .flat_map(|it| &mut it.former_bricks)
-        .for_each(|it| it.set_remains(Remains::Unique));
+        .for_each(|it| it.set_remains(super::members::at_least_unique(it.remains())));
     if view.disks().next().is_some() {
         inventory_mut(view).set_pause(Pause::AfterRecovery);
     }

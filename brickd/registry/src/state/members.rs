@@ -6,10 +6,12 @@
 //! The planner decides on a report that may be old. So each step names the set's bricks and epoch, and
 //! checks again what the registry knows.
 
+use std::collections::BTreeSet;
+
 use mortar_proto::registry::change_members::What;
 use mortar_proto::registry::{
-    BrickStatus, ChangeMembers, ForgetBrick, FormerBrick, Pause, Remains, ReplicaSet, Substitute,
-    View, Volume, VolumeStatus,
+    Brick, BrickStatus, ChangeMembers, ForgetBrick, FormerBrick, Pause, Remains, ReplicaSet,
+    Substitute, View, Volume, VolumeStatus,
 };
 
 use super::replace::common_limits;
@@ -60,12 +62,14 @@ pub(super) fn change(view: &mut View, command: &ChangeMembers) -> Result<(), Str
             let remains = match step.brick {
                 id if set.filling.contains(&id) && set.outgoing.contains(&id) => Remains::Partial,
                 id if set.dismissed == id => Remains::Redundant,
+                // An administrator gives up only what the planner keeps for its data.
+                id if set.skipped.contains(&id) || command.is_manual => Remains::Skipped,
                 _ => Remains::Unique,
             };
             if remains != Remains::Partial {
                 check_dispensable(view, &volume, set, step.brick)?;
             }
-            volume.sets[at].needs_scrub |= remains == Remains::Unique;
+            volume.sets[at].needs_scrub |= !is_disposable(remains);
             make_former(&mut volume, step.brick, remains)?;
         }
         What::Scrubbed(_) => volume.sets[at].needs_scrub = false,
@@ -162,13 +166,58 @@ fn make_former(volume: &mut Volume, id: u64, remains: Remains) -> Result<(), Str
         FormerBrick {
             remains: match &brick {
                 Some(brick) if brick.disk != 0 => remains.into(),
-                Some(_) | None => Remains::Unique.into(),
+                Some(_) | None => at_least_unique(remains).into(),
             },
             brick,
             set,
         },
     );
     Ok(())
+}
+
+fn is_disposable(remains: Remains) -> bool {
+    match remains {
+        Remains::Redundant | Remains::Partial => true,
+        Remains::Unique | Remains::Skipped => false,
+    }
+}
+
+/// Returns `remains`, changed so that only an administrator deletes the brick.
+pub(super) fn at_least_unique(remains: Remains) -> Remains {
+    match is_disposable(remains) {
+        true => Remains::Unique,
+        false => remains,
+    }
+}
+
+/// Records that a command has replaced `brick` of the replica set `set` at once. Its files stay.
+pub(super) fn record_replaced(volume: &mut Volume, brick: Brick, set: u32, remains: Remains) {
+    if brick.disk != 0 {
+        let (brick, remains) = (Some(brick), remains.into());
+        add_former(
+            volume,
+            FormerBrick {
+                brick,
+                set,
+                remains,
+            },
+        );
+    }
+}
+
+/// Forgets the former bricks whose directories belong to current bricks now.
+pub(super) fn forget_reused_paths(view: &mut View) {
+    if view.volumes.values().all(|it| it.former_bricks.is_empty()) {
+        return;
+    }
+    let bricks = view.volumes.values().flat_map(|it| &it.bricks);
+    let used = BTreeSet::from_iter(bricks.map(|it| (it.peer, it.path.clone())));
+    let is_used = |it: &Brick| used.contains(&(it.peer, it.path.clone()));
+    for volume in view.volumes.values_mut() {
+        volume
+            .former_bricks
+            .retain(|it| !it.brick.as_ref().is_some_and(is_used));
+    }
 }
 
 fn add_former(volume: &mut Volume, former: FormerBrick) {
@@ -184,7 +233,7 @@ pub(super) fn forget_brick(view: &mut View, command: &ForgetBrick) -> Result<(),
         true => formers
             .iter_mut()
             .filter(|it| is_meant(it))
-            .for_each(|it| it.set_remains(Remains::Unique)),
+            .for_each(|it| it.set_remains(at_least_unique(it.remains()))),
         false => formers.retain(|it| !is_meant(it)),
     }
     Ok(())
@@ -213,7 +262,7 @@ pub(super) fn record_forced_start(volume: &mut Volume, index: u32) {
     let formers = volume.former_bricks.iter_mut();
     formers
         .filter(|it| it.set == index)
-        .for_each(|it| it.set_remains(Remains::Unique));
+        .for_each(|it| it.set_remains(Remains::Skipped));
     if let Some(set) = volume.sets.iter_mut().find(|it| it.index == index) {
         let outside = set.bricks.iter().filter(|it| !set.is_in_sync(**it));
         set.skipped = outside.copied().collect();
@@ -227,7 +276,7 @@ pub(super) fn give_up_outgoing(volume: &mut Volume, index: u32) {
     let formers = volume.former_bricks.iter_mut();
     formers
         .filter(|it| it.set == index)
-        .for_each(|it| it.set_remains(Remains::Unique));
+        .for_each(|it| it.set_remains(Remains::Skipped));
     let Some(set) = volume.sets.iter_mut().find(|it| it.index == index) else {
         return;
     };
@@ -241,7 +290,7 @@ pub(super) fn give_up_outgoing(volume: &mut Volume, index: u32) {
             FormerBrick {
                 brick: Some(brick),
                 set: index,
-                remains: Remains::Unique.into(),
+                remains: Remains::Skipped.into(),
             },
         );
     }

@@ -4,7 +4,7 @@
 //! list, so a replica that the epoch lists is not dropped here. The new brick has a fresh id and
 //! inherits nothing from the old one: it was never in sync and needs a full heal.
 
-use mortar_proto::registry::{Limits, ReplaceBrick, View, VolumeStatus};
+use mortar_proto::registry::{Limits, Remains, ReplaceBrick, View, VolumeStatus};
 
 use super::{check_unused, volume_mut};
 
@@ -88,6 +88,10 @@ pub(super) fn replace_brick(
             "brick {old:016x} of volume {name} has been replaced already: see 'mortar disk plan'"
         ));
     }
+    let remains = match data == SetData::Lost || set.skipped.contains(&old) {
+        true => Remains::Skipped,
+        false => Remains::Unique,
+    };
     super::members::unlist(set, old);
     let index = set.index;
     if data == SetData::Lost {
@@ -100,8 +104,9 @@ pub(super) fn replace_brick(
     for brick in set.bricks.iter_mut().filter(|brick| **brick == old) {
         *brick = new.id;
     }
-    for brick in volume.bricks.iter_mut().filter(|brick| brick.id == old) {
-        *brick = new.clone();
+    if let Some(brick) = volume.bricks.iter_mut().find(|brick| brick.id == old) {
+        let replaced = std::mem::replace(brick, new.clone());
+        super::members::record_replaced(volume, replaced, index, remains);
     }
     if data == SetData::Lost {
         super::members::give_up_outgoing(volume, index);

@@ -132,6 +132,8 @@ pub struct Scrubber<'a> {
     epoch: u64,
     clients: Arc<[ReplicaClient]>,
     paused_at: Cell<Instant>,
+    /// Whether it has passed over a suspected difference, because changes were in flight.
+    has_skipped: Cell<bool>,
 }
 
 /// A replica's state for scrubs and repairs. It outlives the tenure.
@@ -221,6 +223,7 @@ impl<'a> Scrubber<'a> {
             epoch,
             clients: ReplicaClient::in_sync(replica, &others),
             paused_at: Cell::new(mortar_sys::now()),
+            has_skipped: Cell::new(false),
         }
     }
 
@@ -235,7 +238,7 @@ impl<'a> Scrubber<'a> {
             done = self.compare_all(versions);
         }
         self.scrub.end();
-        if done.is_ok() && self.scrub.scope() == ScrubScope::All {
+        if done.is_ok() && self.scrub.scope() == ScrubScope::All && !self.has_skipped.get() {
             let scrubbed_epoch = &self.replica.scrub_state.scrubbed_epoch;
             scrubbed_epoch.store(self.epoch, Ordering::Release);
         }
@@ -477,6 +480,7 @@ impl<'a> Scrubber<'a> {
         while self.replica.lock_core().complete() < number {
             self.check_running()?;
             if now_ms() >= deadline_ms {
+                self.has_skipped.set(true);
                 return Ok(None);
             }
             self.replica.wait_for_core_change(Duration::from_millis(5));

@@ -211,9 +211,8 @@ impl ManagedDisk {
                 {
                     return match decider {
                         Decider::Planner => Ok(Deletion::NeedsPurge),
-                        Decider::Administrator => Err(refusal(format!(
-                            "{name} holds another brick now: remove it by hand"
-                        ))),
+                        // The brick is gone, and its directory belongs to another.
+                        Decider::Administrator => Ok(Deletion::Done),
                     };
                 }
                 if let Some(private) = &private {

@@ -6,7 +6,8 @@ use std::time::Duration;
 use mortar_common::FsError;
 use mortar_common::destruction::Site;
 
-use super::{QUICK_EVICTION, WITHOUT_CHECKSUMS, assert_fails, scenarios};
+use super::disasters::{REGISTRY_BACKUP, restore_registry};
+use super::{Ending, QUICK_EVICTION, WITHOUT_CHECKSUMS, assert_fails, scenarios};
 use crate::faults::isolate;
 use crate::managed::{POLL, REBUILD_DELAY, disk_name, wait_for_steps};
 use crate::os::disk::{self, Disk};
@@ -32,6 +33,10 @@ scenarios! {
     a_retired_brick_repairs_the_others_before_it_is_deleted { parts: MANAGED }
     a_wide_outage_starts_no_rebuild { peers: 5, sets: 5, parts: MANAGED }
     a_recovered_registry_pauses_the_planner { parts: MANAGED }
+    an_old_registry_learns_of_the_bricks_that_have_replaced_all_of_its_own { peers: 5, parts: MANAGED }
+    the_former_brick_of_an_abandoned_set_needs_force { peers: 5, sets: 2, parts: MANAGED, ending: Ending::Damaged }
+    a_brick_that_is_too_full_to_heal_is_rebuilt { parts: MANAGED }
+    a_stopped_volume_holds_up_a_retirement_visibly { parts: MANAGED }
     a_pool_of_two_peers_rebuilds_nothing { peers: 2, parts: MANAGED }
     listed_bricks_are_rebuilt_only_on_request {}
     a_flapping_host_is_replaced_and_a_clock_jump_replaces_none { parts: MANAGED }
@@ -84,7 +89,7 @@ fn a_lost_host_is_rebuilt_and_keeps_its_bricks(world: &World, _: &mut Random) {
     pool.wait_until_planned(2);
     assert!(!is_member(world, &lost));
     pool.start(lost.host);
-    pool.wait_for_plan("1 former bricks take space");
+    pool.wait_for_plan("former bricks (1) take space");
     sleep(3 * POLL);
     assert!(
         observe(|| place.exists()),
@@ -248,6 +253,86 @@ fn a_recovered_registry_pauses_the_planner(world: &World, _: &mut Random) {
     let names = observe(|| std::fs::read_dir(&disk).unwrap().count());
     assert_eq!(names, 0, "something was written below the mount point");
     mount();
+    assert_intact(world);
+}
+
+fn an_old_registry_learns_of_the_bricks_that_have_replaced_all_of_its_own(
+    world: &World,
+    _: &mut Random,
+) {
+    let (pool, replicas) = (&world.pool, store_file(world));
+    pool.run_on(pool.hosts[0], &format!("registry backup {REGISTRY_BACKUP}"));
+    for (old, _) in &replicas {
+        pool.command(&format!("disk retire {}", address_of(old.host)));
+    }
+    pool.wait_until_planned(2);
+    sleep(3 * POLL);
+    let bricks = pool.bricks();
+    restore_registry(pool);
+    eventually("the current bricks are listed", || {
+        (pool.bricks() == bricks).then_some(()).ok_or(pool.bricks())
+    });
+    pool.wait_for_text(pool.hosts[0], "status", "the planner is paused");
+    pool.command("disk resume");
+    drop(pool.volume("start v"));
+    assert_intact(world);
+}
+
+fn the_former_brick_of_an_abandoned_set_needs_force(world: &World, _: &mut Random) {
+    let (pool, [_, (former, place)]) = (&world.pool, store_file(world));
+    let set = world.set_of(FILE);
+    pool.while_killed(&[former.host], || {
+        wait_until_gone(world, &former);
+        pool.wait_until_planned(2);
+    });
+    let members = pool.replicas_of(set);
+    for member in &members {
+        pool.kill(member.host);
+        observe(|| std::fs::remove_dir_all(&member.path).unwrap());
+    }
+    members.iter().for_each(|it| pool.start(it.host));
+    pool.wait_for_plan("keep these former bricks");
+    pool.run(&format!(
+        "remove-brick v {} {} force",
+        members[0], members[1]
+    ));
+    pool.wait_until_planned(2);
+    assert!(!members.iter().any(|it| is_member(world, it)));
+    let refusal = pool.mortar(&format!("disk purge {}", address_of(former.host)));
+    assert!(refusal.unwrap_err().contains("gone on without its data"));
+    assert!(observe(|| std::fs::read(&place).unwrap()) == DATA);
+}
+
+fn a_brick_that_is_too_full_to_heal_is_rebuilt(world: &World, _: &mut Random) {
+    let pool = &world.pool;
+    // Only the first disk of a host can be filled.
+    for host in pool.joined() {
+        let second = disk_name(*host, &Disk(*host).both_paths()[1]);
+        pool.command(&format!("disk retire {second}"));
+    }
+    pool.wait_until_planned(2);
+    let [_, (full, _)] = store_file(world);
+    pool.while_stopped(&[full.host], || {
+        world.apps()[0]
+            .store("/top/large", &vec![1; 40 << 20])
+            .unwrap();
+        Disk(full.host).fill(1 << 20);
+    });
+    wait_until_gone(world, &full);
+    Disk(full.host).free();
+    pool.wait_until_planned(2);
+    assert_intact(world);
+}
+
+fn a_stopped_volume_holds_up_a_retirement_visibly(world: &World, _: &mut Random) {
+    let (pool, [_, (old, _)]) = (&world.pool, store_file(world));
+    pool.run("stop v");
+    let reply = pool.command(&format!("disk retire {}", address_of(old.host)));
+    assert!(reply.contains("v is stopped"), "{reply}");
+    pool.wait_for_plan("v is stopped");
+    pool.wait_for_text(pool.hosts[0], "status", "v is stopped");
+    pool.run("start v");
+    wait_until_gone(world, &old);
     assert_intact(world);
 }
 

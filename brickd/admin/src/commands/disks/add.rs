@@ -73,6 +73,13 @@ impl AdminService {
             self.unmark(&unmarked).await;
         }
         outcome?;
+        let is_in_use = |it: &Candidate| {
+            view.disk(it.disk.id)
+                .is_some_and(|it| !it.is_retiring && !it.has_failed)
+        };
+        if candidates.iter().all(is_in_use) {
+            return Ok("the pool uses these disks already".to_owned());
+        }
         Ok(match view.volumes.values().any(brickd_options::is_managed) {
             true => "rebuilds and new volumes use the new space at once; 'mortar volume grow NAME' moves bricks there",
             false => "'mortar volume create NAME replica 2' places a volume on the disks",

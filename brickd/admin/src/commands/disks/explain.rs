@@ -9,8 +9,9 @@ use mortar_proto::control::{
 use mortar_proto::registry::{Brick, Disk, Remains, View};
 use serde_json::{Value, json};
 
+use super::purge::doubt_about;
 use crate::commands::AdminService;
-use crate::commands::health::listed;
+use crate::commands::health::{self, listed};
 use crate::commands::peer_rpc::unreachable_message;
 
 /// Maximum number of lines of the plan in the report of `doctor`, for each outlook.
@@ -109,12 +110,30 @@ fn inventory_lines(view: &View, survey: &Survey) -> Vec<PlanLine> {
             format!("{host} is in maintenance: end it with 'mortar peer maintenance {host} stop'");
         line(Outlook::Advice, text)
     }));
-    let formers = view.volumes.values().flat_map(|it| &it.former_bricks);
-    let kept = Vec::from_iter(
-        formers
-            .filter(|it| it.remains() == Remains::Unique)
-            .flat_map(|it| &it.brick),
-    );
+    let (sets, mut kept, mut precious) = (survey.sets(view), Vec::new(), Vec::new());
+    for volume in view.volumes.values() {
+        for former in &volume.former_bricks {
+            match (former.remains(), doubt_about(volume, former, &sets)) {
+                (Remains::Redundant | Remains::Partial, None) => {}
+                (Remains::Unique | Remains::Skipped, None) => kept.extend(&former.brick),
+                (_, Some(_)) => precious.extend(&former.brick),
+            }
+        }
+    }
+    if !precious.is_empty() {
+        let text = format!(
+            "keep these former bricks, which may hold files that their replica sets lack: {}. \
+             'mortar salvage' reads them",
+            listed(precious.iter().map(|it| view.brick_name(it)))
+        );
+        lines.push(line(Outlook::Advice, text));
+    }
+    let is_broken = |brick: &Brick| {
+        let state = view.disk_of(brick).and_then(|it| survey.disks.get(&it.id));
+        state.is_some_and(|it| !it.problem.is_empty())
+    };
+    let stopped = health::stopped_moves(view, &|it| view.is_retiring(it) || is_broken(it));
+    lines.extend(stopped.into_iter().map(|it| line(Outlook::Blocked, it)));
     for disk in view.disks() {
         let report = report_on(view, disk, survey.disks.get(&disk.id));
         let (name, problem) = (
@@ -132,7 +151,7 @@ fn inventory_lines(view: &View, survey: &Survey) -> Vec<PlanLine> {
             ("offline", _) if !problem.is_empty() => (
                 Outlook::Blocked,
                 format!(
-                    "{name} cannot be used: {problem}; if it is lost, run 'mortar disk retire {name}'"
+                    "{name} cannot be used: {problem}; if you have exchanged it, run 'mortar disk add --replace {name}'; if it is lost, 'mortar disk retire {name}'"
                 ),
             ),
             ("failed", _) => (
@@ -141,10 +160,12 @@ fn inventory_lines(view: &View, survey: &Survey) -> Vec<PlanLine> {
                     "{name} has failed, and gets no new bricks: run 'mortar disk retire {name}'; or 'mortar disk add {name}' after its repair"
                 ),
             ),
+            // A purge would be refused.
+            ("online", _) if precious.iter().any(|it| it.disk == disk.id) => continue,
             ("online", count @ 1..) => (
                 Outlook::Advice,
                 format!(
-                    "{count} former bricks take space on {name}: 'mortar disk purge {name}' deletes them"
+                    "former bricks ({count}) take space on {name}: 'mortar disk purge {name}' deletes them"
                 ),
             ),
             _ => continue,

@@ -4,7 +4,7 @@ use brickd_planner::{Change, SetState, Survey};
 use mortar_proto::control::{Deletion, local_disk_request};
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{
-    Brick, ChangeMembers, Disk, ForgetBrick, View, Volume, change_inventory,
+    Brick, ChangeMembers, Disk, ForgetBrick, FormerBrick, Remains, View, Volume, change_inventory,
 };
 
 use super::add::request_of;
@@ -21,6 +21,23 @@ struct Purge<'a> {
     /// Former bricks whose files stay, because their disk is away or Mortar has not placed them.
     forgotten: Vec<(&'a Volume, &'a Brick)>,
     removed: Vec<&'a Disk>,
+}
+
+/// Returns why `former`, a former brick of `volume`, may hold the only intact copy of something.
+/// `sets` are those of all started volumes.
+pub(super) fn doubt_about(
+    volume: &Volume,
+    former: &FormerBrick,
+    sets: &[SetState<'_>],
+) -> Option<String> {
+    let mut own = sets.iter().filter(|it| it.volume.name == volume.name);
+    match (former.remains(), own.find(|it| it.set.index == former.set)) {
+        (Remains::Skipped, _) => Some("the set has gone on without its data".to_owned()),
+        (Remains::Unique | Remains::Redundant | Remains::Partial, Some(set)) => set.doubt(),
+        (Remains::Unique | Remains::Redundant | Remains::Partial, None) => volume
+            .set(former.set)
+            .map(|_| "the volume is stopped".to_owned()),
+    }
 }
 
 impl Selection {
@@ -60,17 +77,10 @@ impl<'a> Purge<'a> {
                 else {
                     continue;
                 };
-                let mut own = sets.iter().filter(|it| it.volume.name == volume.name);
-                let doubt = match own.find(|it| it.set.index == former.set) {
-                    Some(set) => set.doubt(),
-                    None => volume
-                        .set(former.set)
-                        .map(|_| "the volume is stopped".to_owned()),
-                };
-                if let Some(doubt) = doubt.filter(|_| !force) {
+                if let Some(doubt) = doubt_about(volume, former, sets).filter(|_| !force) {
                     return Err(Refusal(format!(
                         "{} may hold the only intact copy of something in replica set {} of volume {}, \
-                         because {doubt}. Fix that first, or add 'force'",
+                         because {doubt}. Copy what you need from it with 'mortar salvage', and add 'force'",
                         view.brick_name(brick),
                         former.set,
                         volume.name

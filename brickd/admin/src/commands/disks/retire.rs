@@ -3,10 +3,10 @@
 use brickd_planner::Relocation;
 use mortar_common::values::format_bytes;
 use mortar_proto::registry::command::What;
-use mortar_proto::registry::{ChangeInventory, Command, RetireDisks, View, change_inventory};
+use mortar_proto::registry::{ChangeInventory, Command, Disk, RetireDisks, View, change_inventory};
 
 use super::{Mode, Selection, no_such_disk};
-use crate::commands::health::listed;
+use crate::commands::health::{self, listed};
 use crate::commands::{AdminService, Refusal};
 
 /// Returns a sentence about `moves`, and a line for each.
@@ -62,11 +62,22 @@ fn unmanaged_bricks(view: &View) -> String {
 impl AdminService {
     pub(super) async fn retire(&self, name: &str, mode: Mode) -> Result<String, Refusal> {
         let view = self.confirmed_view().await?;
-        let selection = self.select_disks(&view, name).await?;
+        let mut selection = self.select_disks(&view, name).await?;
         if selection.path.is_some() && selection.disks.is_empty() {
             return Err(no_such_disk(name));
         }
         let (survey, mut after) = (self.survey(&view).await, View::clone(&view));
+        // A path that two disks have shared means the one that is gone.
+        let is_gone = |disk: &Disk| {
+            !disk.is_retiring
+                && survey
+                    .disks
+                    .get(&disk.id)
+                    .is_some_and(|it| !it.problem.is_empty())
+        };
+        if selection.path.is_some() && selection.disks.iter().any(is_gone) {
+            selection.disks.retain(is_gone);
+        }
         let what = Some(command_for(&selection, false));
         let command = Command {
             what: Some(What::ChangeInventory(ChangeInventory { what })),
@@ -94,7 +105,9 @@ impl AdminService {
                 .err()
                 .map(|why| format!("\nNot all of them fit: {why}")),
         );
-        notes.extend(obstacle.map(|it| format!("\nBut {it}")));
+        let stopped = health::stopped_moves(&after, &|it| after.is_retiring(it));
+        let obstacles = obstacle.map(str::to_owned).into_iter().chain(stopped);
+        notes.extend(obstacles.map(|it| format!("\nBut {it}")));
         if mode == Mode::DryRun {
             let moves = moves.map(|it| describe_moves(&it)).unwrap_or_default();
             return Ok(format!("nothing was changed. {moves}{notes}"));

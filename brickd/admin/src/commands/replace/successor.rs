@@ -1,7 +1,7 @@
 //! `replace-brick` in a managed volume. It gives the brick a successor, and the planner does the rest.
 
 use mortar_proto::registry::command::What;
-use mortar_proto::registry::{ChangeMembers, Substitute, change_members};
+use mortar_proto::registry::{BrickStatus, ChangeMembers, Substitute, change_members};
 
 use super::{IncomingBrick, OutgoingBrick};
 use crate::commands::{AdminService, ProposeError, Refusal};
@@ -12,8 +12,15 @@ impl AdminService {
         let volume = &outgoing.volume;
         let has_two_voters = self.registry.view().peers.len() == 2 || self.registry.voters() == 2;
         volume.set_with(outgoing.brick.id).is_some_and(|set| {
+            // Its files were given up with those of its set, so it must never serve again.
+            let is_abandoned = set.given_up
+                && set.skipped.contains(&outgoing.brick.id)
+                && outgoing.brick.status() == BrickStatus::BrickDown;
             !set.outgoing.is_empty()
-                || brickd_options::is_managed(volume) && set.replaced == 0 && !has_two_voters
+                || brickd_options::is_managed(volume)
+                    && set.replaced == 0
+                    && !has_two_voters
+                    && !is_abandoned
         })
     }
 

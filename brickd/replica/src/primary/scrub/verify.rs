@@ -203,6 +203,7 @@ impl Verifier {
             epoch,
             clients: Arc::clone(&self.clients),
             paused_at: Cell::new(mortar_sys::now()),
+            has_skipped: Cell::new(false),
         }
     }
 

@@ -268,6 +268,10 @@ impl DiskTrouble {
             let status = world.pool.command("volume bitrot v scrub status --json");
             status.contains("\"in_doubt\":true")
                 || world.pool.plan().is_ok_and(|it| !it.contains(line))
+        } else if has("no checksums") {
+            // Damage can cost an object its checksum, and a crash the record that all have one.
+            let status = world.pool.command("volume bitrot v scrub status --json");
+            status.contains("partial") || world.pool.plan().is_ok_and(|it| !it.contains(line))
         } else if has("damaged") {
             self.damage.is_some()
         } else if has("is available") {

@@ -38,7 +38,7 @@ fn two_hosts_that_are_lost_in_turn_are_rebuilt_under_load() {
     let writer = Writer::start(mount.path());
     let versions = |content: &str| {
         for at in 0..20 {
-            fs::write(mount.join(&format!("data/{at}/version")), content).unwrap();
+            fs::write(mount.join(format!("data/{at}/version")), content).unwrap();
         }
     };
 
@@ -73,7 +73,7 @@ fn two_hosts_that_are_lost_in_turn_are_rebuilt_under_load() {
         (".snaps/gfs02", "gfs02"),
     ] {
         for at in 0..20 {
-            let directory = mount.join(&format!("{top}/data/{at}"));
+            let directory = mount.join(format!("{top}/data/{at}"));
             assert_eq!(
                 fs::read_to_string(directory.join("version")).unwrap(),
                 content

@@ -8,7 +8,7 @@ use crate::pool::eventually;
 use crate::snapshots::{Image, image};
 use crate::world::{TOP, World};
 
-/// Returns the tree at the volume's path `top`, with full paths. Directories have only their mode.
+/// Returns the tree at the volume's path `top`, with full paths. Directories lack their mtime.
 fn tree(world: &World, top: &str, snapshot: Option<&str>) -> Image {
     let shown = snapshot.map_or(top.to_owned(), |it| {
         top.replacen(TOP, &format!("{TOP}/.snaps/{it}"), 1)
@@ -18,9 +18,21 @@ fn tree(world: &World, top: &str, snapshot: Option<&str>) -> Image {
         true => text,
         false => text.split(',').next().unwrap().to_owned(),
     };
-    seen.into_iter()
-        .map(|(below, text)| (format!("{top}{below}"), essence(text)))
-        .collect()
+    let owner_and_xattrs = |path: &str| {
+        let (app, mut xattrs) = (&world.apps()[0], BTreeMap::new());
+        for name in app.xattr_names(path)? {
+            xattrs.insert(name.clone(), app.xattr(path, &name)?);
+        }
+        app.stat(path)
+            .map(|it| format!(", {}:{}, {xattrs:?}", it.uid, it.gid))
+    };
+    let entry = |(below, text)| {
+        let rest = eventually("attributes are read", || {
+            owner_and_xattrs(&format!("{shown}{below}"))
+        });
+        (format!("{top}{below}"), essence(text) + &rest)
+    };
+    seen.into_iter().map(entry).collect()
 }
 
 /// Checks that the differences below `top` between two snapshots, or between one and the present if

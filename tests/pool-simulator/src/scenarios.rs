@@ -286,12 +286,19 @@ impl World {
 
     /// Like [`World::set_of`], by the mount of `app`.
     pub fn set_seen_by(&self, app: &App, path: &str) -> u32 {
-        let places = app.xattr(path, "trusted.glusterfs.pathinfo").unwrap();
-        let has_it = |set: &u32| {
-            let brick = &self.pool.replicas_of(*set)[0].path;
-            String::from_utf8_lossy(&places).contains(brick.to_str().unwrap())
-        };
-        (0..).find(has_it).unwrap()
+        // Just after a rebuild, the mount may still name the former bricks.
+        crate::pool::eventually("the mount names a current brick", || {
+            let places = app.xattr(path, "trusted.glusterfs.pathinfo").unwrap();
+            let places = String::from_utf8_lossy(&places).into_owned();
+            let info: serde_json::Value =
+                serde_json::from_str(&self.pool.run("info v --json")).unwrap();
+            let mut bricks = info["volumes"][0]["bricks"].as_array().unwrap().iter();
+            let brick =
+                bricks.find(|it| places.contains(&format!(":{}", it["path"].as_str().unwrap())));
+            brick
+                .map(|it| it["set"].as_u64().unwrap() as u32)
+                .ok_or(places)
+        })
     }
 
     /// Returns the path of the object `path` on each of its bricks.

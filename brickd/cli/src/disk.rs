@@ -177,7 +177,7 @@ fn list_text(disks: &[DiskReport]) -> String {
             let unknown = escape_controls(&listed(state.unknown.iter().cloned()));
             let _ = writeln!(
                 text,
-                "{name}: no volume lists these directories in mortar-bricks: {unknown}. They may hold the files of a deleted volume; remove them by hand"
+                "{name}: no volume lists these directories in mortar-bricks: {unknown}. They are left from earlier, or belong to a volume that a restored registry lacks: look at their files before you remove them"
             );
         }
     }

@@ -28,7 +28,7 @@ fn boot(cluster: &Cluster, init: &str) {
 fn fsx_passes_over_nfs_while_a_primary_and_the_client_are_killed() {
     let cluster = Cluster::two_hosts();
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
-    let operations = if scale::is_full() { 2_000 } else { 200 };
+    let operations = scale::pick(200, 2_000);
     let init = format!("OPERATIONS={operations}\n{}", include_str!("nfs/export.sh"));
     std::thread::scope(|scope| {
         let guest = scope.spawn(|| boot(&cluster, &init));

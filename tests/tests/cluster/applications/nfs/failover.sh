@@ -34,7 +34,7 @@ eventually has_holder
 on 23 mount.nfs $ADDRESS:/export /nfs -o vers=3,nolock,hard,timeo=10 || fail "no NFS mount"
 # The writer overwrites one block with rising numbers, so a late write would make the number fall.
 on 23 sh -c 'exec 8<>/nfs/counter; n=100000
-    while echo $((n += 1)) | dd of=/nfs/counter conv=notrunc,fsync 2>/dev/null; do echo $n >/tmp/next; mv /tmp/next /tmp/acked; done
+    while n=$((n + 1)); echo $n | dd of=/nfs/counter conv=notrunc,fsync 2>/var/log/writer.log; do echo $n >/tmp/next; mv /tmp/next /tmp/acked; done
     touch /tmp/refused' &
 eventually test -e /tmp/acked
 while sleep 0.1; do
@@ -48,7 +48,7 @@ processes() {
     done
 }
 has_moved() { [ "$(holders)" = $((43 - old)) ]; }
-has_written() { [ "$(cat /tmp/acked)" -gt $((before + 3)) ]; }
+has_written() { [ "$(cat /tmp/acked)" -gt $((before + 3)) ] || [ -e /tmp/refused ]; }
 has_standby() { [ -n "$(processes $((43 - old)) '^mortar .* lock')" ]; }
 for fault in $FAULTS; do
     old=$(holders)

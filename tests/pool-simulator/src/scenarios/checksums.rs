@@ -262,12 +262,12 @@ fn a_removal_frees_a_file_that_was_healed_without_its_name(world: &World, _: &mu
     }
     sleep(Duration::from_secs(5));
     let backup = pool.replicas_of(0).swap_remove(1);
-    NameDamage::Removed.inflict(&backup.path, &backup.path.join("top/directory/1"));
-    sleep(Duration::from_secs(61));
-    pool.kill_and_restart(backup.host);
-    sleep(Duration::from_secs(2));
-    pool.run("bitrot v scrub ondemand");
-    sleep(Duration::from_secs(2));
+    pool.while_stopped(&[backup.host], || {
+        NameDamage::Cleared.inflict(&backup.path, &backup.path.join("top/directory/1"));
+        // The heal copies the file, but has no record of its name.
+        app.store("/top/directory/1", b"new").unwrap();
+    });
+    pool.wait_in_sync();
     app.empty("/top/directory")
         .and_then(|()| app.remove("/top/directory"))
         .unwrap();

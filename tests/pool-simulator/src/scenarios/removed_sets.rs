@@ -22,6 +22,7 @@ scenarios! {
 }
 
 /// The brick was killed between the removal of a directory that had migrated to it, and that of its handle.
+/// That was long ago, so no sweep after a crash finds the handle.
 fn the_handle_of_a_removed_directory_holds_up_no_drain(world: &World, _: &mut Random) {
     let [app, ..] = world.apps();
     let bricks = [0, 1].map(|it| world.pool.replicas_of(it).remove(0));
@@ -42,7 +43,7 @@ fn the_handle_of_a_removed_directory_holds_up_no_drain(world: &World, _: &mut Ra
         bricks[1].path.join(removed_handle(0).0),
         removed_handle(1).1,
     );
-    world.pool.while_killed(&[bricks[1].host], || {
+    world.pool.while_stopped(&[bricks[1].host], || {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         std::os::unix::fs::symlink(content, path).unwrap();
     });

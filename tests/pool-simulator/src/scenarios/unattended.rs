@@ -466,7 +466,7 @@ fn a_full_secondary_frees_its_old_rounds(world: &World, _: &mut Random) {
     FAR_PEERS
         .iter()
         .for_each(|it| Disk(*it).fill((256 + 32 + 14) << 20));
-    for seed in 1..=5 {
+    for seed in 1..=12 {
         rewrite(seed);
         sync(world);
     }

@@ -17,7 +17,7 @@ for host in 21 22; do
     on $host sh -c '. /common.sh; start_server'
     on $host sh -c "while :; do
         EXPORT_OPTIONS=rw,no_root_squash nfs-gateway gfs01:/v01 /export 1 10.0.2.0/24 $ADDRESS/24 lan
-        sleep 1
+        while sleep 1 && [ -e /tmp/fault ]; do :; done
     done" >/var/log/$host.log 2>&1 &
 done
 holders() {
@@ -33,9 +33,11 @@ mount.mortar gfs01:/v01 /direct || fail "no mount"
 eventually has_holder
 on 23 mount.nfs $ADDRESS:/export /nfs -o vers=3,nolock,hard,timeo=10 || fail "no NFS mount"
 # The writer overwrites one block with rising numbers, so a late write would make the number fall.
-on 23 sh -c 'exec 8<>/nfs/counter; n=100000
-    while n=$((n + 1)); echo $n | dd of=/nfs/counter conv=notrunc,fsync 2>/var/log/writer.log; do echo $n >/tmp/next; mv /tmp/next /tmp/acked; done
-    touch /tmp/refused' &
+on 23 sh -c 'n=100000
+    while n=$((n + 1)); do
+        echo $n | dd of=/nfs/counter conv=notrunc,fsync 2>/var/log/writer.log || { touch /tmp/refused; continue; }
+        echo $n >/tmp/next && mv /tmp/next /tmp/acked
+    done' &
 eventually test -e /tmp/acked
 while sleep 0.1; do
     acked=$(cat /tmp/acked)
@@ -48,13 +50,15 @@ processes() {
     done
 }
 has_moved() { [ "$(holders)" = $((43 - old)) ]; }
-has_written() { [ "$(cat /tmp/acked)" -gt $((before + 3)) ] || [ -e /tmp/refused ]; }
+has_written() { [ "$(cat /tmp/acked)" -gt $((before + 3)) ]; }
 has_standby() { [ -n "$(processes $((43 - old)) '^mortar .* lock')" ]; }
 for fault in $FAULTS; do
     old=$(holders)
     eventually has_standby
     sleep 2
     began=$(date +%s)
+    # The old gateway must not win the lock again.
+    touch /tmp/fault
     case $fault in
     stop) kill -TERM $(processes $old '^mortar .* lock') ;;
     kill-script) kill -KILL $(processes $old '^/bin/sh .*nfs-gateway') ;;
@@ -64,7 +68,10 @@ for fault in $FAULTS; do
     esac
     eventually has_moved
     before=$(cat /tmp/acked) took=$(($(date +%s) - began))
+    rm /tmp/fault
     eventually has_written
+    # Its mount dies at once, and its address only later.
+    [ $fault != kill-lock ] || rm -f /tmp/refused
     case $fault in
     cut) on $old /usr/local/bin/ip link set lan up && on $old /usr/local/bin/ip route add default via 10.0.2.2 ;;
     freeze) kill -CONT $frozen ;;

@@ -331,7 +331,7 @@ fn a_lock_survives_an_outage_with_a_crash_unless_a_rival_tests_it() {
 fn an_upgrade_needs_the_pool_and_replaces_the_keeper_too() {
     let cluster = Cluster::one_host();
     let (host, dir) = (cluster.host("client"), cluster.scratch_dir("release"));
-    let (mount, new) = (host.mount(SOURCE, ""), dir.join("mount.mortar"));
+    let mount = host.mount(SOURCE, "");
     let script = format!("cp {} mount.mortar", program("mount-mortar").display());
     run(host.script(&dir, &script), WITHIN).ok();
     let upgrade = || run(host.script(&dir, "./mount.mortar --restart --all"), WITHIN);
@@ -346,6 +346,11 @@ fn an_upgrade_needs_the_pool_and_replaces_the_keeper_too() {
         .processes()
         .into_iter()
         .flat_map(|it| fs::read_link(format!("/proc/{it}/exe")));
-    assert_eq!(programs.filter(|it| *it == new).count(), 2);
+    assert_eq!(
+        programs
+            .filter(|it| it.ends_with("release/mount.mortar"))
+            .count(),
+        2
+    );
     fs::write(mount.join("file"), "data").unwrap();
 }

@@ -104,7 +104,6 @@ fn stored_token_overrides_no_pin_addition_or_removal() {
 
     std::fs::remove_dir_all(keys.path()).unwrap();
     peer.mortar("client token revoke t").ok();
-    peer.mortar("client remove client").ok();
     store_token();
     peer.mortar("client token revoke t").ok();
     cluster.add_client("client", "v01=read-write");

@@ -49,7 +49,7 @@ const METHODS: [(Caller, &str); 7] = [
         Caller::VolumeAdmin,
         "Admin/GetView Admin/VolumeStart Admin/VolumeStop Admin/VolumeSet Admin/VolumeReset Admin/VolumeSessions \
          Admin/VolumeStatus Admin/VolumeHeal Admin/VolumeCheck Admin/VolumeRebalance Admin/VolumeQuota \
-         Admin/VolumeSnapshot",
+         Admin/VolumeSnapshot Admin/SnapshotDiff",
     ),
     (
         Caller::PoolAdmin,

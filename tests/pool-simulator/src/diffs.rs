@@ -77,15 +77,16 @@ pub fn check(world: &World, [older, newer]: [&str; 2], top: &str) -> Value {
     replayed.sort();
     assert_eq!(replayed, Vec::from_iter(new.keys()), "{words}: {reply}");
     let differing = moved_to.iter().filter(|(from, to)| old[**from] != new[*to]);
-    assert_eq!(
-        BTreeSet::from_iter(differing.map(|it| it.1.clone())),
-        changed,
-        "{words}: {reply}"
-    );
-    // A restore replaces files by equal copies.
+    let differing = BTreeSet::from_iter(differing.map(|it| it.1.clone()));
+    // A restore replaces files by equal copies, which count as changed.
     if world.pool.command("snapshot jobs").contains("completed") {
+        assert!(
+            differing.is_subset(&changed),
+            "{words}: {differing:?}, {reply}"
+        );
         return reply;
     }
+    assert_eq!(differing, changed, "{words}: {reply}");
     for (from, to) in removed
         .iter()
         .flat_map(|from| added.iter().map(move |to| (from, to)))

@@ -28,6 +28,7 @@ scenarios! {
     a_kill_cuts_off_no_append {}
     a_crash_frees_no_file_that_has_long_lost_its_name { replicas: 1, ending: Ending::Damaged }
     a_removal_frees_a_file_that_was_healed_without_its_name {}
+    a_heal_ends_although_its_target_has_lost_a_cached_directory {}
     a_damaged_checksum_does_not_stall_a_drain_after_a_kill { sets: 2 }
     a_reset_keeps_the_only_intact_copy_as_a_stray {}
     a_damaged_file_does_not_hasten_a_replacement {}
@@ -273,6 +274,29 @@ fn a_removal_frees_a_file_that_was_healed_without_its_name(world: &World, _: &mu
         .unwrap();
     eventually("the file is freed", || {
         (pool.orphans() == 0).then_some(()).ok_or(())
+    });
+}
+
+fn a_heal_ends_although_its_target_has_lost_a_cached_directory(world: &World, _: &mut Random) {
+    let ([app, ..], pool) = (world.apps(), &world.pool);
+    app.mkdir("/top/directory").unwrap();
+    for name in ["directory/file", "1", "2", "3"] {
+        app.store(&format!("/top/{name}"), b"data").unwrap();
+    }
+    sleep(Duration::from_secs(5));
+    let backup = pool.replicas_of(0).swap_remove(1);
+    NameDamage::Cleared.inflict(&backup.path, &backup.path.join("top/directory"));
+    for (from, to) in [("directory/file", "file"), ("file", "directory/file")] {
+        app.rename(&format!("/top/{from}"), &format!("/top/{to}"))
+            .unwrap();
+        sleep(Duration::from_secs(1));
+        pool.wait_healed();
+    }
+    eventually("the backup has the file again", || {
+        pool.volume("bitrot v scrub ondemand")?;
+        sleep(Duration::from_secs(2));
+        let path = backup.path.join("top/directory/file");
+        crate::os::scheduler::observe(|| std::fs::read(path).map_err(|it| it.to_string()))
     });
 }
 

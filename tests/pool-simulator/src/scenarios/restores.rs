@@ -129,6 +129,8 @@ fn a_directory_with_dangling_entries_can_be_replaced(world: &World, _: &mut Rand
     let sources = [(0, TOP), (1, TOP), (1, other_parent.as_str())]
         .map(|(set, parent)| world.mkdir_in(set, &format!("{parent}/source{set}-")));
     let targets = [0, 1, 2].map(|it| world.mkdir_in(0, &format!("/top/target{it}-")));
+    // The sets finish these operations in the background.
+    sleep(Duration::from_secs(5));
     roll_back(world, 1, || {
         for (target, name) in targets.iter().flat_map(|it| [(it, "a"), (it, "b")]) {
             world.store_in(1, &format!("{target}/{name}"), b"new");

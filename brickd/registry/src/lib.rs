@@ -277,7 +277,7 @@ impl Registry {
     /// is unknown. A command that the state machine rejects is not an error: the reason is in the
     /// outcome.
     pub fn propose(&self, command: Command) -> BoxFuture<'_, Result<Outcome, RegistryError>> {
-        Box::pin(self.run(|inner| async move { inner.propose(command, always()).await }))
+        Box::pin(self.run(|inner| async move { inner.propose_until_stop(command, always()).await }))
     }
 
     /// Performs a linearizable read: returns a copy of the registry that includes every change
@@ -286,7 +286,7 @@ impl Registry {
     /// # Errors
     /// [`RegistryError::NoQuorum`] or [`RegistryError::NoLeader`] within about 2 s.
     pub fn barrier(&self) -> BoxFuture<'_, Result<Arc<View>, RegistryError>> {
-        Box::pin(self.run(|inner| async move { inner.barrier().await }))
+        Box::pin(self.run(|inner| async move { inner.barrier_until_stop().await }))
     }
 
     /// Submits `command` to the Raft leader and blocks until its outcome is known, like
@@ -300,7 +300,7 @@ impl Registry {
         command: Command,
         wanted: StillWanted,
     ) -> Result<Outcome, RegistryError> {
-        self.run_blocking(|inner| async move { inner.propose(command, wanted).await })
+        self.run_blocking(|inner| async move { inner.propose_until_stop(command, wanted).await })
     }
 
     /// Returns a copy of the registry that includes every change committed before the call (a
@@ -309,7 +309,7 @@ impl Registry {
     /// # Errors
     /// As [`Registry::barrier`].
     pub fn barrier_blocking(&self) -> Result<Arc<View>, RegistryError> {
-        self.run_blocking(|inner| async move { inner.barrier().await })
+        self.run_blocking(|inner| async move { inner.barrier_until_stop().await })
     }
 
     /// Stops the Raft node and closes the database. The in-memory copy of the registry stays

@@ -58,6 +58,40 @@ pub enum Attempt {
 }
 
 impl LocalPeer {
+    /// Like [`Self::propose`], but ends when this peer stops. The caller may keep a brick open, and
+    /// a stopped Raft node applies nothing more.
+    pub(super) async fn propose_until_stop(
+        self: &Arc<Self>,
+        command: Command,
+        wanted: StillWanted,
+    ) -> Result<Outcome, RegistryError> {
+        let (begin, voters) = (Instant::now(), self.node().map_or(0, |it| it.voters()));
+        let outcome = self.unless_stopping(self.propose(command, wanted)).await;
+        outcome.unwrap_or_else(|| {
+            Err(RegistryError::Unknown {
+                waited_ms: begin.elapsed().as_millis() as u64,
+                reachable: 0,
+                voters,
+            })
+        })
+    }
+
+    /// Like [`Self::barrier`], but fails once this peer stops.
+    pub(super) async fn barrier_until_stop(self: &Arc<Self>) -> Result<Arc<View>, RegistryError> {
+        let view = self.unless_stopping(self.barrier()).await;
+        view.unwrap_or_else(|| Err(RegistryError::stopped("brickd is shutting down")))
+    }
+
+    async fn unless_stopping<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        let mut stopping = self.stopping.subscribe();
+        let has_stopped = |it: &bool| *it && !mortar_sys::is_planted("wait-for-stopped-registry");
+        tokio::select! {
+            biased;
+            _ = stopping.wait_for(has_stopped) => None,
+            outcome = work => Some(outcome),
+        }
+    }
+
     pub(super) async fn propose(
         self: &Arc<Self>,
         command: Command,

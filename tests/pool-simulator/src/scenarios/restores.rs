@@ -18,7 +18,7 @@ scenarios! {
     files_without_a_directory_entry_are_quarantined { sets: 2, replicas: 1, parts: &[SPREAD] }
     a_file_with_a_name_is_never_quarantined { sets: 3, replicas: 1, parts: &[SPREAD] }
     a_directory_with_dangling_entries_can_be_removed { sets: 2, replicas: 1, parts: &[SPREAD] }
-    a_directory_with_dangling_entries_can_be_replaced { sets: 2, replicas: 1, parts: &[SPREAD] }
+    a_directory_with_dangling_entries_can_be_replaced { sets: 2, replicas: 1, parts: &[SPREAD], seeds: 3 }
     a_rolled_back_registry_gets_its_options_from_the_bricks {}
     a_host_that_recovered_alone_does_not_redefine_the_volume { seeds: 4 }
 }
@@ -129,8 +129,6 @@ fn a_directory_with_dangling_entries_can_be_replaced(world: &World, _: &mut Rand
     let sources = [(0, TOP), (1, TOP), (1, other_parent.as_str())]
         .map(|(set, parent)| world.mkdir_in(set, &format!("{parent}/source{set}-")));
     let targets = [0, 1, 2].map(|it| world.mkdir_in(0, &format!("/top/target{it}-")));
-    // The sets finish these operations in the background.
-    sleep(Duration::from_secs(5));
     roll_back(world, 1, || {
         for (target, name) in targets.iter().flat_map(|it| [(it, "a"), (it, "b")]) {
             world.store_in(1, &format!("{target}/{name}"), b"new");

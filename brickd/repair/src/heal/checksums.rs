@@ -2,7 +2,7 @@
 //! due again.
 //!
 //! A scrub stores a file's checksums when all replicas agree. They break the tie if the replicas
-//! differ later. They never prove identical replicas corrupt: after a power failure, data can be
+//! differ later. They never overrule the checksums of the blocks: after a power failure, data can be
 //! newer than its counter. The timestamp of each record serves as the cursor of scheduled scrubs.
 
 use std::collections::BTreeMap;

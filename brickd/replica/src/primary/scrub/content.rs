@@ -163,7 +163,8 @@ impl Scrubber<'_> {
     /// - Any other file gets the checksums just computed.
     ///
     /// Also marks an unchanged file as damaged if all replicas agree but contradict the checksums
-    /// stored for this version.
+    /// stored for this version. That holds only if the bricks have no block checksums to verify it
+    /// with: a power loss can keep a write, and lose the version that it has set.
     pub(super) fn checksums_to_store(
         &self,
         gfid: Gfid,
@@ -179,6 +180,8 @@ impl Scrubber<'_> {
         if is_unchanged
             && findings.stored.are_valid_for(version)
             && findings.sums.iter().any(mismatches)
+            && (!self.replica.integrity().covers(gfid, &(0..u64::MAX))
+                || mortar_sys::is_planted("outvote-block-checksums"))
         {
             self.replica
                 .damaged_files()

@@ -177,7 +177,11 @@ impl Integrity<'_> {
     /// repairs and another replica is in sync. Runs every second.
     pub(crate) fn maintain(self) {
         self.forget_idle_donors();
-        self.report_redundancy(&self.replica.role().1);
+        // Before it has a role, a replica knows only the epoch of its last stop.
+        let (role, epoch) = self.replica.role();
+        if !matches!(role, Role::Starting | Role::Waiting(_)) {
+            self.report_redundancy(&epoch);
+        }
         let Some(digests) = self.replica.store.digests().filter(|_| self.serves()) else {
             return;
         };

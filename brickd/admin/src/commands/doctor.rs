@@ -280,6 +280,16 @@ fn volume_findings(
         );
         findings.push(hint(&format!("{name}: {issue}"), &cure));
     }
+    for issue in volume
+        .status
+        .bricks
+        .iter()
+        .filter_map(health::set_aside_files)
+    {
+        let cure = "they were being created or removed, or the other replica has lost them: copy those that \
+             you miss into a mount, and delete the rest. A restart of the brick clears this report";
+        findings.push(hint(&format!("{name}: {issue}"), cure));
+    }
     for schedule in known.schedules() {
         if !schedule.needs_both_days && super::snapshots::timetable::needs_both_days(&schedule.cron)
         {

@@ -410,6 +410,17 @@ pub fn repaired_damage(brick: &BrickState) -> Option<String> {
     ))
 }
 
+/// Returns a message if a heal has set files aside on `brick` since the brick started.
+pub fn set_aside_files(brick: &BrickState) -> Option<String> {
+    let count = brick.checksums?.set_aside_objects;
+    let name = brick_name(&brick.host, &brick.path);
+    (count > 0).then(|| {
+        format!(
+            "after an unclean stop, {count} files were only on {name}, and are now in its .mortar/stray"
+        )
+    })
+}
+
 /// Returns the problem messages for a brick of a started volume: why it is not serving normally,
 /// and whether its disk is low on space or inodes.
 pub fn brick_problems(brick: &BrickState) -> Vec<String> {

@@ -6,6 +6,7 @@ mod create;
 mod heal;
 mod heal_entry;
 mod keep;
+mod last_paths;
 mod link;
 mod refusal;
 mod rename;
@@ -15,6 +16,7 @@ mod unlink;
 mod write;
 mod xattrs;
 
+pub(super) use last_paths::LastPaths;
 pub(super) use refusal::parse_staged_keep;
 pub(super) use rename::PENDING_PREFIX;
 pub(super) use unlink::FREE_PREFIX;

@@ -53,7 +53,7 @@ pub use doubt::LastStop;
 pub(super) use doubt::{Doubt, raise_doubt};
 pub(super) use edit::Edit;
 pub(super) use offline::matches_digest;
-pub(super) use sums::{Digest, SMALL_BYTES_MAX};
+pub(super) use sums::{Digest, Listing, SMALL_BYTES_MAX};
 pub(super) use table::BlockSums;
 pub(super) use verify::Source;
 
@@ -145,6 +145,10 @@ impl Digests {
         self.is_allowed.load(Ordering::Acquire)
     }
 
+    fn is_fully_redundant(&self) -> bool {
+        !self.arrays.is_degraded.load(Ordering::Relaxed)
+    }
+
     fn are_kept(&self) -> bool {
         self.is_allowed() && self.is_enabled.load(Ordering::Relaxed)
     }
@@ -171,6 +175,10 @@ impl OpenBrick {
         totals.repaired_files += u64::from(!is_known);
         totals.repaired_blocks += blocks;
         totals.unreadable_blocks += unreadable_blocks;
+    }
+
+    pub(super) fn count_set_aside(&self) {
+        self.digests.counters.lock().totals.set_aside_objects += 1;
     }
 
     fn count_adoption(&self, gfid: Gfid, blocks: u64) {
@@ -286,6 +294,22 @@ impl BrickDigests<'_> {
     /// fails if it is damaged.
     pub fn recheck_directory(self, gfid: Gfid) -> Result<(), BrickError> {
         self.0.inner.check_directory(gfid, Occasion::Decision)
+    }
+
+    /// Returns whether the directory `gfid` has recomputed its checksum after an unclean stop, and
+    /// so may have lost a name unnoticed. Fails with ENOENT if there is no such directory.
+    pub fn has_adopted_names(self, gfid: Gfid) -> Result<bool, BrickError> {
+        let is_adopted = self.0.inner.has_adopted_names(gfid);
+        is_adopted.map_err(|error| self.0.object_error(error, "readdir", gfid))
+    }
+
+    /// Takes the object `gfid` out of the volume if damage has removed its last name, which another
+    /// replica has as `entry`: a directory and a name. Its data stays on the disk. The caller holds
+    /// off the changes of both.
+    pub fn give_up_if_nameless(self, entry: (Gfid, &[u8]), gfid: Gfid) -> Result<(), BrickError> {
+        let give_up = || self.0.inner.give_up_if_nameless(entry, gfid);
+        self.0
+            .write_metadata("moving a file to .mortar/stray", give_up)
     }
 
     /// Checks that "not found" can be trusted after a lookup by gfid. Fails if the object may

@@ -381,10 +381,16 @@ impl OpenBrick {
         state.born = on_disk.stored.born;
         state.atime = on_disk.stored.atime;
         state.presence = on_disk.presence;
-        if let (Some(Digest::Directory { total, is_changing }), Some(_)) =
-            (on_disk.stored.digest, &on_disk.dir)
+        if let (
+            Some(Digest::Directory {
+                total,
+                is_changing,
+                listing,
+            }),
+            Some(_),
+        ) = (on_disk.stored.digest, &on_disk.dir)
         {
-            state.names = Some(total);
+            (state.names, state.listing) = (Some(total), listing);
             state.total_on_disk = match is_changing {
                 true => StoredTotal::Outdated,
                 false => StoredTotal::Valid,

@@ -12,7 +12,7 @@ use mortar_proto::data::Time;
 use mortar_sys::{HashMap, HashSet, Mutex, MutexGuard};
 
 use super::descriptor_budget::DescriptorBudget;
-use super::digests::{BlockSums, Digest, StoredTotal};
+use super::digests::{BlockSums, Digest, Listing, StoredTotal};
 use super::disk_format::{ObjectXattr, WriteBackFields, clamp_time};
 use super::write_behind::SequentialWrites;
 
@@ -76,6 +76,7 @@ pub(super) struct InodeState {
     /// The digest of a directory.
     pub names: Option<u64>,
     pub total_on_disk: StoredTotal,
+    pub listing: Listing,
     pub dirty: Dirty,
     /// Time of the last update, in milliseconds since the brick was opened.
     pub touched_ms: u64,
@@ -118,6 +119,7 @@ impl InodeState {
             born: 0,
             names: None,
             total_on_disk: StoredTotal::Valid,
+            listing: Listing::Complete,
             dirty: Dirty::Clean,
             touched_ms: 0,
             on_dirty_list: false,
@@ -194,6 +196,7 @@ impl InodeState {
             digest: digest.or(self.names.map(|total| Digest::Directory {
                 total,
                 is_changing: self.total_on_disk.must_stay_marked(),
+                listing: self.listing,
             })),
         }
     }

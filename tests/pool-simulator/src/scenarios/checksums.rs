@@ -38,6 +38,10 @@ scenarios! {
     a_file_that_is_cut_during_a_blackout_keeps_its_synced_data {}
     a_removed_directory_leaves_nothing_on_a_replica_that_had_lost_it {}
     a_kill_after_a_truncation_is_no_damage {}
+    a_blackout_after_a_scrub_is_no_damage {}
+    a_heal_sets_aside_what_a_changing_directory_has_lost {
+        parts: &[Part::VolumeOption("cluster.failback-delay 3")],
+    }
     an_object_that_one_replica_has_lost_is_found_through_its_pointer {
         sets: 2,
         parts: &[SPREAD, Part::VolumeOption("cluster.failback-delay 3")],
@@ -618,4 +622,68 @@ fn a_file_that_is_cut_while_it_grows_keeps_its_synced_data(world: &World, _: &mu
     pool.wait_healed();
     let seen = other.load("/top/log").unwrap();
     assert!(seen.starts_with(&data[..synced]), "{} bytes", seen.len());
+}
+
+/// The disks may keep the new blocks, and lose the file's new version. A false alarm fails the history.
+fn a_blackout_after_a_scrub_is_no_damage(world: &World, _: &mut Random) {
+    let (pool, replicas) = (&world.pool, store_image(world));
+    for byte in 2..6 {
+        pool.scrub();
+        sleep(Duration::from_secs(35));
+        // The bricks store their dirty span now, so that nothing syncs the next write.
+        world.apps()[0].store("/top/other", b"").unwrap();
+        let _file = overwrite(world, &[byte; 65_536]);
+        replicas.iter().for_each(|it| pool.power_off(it.host));
+        replicas.iter().for_each(|it| pool.start(it.host));
+        pool.wait_healed();
+    }
+    pool.scrub();
+}
+
+/// The brick that serves after the crash cannot tell the damage from a removal in flight.
+fn a_heal_sets_aside_what_a_changing_directory_has_lost(world: &World, _: &mut Random) {
+    let ([app, ..], pool) = (world.apps(), &world.pool);
+    // With fewer files, the brick would count as emptied.
+    (0..200).for_each(|it| app.store(&format!("/top/{it}"), b"").unwrap());
+    for damage in NameDamage::ALL {
+        let directory = format!("top/{damage:?}");
+        let files = ["file", "inner/deep/file", "moved"].map(|it| format!("{directory}/{it}"));
+        for path in ["", "/inner", "/inner/deep"] {
+            app.mkdir(&format!("/{directory}{path}")).unwrap();
+        }
+        for path in &files {
+            app.store(&format!("/{path}"), path.as_bytes()).unwrap();
+        }
+        sleep(Duration::from_secs(35));
+        pool.run("heal v disable");
+        app.store(&format!("/{directory}/new"), b"").unwrap();
+        let [primary, backup] = [0, 1].map(|it| pool.replicas_of(0).swap_remove(it));
+        pool.while_killed(&[backup.host, primary.host], || {
+            for name in ["file", "inner"] {
+                damage.inflict(&primary.path, &primary.path.join(&directory).join(name));
+            }
+        });
+        let moved = format!("/{}", files[2]);
+        eventually("the set serves", || {
+            app.rename(&moved, &format!("{moved}-on"))
+        });
+        assert_eq!(pool.primary_of(0), primary.host);
+        if damage == NameDamage::Cleared {
+            // The doubt ends, and the brick forgets what it has cached.
+            sleep(Duration::from_secs(620));
+            pool.while_stopped(&[primary.host], || ());
+        }
+        pool.run("heal v enable");
+        pool.wait_healed();
+        assert!(
+            pool.text_on(primary.host, "doctor")
+                .contains(".mortar/stray")
+        );
+        assert_eq!(pool.orphans(), 0);
+        let kept = |path| fs::read(backup.path.join(".mortar/stray/lost+found").join(path)).ok();
+        for path in &files[..2] {
+            assert_eq!(kept(path).as_deref(), Some(path.as_bytes()), "{path}");
+        }
+        assert_eq!(kept(&files[2]), None);
+    }
 }

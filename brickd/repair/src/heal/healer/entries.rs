@@ -258,6 +258,7 @@ impl Healer<'_> {
                 name: name.clone(),
                 gfid,
                 directory: again.directory().is_some(),
+                is_unproven: self.may_have_lost_names(*parent)?,
             };
             let number = port.send(Step::HealName(step), Vec::new())?;
             dirty.record_progress(self.attempt, |dirty| {
@@ -388,6 +389,9 @@ impl Healer<'_> {
         on_target: Option<Gfid>,
         on_source: Option<Gfid>,
     ) -> Result<(), HealError> {
+        if let Some(gfid) = on_target {
+            self.give_up_if_nameless((parent, name), gfid)?;
+        }
         let lost = match on_target {
             Some(gfid) if if_exists(self.port.source().object(gfid))?.is_none() => Some(gfid),
             _ => None,

@@ -5,6 +5,7 @@
 //! handle.
 
 use std::os::fd::{AsFd, BorrowedFd};
+use std::path::Path;
 use std::sync::Arc;
 
 use mortar_common::Gfid;
@@ -60,7 +61,12 @@ impl OpenBrick {
                 return self.unmark_orphan(&HandleName::of(there));
             }
             Occupant::Object(there) => {
-                self.displace(there, dir.as_fd(), &name)?;
+                // What a lost directory contained is lost with it.
+                let last_path = match step.is_unproven || self.last_path(parent)?.is_some() {
+                    true => Some(self.last_path_in((parent, &dir), &name)?),
+                    false => None,
+                };
+                self.displace(there, (dir.as_fd(), &name), last_path.as_deref())?;
                 self.mark_times_dirty(&parent_inode);
             }
         }
@@ -112,16 +118,25 @@ impl OpenBrick {
     }
 
     /// Removes the entry `name` from `dir` without freeing the object `gfid`. A directory moves to
-    /// `.mortar/orphan`; a file that loses its last entry is marked as an orphan.
-    fn displace(&self, gfid: Gfid, dir: BorrowedFd<'_>, name: &EntryName) -> Result<(), Errno> {
+    /// `.mortar/orphan`; a file that loses its last entry is marked as an orphan. With a
+    /// [`last_path`](super::last_paths), that orphan is never freed.
+    fn displace(
+        &self,
+        gfid: Gfid,
+        (dir, name): (BorrowedFd<'_>, &EntryName),
+        last_path: Option<&Path>,
+    ) -> Result<(), Errno> {
         let handle = HandleName::of(gfid);
+        let record_path = || last_path.map_or(Ok(()), |it| self.record_last_path(gfid, it));
         if self.cached_inode(gfid)?.is_dir() {
+            record_path()?;
             let place = handle.gfid_c_str();
             let flags = RenameFlags::NOREPLACE;
             return rustix::fs::renameat_with(dir, name.c_str(), &self.orphan, place, flags);
         }
         let _names = self.link_locks.of(gfid);
         if self.stat_handle(&handle)?.st_nlink <= 2 {
+            record_path()?;
             self.mark_orphan(&handle)?;
         }
         rustix::fs::unlinkat(dir, name.c_str(), AtFlags::empty())
@@ -139,11 +154,14 @@ impl OpenBrick {
                 // entry is healed too, so it can wait in `orphan/` until then.
                 Err(Errno::INVAL) => {
                     let above = self.locate_dir(parent)?;
-                    self.displace(parent, above.parent.as_fd(), &above.name)?;
+                    self.displace(parent, (above.parent.as_fd(), &above.name), None)?;
                     self.mark_parent_times_dirty(above.parent_gfid)?;
                 }
                 Err(error) => return Err(error),
-                Ok(()) => return self.mark_parent_times_dirty(place.parent_gfid),
+                Ok(()) => {
+                    self.forget_last_path(&HandleName::of(gfid))?;
+                    return self.mark_parent_times_dirty(place.parent_gfid);
+                }
             }
         }
         Err(Errno::BUSY)

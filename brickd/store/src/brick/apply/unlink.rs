@@ -184,7 +184,7 @@ impl OpenBrick {
 
     /// Returns whether another program, such as fsck, has removed the directory `gfid`, removed its
     /// gfid, or moved it out of the brick.
-    fn has_left_the_volume(&self, gfid: Gfid) -> bool {
+    pub(super) fn has_left_the_volume(&self, gfid: Gfid) -> bool {
         let Ok((_, dir)) = self.dir(gfid) else {
             return false;
         };
@@ -296,14 +296,19 @@ impl OpenBrick {
 
     /// Frees the orphan `gfid`, an object that was kept without a directory entry. A directory that
     /// a heal moved to `.mortar/orphan` is deleted with its contents. A file that has a directory
-    /// entry again only loses its orphan marker. Succeeds if the object is already gone.
+    /// entry again only loses its orphan marker. An object with a [last path](super::last_paths) is
+    /// set aside instead. Succeeds if the object is already gone.
     pub(in crate::brick) fn free_orphan(&self, gfid: Gfid) -> Result<(), Errno> {
+        if self.set_aside_if_unproven(gfid)? {
+            return Ok(());
+        }
         let handle = HandleName::of(gfid);
         let place = handle.gfid_c_str();
         match rustix::fs::openat(&self.orphan, place, OPEN_DIR, Mode::empty()) {
             Ok(_) => {
                 self.free_tree(gfid)?;
                 rustix::fs::unlinkat(&self.orphan, place, AtFlags::REMOVEDIR)?;
+                self.forget_last_path(&handle)?;
                 return self.forget_dir(gfid);
             }
             Err(Errno::NOTDIR | Errno::NOENT) => {}

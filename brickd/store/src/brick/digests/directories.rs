@@ -5,7 +5,9 @@
 //! therefore verified only while the replica is in sync. Entries without a gfid are not counted.
 //!
 //! The total is written back later, so the first change marks the stored one as *changing*. After a
-//! crash, only a marked directory is in doubt.
+//! crash, only a marked directory is in doubt. Its names are then *adopted*: the total is recomputed
+//! from them. The directory records that until all replicas are in sync again, so that a heal
+//! destroys no file merely because this directory lacks it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::{AsFd, OwnedFd};
@@ -19,6 +21,7 @@ use mortar_sys::{Mutex, OftenEmpty, is_planted};
 use rustix::io::Errno;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::sums::Listing;
 use crate::brick::disk_format::EntryName;
 use crate::brick::durable;
 use crate::brick::handle::each_entry;
@@ -418,8 +421,15 @@ impl OpenBrick {
             return Ok(false);
         }
         if is_in_doubt {
+            // A name that was added and then lost leaves the stored total right.
+            if found != expected || state.total_on_disk == StoredTotal::Outdated {
+                self.set_listing(inode, Listing::Adopted);
+            }
             self.set_total(inode, Some(found));
             self.digests.counters.lock().totals.adopted_directories += u64::from(found != expected);
+        }
+        if inode.state().listing == Listing::Adopted && self.digests.is_fully_redundant() {
+            self.set_listing(inode, Listing::Complete);
         }
         schedule.postpone(self.now_ms(), entries);
         self.end_damage(gfid);
@@ -465,11 +475,25 @@ impl OpenBrick {
             .directories
             .are_verified
             .load(Ordering::Relaxed)
-            && self.is_directory_in_doubt(&*self.cached_inode(gfid)?)
+            && self.has_adopted_names(gfid)?
         {
             self.verify_directory(gfid, Occasion::Decision)?;
         }
         Ok(())
+    }
+
+    /// Returns whether the directory `gfid` may have lost a name that an out-of-sync replica has.
+    pub(super) fn has_adopted_names(&self, gfid: Gfid) -> Result<bool, Errno> {
+        let inode = self.cached_inode(gfid)?;
+        let is_adopted = inode.state().listing == Listing::Adopted;
+        Ok(is_adopted || self.is_directory_in_doubt(&inode))
+    }
+
+    fn set_listing(&self, directory: &CachedInode, listing: Listing) {
+        self.update(directory, |state| {
+            state.listing = listing;
+            state.mark_dirty(Dirty::Attributes);
+        });
     }
 
     fn set_total(&self, directory: &CachedInode, total: Option<u64>) {

@@ -16,6 +16,8 @@ const KIND_LARGE: u8 = 2;
 const KIND_PREFIX: u8 = 3;
 const KIND_DIRECTORY: u8 = 4;
 const KIND_CHANGING_DIRECTORY: u8 = 5;
+const KIND_ADOPTED_DIRECTORY: u8 = 6;
+const KIND_CHANGING_ADOPTED_DIRECTORY: u8 = 7;
 const DAMAGED_BIT: u64 = 1 << 63;
 
 /// The checksum of one block: the CRC-32 of the block padded with zeros, xor that of a block of
@@ -71,6 +73,15 @@ pub(in crate::brick) enum Condition {
     Damaged,
 }
 
+/// Whether a directory's checksum proves that no name was lost.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::brick) enum Listing {
+    Complete,
+    /// The checksum was recomputed after an unclean stop, so a name may have been lost unnoticed.
+    /// A replica that has not been healed since may still have it.
+    Adopted,
+}
+
 /// The checksum data in the xattr `trusted.mortar`, with which a file's data or a directory's names
 /// are verified.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -87,7 +98,11 @@ pub(in crate::brick) enum Digest {
     /// size. The file is longer.
     Prefix { len: u64 },
     /// A directory, with the checksum of its names: see [`super::directories`].
-    Directory { total: u64, is_changing: bool },
+    Directory {
+        total: u64,
+        is_changing: bool,
+        listing: Listing,
+    },
 }
 
 impl Digest {
@@ -123,12 +138,14 @@ impl Digest {
             Digest::Prefix { len } => (KIND_PREFIX, len),
             Digest::Directory {
                 total,
-                is_changing: false,
-            } => (KIND_DIRECTORY, total),
-            Digest::Directory {
-                total,
-                is_changing: true,
-            } => (KIND_CHANGING_DIRECTORY, total),
+                is_changing,
+                listing,
+            } => match (listing, is_changing) {
+                (Listing::Complete, false) => (KIND_DIRECTORY, total),
+                (Listing::Complete, true) => (KIND_CHANGING_DIRECTORY, total),
+                (Listing::Adopted, false) => (KIND_ADOPTED_DIRECTORY, total),
+                (Listing::Adopted, true) => (KIND_CHANGING_ADOPTED_DIRECTORY, total),
+            },
         }
     }
 
@@ -157,6 +174,12 @@ impl Digest {
             KIND_DIRECTORY | KIND_CHANGING_DIRECTORY => Some(Digest::Directory {
                 total: value,
                 is_changing: kind == KIND_CHANGING_DIRECTORY,
+                listing: Listing::Complete,
+            }),
+            KIND_ADOPTED_DIRECTORY | KIND_CHANGING_ADOPTED_DIRECTORY => Some(Digest::Directory {
+                total: value,
+                is_changing: kind == KIND_CHANGING_ADOPTED_DIRECTORY,
+                listing: Listing::Adopted,
             }),
             _ => None,
         }

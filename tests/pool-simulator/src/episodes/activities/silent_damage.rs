@@ -199,8 +199,12 @@ impl SilentDamage {
                 0
             }
         };
-        for _ in 0..calls {
+        for call in 0..calls {
             sleep(random.millis(0..60));
+            if let Some(directory) = self.incomplete.as_ref().filter(|_| random.percent(50)) {
+                // A crash then finds the directory changing. The reads check the errors.
+                drop(world.apps()[0].store(&format!("{directory}/new-{call}"), b""));
+            }
             let (app, at) = (world.any_app(&mut random), random.below(subjects.len()));
             let subject = &mut subjects[at];
             let outcome = match self.usage == Use::ReadsAndWrites
@@ -216,7 +220,7 @@ impl SilentDamage {
                 let is_excused = match failed.error {
                     FsError::Io => excuses.strikes() > 0 || world.plan.replicas == 1,
                     FsError::Stale | FsError::Interrupted => !excuses.losses().is_empty(),
-                    _ => self.may_be_adopted(world, excuses),
+                    _ => self.may_be_adopted(world, excuses) || self.may_be_set_aside(excuses),
                 };
                 assert!(is_excused, "{failed:?}");
             }
@@ -229,6 +233,11 @@ impl SilentDamage {
         let is_strict =
             self.usage == Use::Nothing && excuses.strikes() == 1 && world.plan.replicas > 1;
         excuses.has_restarted_all() && !is_strict && self.incomplete.is_none()
+    }
+
+    /// Returns whether a brick that was in doubt may have taken the lost name for removed.
+    fn may_be_set_aside(&self, excuses: &Excuses) -> bool {
+        self.incomplete.is_some() && excuses.has_restarted_all()
     }
 
     fn compare(&self, world: &World, subject: &Subject, seen: &[u8], excuses: &Excuses) {
@@ -256,16 +265,25 @@ impl SilentDamage {
                 && excuses.strikes() > 0
             || self.may_be_adopted(world, excuses);
         world.mounts.iter().for_each(|it| it.drop_caches());
+        let mut missing = Vec::new();
         for subject in &subjects {
             let seen = eventually("a damaged file is read", || {
                 match world.apps()[0].load(&subject.path) {
                     Err(failed) if may_be_lost && failed.error == FsError::Io => Ok(None),
                     Err(_) if self.may_be_adopted(world, excuses) => Ok(None),
-                    Err(failed) if failed.error == FsError::NotFound => panic!("{failed:?}"),
+                    Err(failed) if failed.error == FsError::NotFound => {
+                        assert!(self.may_be_set_aside(excuses), "{failed:?}");
+                        missing.push(subject);
+                        Ok(None)
+                    }
                     loaded => loaded.map(Some),
                 }
             });
             seen.inspect(|it| self.compare(world, subject, it, excuses));
+        }
+        // A snapshot's file is the live one, unless it has a version.
+        for subject in missing.into_iter().filter(|it| !it.is_in_snapshot()) {
+            subject.check_set_aside(world);
         }
         if !may_be_lost && excuses.losses().is_empty() {
             let known = subjects.iter().filter(|it| !it.is_in_snapshot());
@@ -319,6 +337,25 @@ impl SilentDamage {
 }
 
 impl Subject {
+    /// Checks that the intact replica has kept this file, which the volume lacks.
+    fn check_set_aside(&self, world: &World) {
+        world.pool.wait_healed();
+        let Some(data) = &self.data else { return };
+        let is_kept = observe(|| {
+            let bricks = world.pool.brick_paths().into_iter();
+            let mut pending = Vec::from_iter(bricks.map(|it| it.join(".mortar/stray")));
+            while let Some(path) = pending.pop() {
+                match std::fs::read_dir(&path) {
+                    Ok(entries) => pending.extend(entries.map(|it| it.unwrap().path())),
+                    Err(_) if std::fs::read(&path).is_ok_and(|it| it == *data) => return true,
+                    Err(_) => {}
+                }
+            }
+            false
+        });
+        assert!(is_kept, "no brick has kept {}", self.path);
+    }
+
     fn is_in_snapshot(&self) -> bool {
         self.path.contains("/.snaps/")
     }

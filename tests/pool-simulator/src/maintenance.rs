@@ -58,7 +58,7 @@ pub fn resize(world: &World, (pool, replicas): (&Pool, usize), random: &mut Rand
     let set = random.pick(&sets);
     let is_listed = |bricks: &str| pool.bricks().join(" ").contains(bricks);
     if random.percent(25) {
-        return replace_brick(world, (pool, replicas), &set, random);
+        return replace_brick(world, (pool, replicas), &set, &|| false, random);
     }
     let _excuse = world.checker.excuse(Excuse::SetRemoval);
     eventually("a replica set is drained and removed", || {
@@ -80,11 +80,13 @@ pub fn resize(world: &World, (pool, replicas): (&Pool, usize), random: &mut Rand
     });
 }
 
-/// Replaces one of the bricks in `set`.
+/// Replaces one of the bricks in `set`. Returns early if `may_stay` allows the old brick to stay
+/// for a file that is listed as damaged.
 pub fn replace_brick(
     world: &World,
     (pool, replicas): (&Pool, usize),
     set: &str,
+    may_stay: &dyn Fn() -> bool,
     random: &mut Random,
 ) {
     let old = random.any(set.split(' ')).unwrap();
@@ -107,6 +109,9 @@ pub fn replace_brick(
         if !count.is_multiple_of(replicas) && pool.volume("heal v info").is_ok_and(is_damaged) {
             drop(pool.volume("heal v full"));
             sleep(Duration::from_secs(5));
+            if may_stay() {
+                return Ok(());
+            }
         }
         count.is_multiple_of(replicas).then_some(()).ok_or(count)
     });

@@ -8,7 +8,7 @@ use std::time::Duration;
 use brickd_options::MountAccess;
 use futures::future::join_all;
 use mortar_proto::control::{BrickState, CopyRole, DoctorReply, Examined, Finding, PeerState};
-use mortar_proto::registry::{Peer, View};
+use mortar_proto::registry::View;
 
 use super::health::{self, brick_name};
 use super::overview::{PoolOverview, VolumeOverview};
@@ -51,7 +51,7 @@ impl AdminService {
             join_all(with_quotas.map(|it| self.refresh_all(&it.name))),
         )
         .await;
-        let examined = self.diagnose_peers(view.peers.values());
+        let examined = self.diagnose_peers(&view);
         let (hosts, overview, failed_peers, of_disks) = tokio::join!(
             examined,
             self.pool_overview(),
@@ -84,8 +84,8 @@ impl AdminService {
         }
     }
 
-    async fn diagnose_peers(&self, peers: impl Iterator<Item = &Peer>) -> Vec<PeerReport> {
-        join_all(peers.map(|peer| async move {
+    async fn diagnose_peers(&self, view: &View) -> Vec<PeerReport> {
+        join_all(view.peers.values().map(|peer| async move {
             let began = mortar_sys::now();
             let examined = self.test_connectivity_from(peer).await;
             let local = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
@@ -95,6 +95,7 @@ impl AdminService {
                     .as_ref()
                     .map(|it| clock_offset_ms(it, local, began.elapsed())),
                 examined,
+                is_in_maintenance: view.maintenance_of(peer.id).is_some(),
             }
         }))
         .await

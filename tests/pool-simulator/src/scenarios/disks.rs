@@ -398,7 +398,11 @@ fn a_rolling_reboot_copies_nothing_and_hardly_pauses(world: &World, _: &mut Rand
                     pool.mortar(&maintenance(next, "start")).is_err(),
                     "two administrators got a yes"
                 );
-                pool.while_stopped(&[*host], || sleep(if at == 0 { OVERDUE } else { POLL }));
+                pool.while_stopped(&[*host], || {
+                    sleep(if at == 0 { OVERDUE } else { POLL });
+                    let advice = pool.text_on(next, "doctor");
+                    assert!(advice.contains("is down for maintenance"), "{advice}");
+                });
                 pool.command(&maintenance(*host, "stop"));
             }
         });

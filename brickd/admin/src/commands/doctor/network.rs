@@ -16,6 +16,7 @@ pub struct PeerReport {
     pub examined: Option<Examined>,
     /// Offset of the peer's clock in milliseconds; positive if it is ahead.
     pub clock_offset_ms: Option<i64>,
+    pub is_in_maintenance: bool,
 }
 
 impl PeerReport {
@@ -114,6 +115,10 @@ pub fn clock_skew_findings(hosts: &[PeerReport]) -> Vec<Finding> {
 
 fn host_down_fault(host: &PeerReport) -> Finding {
     let (name, port) = (host.name(), host.peer.port);
+    if host.is_in_maintenance {
+        let cure = format!("when it is back, run 'mortar peer maintenance {name} stop'");
+        return fault(&format!("{name} is down for maintenance"), &cure);
+    }
     let cure = format!(
         "run 'systemctl status brickd' on {name}; if brickd is running, open port {port}/tcp to \
          the other hosts in the firewall"
@@ -222,6 +227,7 @@ mod tests {
                 ..Examined::default()
             }),
             clock_offset_ms: Some(0),
+            is_in_maintenance: false,
         };
         (1..=count).map(host).collect()
     }

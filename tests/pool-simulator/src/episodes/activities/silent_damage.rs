@@ -191,7 +191,15 @@ impl SilentDamage {
             Use::Reads | Use::ReadsAndWrites => 2 * FILES,
             Use::Replacement => {
                 let pool = (&world.pool, world.plan.replicas);
-                crate::maintenance::replace_brick(world, pool, &self.bricks, &mut random);
+                // In doubt, no block is taken from a replica that the heal log lists for it.
+                let may_stay = || self.may_be_adopted(world, excuses);
+                crate::maintenance::replace_brick(
+                    world,
+                    pool,
+                    &self.bricks,
+                    &may_stay,
+                    &mut random,
+                );
                 0
             }
             Use::Migration => {
@@ -271,6 +279,8 @@ impl SilentDamage {
                 match world.apps()[0].load(&subject.path) {
                     Err(failed) if may_be_lost && failed.error == FsError::Io => Ok(None),
                     Err(_) if self.may_be_adopted(world, excuses) => Ok(None),
+                    // Its version needs the live file, which has been set aside.
+                    Err(_) if subject.is_in_snapshot() && !missing.is_empty() => Ok(None),
                     Err(failed) if failed.error == FsError::NotFound => {
                         assert!(self.may_be_set_aside(excuses), "{failed:?}");
                         missing.push(subject);
@@ -331,6 +341,15 @@ impl SilentDamage {
                 .and_then(|()| app.fsync_dir(TOP))
                 .inspect_err(|_| accept_all(world))
         });
+        if self.usage == Use::Replacement {
+            eventually("the replaced brick is removed", || {
+                let count = world.pool.bricks().len();
+                count
+                    .is_multiple_of(world.plan.replicas)
+                    .then_some(())
+                    .ok_or(count)
+            });
+        }
         world.pool.wait_healed();
         world.sync_disks();
     }

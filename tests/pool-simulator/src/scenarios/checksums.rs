@@ -37,6 +37,7 @@ scenarios! {
     a_snapshot_shows_a_file_that_the_primary_has_lost { seeds: 3 }
     a_file_that_is_cut_during_a_blackout_keeps_its_synced_data {}
     a_removed_directory_leaves_nothing_on_a_replica_that_had_lost_it {}
+    a_heal_forgets_a_removed_directory_that_its_target_had_lost {}
     a_kill_after_a_truncation_is_no_damage {}
     a_blackout_after_a_scrub_is_no_damage {}
     a_heal_sets_aside_what_a_changing_directory_has_lost {
@@ -532,6 +533,30 @@ fn a_removed_directory_leaves_nothing_on_a_replica_that_had_lost_it(world: &Worl
         app.remove("/top/outer").unwrap();
         assert!(!handle.is_symlink(), "{damage:?} has left a handle");
         pool.wait_healed();
+    }
+}
+
+fn a_heal_forgets_a_removed_directory_that_its_target_had_lost(world: &World, _: &mut Random) {
+    let ([app, ..], pool) = (world.apps(), &world.pool);
+    let backup = pool.replicas_of(0).swap_remove(1);
+    // With fewer files, the brick would count as emptied.
+    (0..200).for_each(|it| app.store(&format!("/top/{it}"), b"").unwrap());
+    for damage in NameDamage::ALL {
+        app.mkdir("/top/outer").unwrap();
+        app.mkdir("/top/outer/inner").unwrap();
+        app.store("/top/outer/inner/file", b"data").unwrap();
+        sleep(Duration::from_secs(5));
+        let place = backup.path.join("top/outer/inner");
+        let handle = backup.path.join(damage::handle_of(&place));
+        pool.while_stopped(&[backup.host], || {
+            damage.inflict(&backup.path, &place);
+            app.empty("/top/outer")
+                .and_then(|()| app.remove("/top/outer"))
+                .unwrap();
+        });
+        pool.wait_healed();
+        let is_left = damage == NameDamage::MovedToLostAndFound && handle.is_symlink();
+        assert!(!is_left, "{damage:?} has left a handle");
     }
 }
 

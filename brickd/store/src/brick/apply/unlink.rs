@@ -337,7 +337,13 @@ impl OpenBrick {
             return Ok(());
         }
         match self.cached_inode(gfid) {
-            Ok(inode) if inode.is_dir() => {}
+            // A heal finds no name to remove for a directory that fsck has moved out of the brick.
+            Ok(inode) if inode.is_dir() => {
+                if self.has_left_the_volume(gfid) && !mortar_sys::is_planted("keep-moved-directory")
+                {
+                    self.forget_dir(gfid)?;
+                }
+            }
             // ENOENT: a file that has lost its gfid. It has no entry and is of no use.
             Ok(_) | Err(Errno::NOENT) => self.free(gfid)?,
             Err(error) => return Err(error),

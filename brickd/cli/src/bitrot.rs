@@ -136,7 +136,7 @@ fn to_json(brick: &BrickState, damaged: &[&HealEntry]) -> Value {
             "unreadable_blocks": it.unreadable_blocks,
             "adopted_blocks": it.adopted_blocks,
             "adopted_directories": it.adopted_directories,
-            "set_aside_objects": it.set_aside_objects,
+            "lost_and_found": it.has_lost_and_found,
         })
     });
     json!({

@@ -140,7 +140,7 @@ impl SessionTable {
             }
             Some(Step::Unlink(step)) if step.orphan => self.orphans.extend(step.gfid),
             Some(Step::Rename(step)) if step.replaced_orphan => self.orphans.extend(step.replaced),
-            Some(Step::Free(FreeStep { gfid }) | Step::Keep(KeepStep { gfid, .. })) => {
+            Some(Step::Free(FreeStep { gfid, .. }) | Step::Keep(KeepStep { gfid, .. })) => {
                 if let Some(gfid) = *gfid {
                     self.orphans.remove(&gfid);
                     self.locks.forget(gfid);

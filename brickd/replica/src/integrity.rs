@@ -101,6 +101,11 @@ impl Integrity<'_> {
             differences: scrub.as_ref().map_or(0, |it| it.finding_count()),
             scrubbed_epoch: self.replica.scrubs().scrubbed_epoch(),
             is_scrubbing: scrub.is_some_and(|it| !it.has_ended()),
+            has_lost_and_found: self
+                .replica
+                .store
+                .digests()
+                .is_some_and(BrickDigests::has_lost_and_found),
             damaged_objects: self.replica.damaged_files().count(),
             ..self
                 .replica

@@ -85,8 +85,8 @@ impl BrickHost {
             Some(What::Unmark(disk)) => ManagedDisk::open(Path::new(&disk.path), disk.id)
                 .and_then(|it| it.unmark(Path::new(&disk.path)))
                 .map_err(|it| it.to_string()),
-            Some(What::Delete(request)) => self
-                .delete_former_brick(request)
+            Some(What::Delete(deletion)) => self
+                .delete_former_brick(deletion, request.force)
                 .map(|it| reply.set_deletion(it)),
         };
         reply.refusal = outcome.err().unwrap_or_default();
@@ -94,7 +94,7 @@ impl BrickHost {
     }
 
     /// Deletes the directory of a former brick, if a current view of the registry still allows that.
-    fn delete_former_brick(&self, request: &DeleteBrick) -> Result<Deletion, String> {
+    fn delete_former_brick(&self, request: &DeleteBrick, force: bool) -> Result<Deletion, String> {
         let view = self.control.block_on(self.registry.barrier());
         let view = view.map_err(|it| it.to_string())?;
         let unlisted = || "the registry does not list it as a former brick of this host".to_owned();
@@ -112,6 +112,7 @@ impl BrickHost {
             (Remains::Unique, _) => mortar_sys::is_planted("delete-absent-brick"),
         };
         let decider = match request.is_purge {
+            true if force => Decider::AdministratorWithForce,
             true => Decider::Administrator,
             false if is_dispensable && view.pause() == mortar_proto::registry::Pause::None => {
                 Decider::Planner

@@ -369,7 +369,6 @@ fn build_inner(opened: prepare::OpenedBrick, reserve: Reserve) -> Result<OpenBri
         txn,
         orphan,
         stray,
-        last_paths: apply::LastPaths::default(),
         inode_cache: InodeCache::new(),
         listings: readdir::ListingCache::new(),
         records: Records::new(heal),

@@ -20,6 +20,7 @@ mod geo;
 mod links;
 mod losses;
 mod lost_hosts;
+mod lost_names;
 mod merges;
 mod merges_in_use;
 mod migrations;
@@ -154,6 +155,7 @@ pub fn all() -> impl Iterator<Item = &'static Scenario> {
         links::ALL,
         losses::ALL,
         lost_hosts::ALL,
+        lost_names::ALL,
         merges::ALL,
         merges_in_use::ALL,
         migrations::ALL,

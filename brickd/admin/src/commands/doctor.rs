@@ -288,7 +288,7 @@ fn volume_findings(
         .filter_map(health::set_aside_files)
     {
         let cure = "they were being created or removed, or the other replica has lost them: copy those that \
-             you miss into a mount, and delete the rest. A restart of the brick clears this report";
+             you miss into a mount, and then delete that directory";
         findings.push(hint(&format!("{name}: {issue}"), cure));
     }
     for schedule in known.schedules() {

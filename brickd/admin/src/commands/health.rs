@@ -410,14 +410,11 @@ pub fn repaired_damage(brick: &BrickState) -> Option<String> {
     ))
 }
 
-/// Returns a message if a heal has set files aside on `brick` since the brick started.
+/// Returns a message if a heal has set files aside on `brick`.
 pub fn set_aside_files(brick: &BrickState) -> Option<String> {
-    let count = brick.checksums?.set_aside_objects;
     let name = brick_name(&brick.host, &brick.path);
-    (count > 0).then(|| {
-        format!(
-            "after an unclean stop, {count} files were only on {name}, and are now in its .mortar/stray"
-        )
+    brick.checksums?.has_lost_and_found.then(|| {
+        format!("{name}/.mortar/stray/lost+found holds files that the volume lacks since an unclean stop")
     })
 }
 

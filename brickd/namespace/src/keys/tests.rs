@@ -222,7 +222,10 @@ fn opens_and_locks_conflict_with_the_end_of_their_session() {
     }
     assert!(!conflict(&set_attr(false), &end));
     // Locks on one file stay in order with each other and with the release that drops them.
-    let free = keys(Step::Free(FreeStep { gfid: file }));
+    let free = keys(Step::Free(FreeStep {
+        gfid: file,
+        lost_path: None,
+    }));
     for later in [&lock, &release, &free] {
         assert!(conflict(&lock, later) && conflict(later, &lock));
     }

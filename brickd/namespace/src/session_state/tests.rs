@@ -257,6 +257,7 @@ fn orphan_is_freed_after_the_last_close() {
         &mut memory,
         Step::Free(FreeStep {
             gfid: Some(gfid(5)),
+            lost_path: None,
         }),
     );
     assert!(memory.freeable().is_empty() && !memory.may_free(gfid(5)));
@@ -277,6 +278,7 @@ fn removed_pointer_becomes_a_deferred_unlink_and_is_not_freeable() {
     assert!(memory.freeable().is_empty() && memory.deferred_unlinks() == [pointer]);
     let free = FreeStep {
         gfid: Some(pointer),
+        lost_path: None,
     };
     apply(&mut memory, Step::Free(free));
     assert!(memory.deferred_unlinks().is_empty());
@@ -339,7 +341,13 @@ fn freeing_an_object_drops_its_locks() {
     let mut memory = memory();
     apply(&mut memory, lock_step(lock_for(1)));
     let freed = gfid(5);
-    apply(&mut memory, Step::Free(FreeStep { gfid: Some(freed) }));
+    apply(
+        &mut memory,
+        Step::Free(FreeStep {
+            gfid: Some(freed),
+            lost_path: None,
+        }),
+    );
     assert!(memory.conflicting_lock(freed, &lock_for(2)).is_none());
     assert!(memory.session_state(ONE).unwrap().locks.is_empty());
 }

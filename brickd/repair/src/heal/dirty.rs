@@ -9,6 +9,7 @@
 //! The change number thus acts as the record's version.
 
 mod comparison;
+mod fates;
 mod lifecycle;
 mod standalone;
 
@@ -19,6 +20,7 @@ use mortar_common::Gfid;
 use mortar_proto::data::Change;
 
 pub use self::comparison::CompareScope;
+pub use self::fates::Fate;
 use super::links::{EntryBinding, PendingLinks};
 pub use standalone::Link;
 
@@ -90,6 +92,7 @@ struct ObjectRecords {
     names: BTreeMap<Box<[u8]>, EntryRecord>,
     names_pending: usize,
     ranges: Ranges<DirtyState>,
+    fate: Fate,
 }
 
 impl ObjectRecords {
@@ -203,6 +206,7 @@ impl DirtyRecords {
     pub fn add(&mut self, change: &Change) -> DirtyBatch {
         let mut record = DirtyBatch::default();
         for_each_footprint(change, &mut |access| self.mark(access, &mut record));
+        self.add_fates(change, &mut record);
         record
     }
 
@@ -294,6 +298,7 @@ impl DirtyRecords {
         for (gfid, object) in &self.objects {
             record.objects.extend(object.attributes.map(|_| *gfid));
             record.listings.extend(object.listing.map(|_| *gfid));
+            record.add_fate(*gfid, object.fate);
             for (range, _) in object.ranges.iter() {
                 let mark = DirtyRange {
                     gfid: Some(*gfid),

@@ -12,6 +12,7 @@ mod damaged_directories;
 mod deleted;
 mod entries;
 mod file_data;
+mod lost_objects;
 mod low_space;
 mod small_files;
 
@@ -112,6 +113,10 @@ pub struct Healer<'a> {
     target_cache: HashMap<Gfid, TargetObject>,
     /// Objects that exist only on the target. They are freed once all directory entries are healed.
     to_free: BTreeSet<Gfid>,
+    /// The paths of those that the source may have lost.
+    lost_paths: HashMap<Gfid, bytes::Bytes>,
+    /// Whether names were healed since the target's orphans were last examined.
+    may_have_lost_orphans: bool,
     walk: Option<Walk>,
     last_sent: u64,
     changes_sent: u64,
@@ -144,6 +149,8 @@ impl<'a> Healer<'a> {
             progress,
             target_cache: HashMap::new(),
             to_free: BTreeSet::new(),
+            lost_paths: HashMap::new(),
+            may_have_lost_orphans: true,
             walk: None,
             last_sent: 0,
             changes_sent: 0,
@@ -236,6 +243,9 @@ impl<'a> Healer<'a> {
         self.verifies = false;
         if !self.to_free.is_empty() {
             self.free_deleted()?;
+        }
+        if self.to_free.is_empty() && std::mem::take(&mut self.may_have_lost_orphans) {
+            self.mark_lost_orphans()?;
         }
         self.finish()
     }

@@ -29,6 +29,12 @@ pub struct DirtyBatch {
     /// replica.
     #[prost(bool, tag = "7")]
     pub touched_only: bool,
+    /// Those objects of this or an earlier batch that should have a name on the source.
+    #[prost(message, repeated, tag = "8")]
+    pub named: Vec<Gfid>,
+    /// Those of which a change has removed a name.
+    #[prost(message, repeated, tag = "9")]
+    pub unlinked: Vec<Gfid>,
 }
 
 /// A directory entry that may differ.
@@ -71,7 +77,7 @@ impl DirtyBatch {
 
     /// Returns whether the batch holds nothing to write to the heal log.
     pub fn is_empty(&self) -> bool {
-        self.len() == 0
+        self.len() == 0 && self.named.is_empty() && self.unlinked.is_empty()
     }
 }
 

@@ -115,6 +115,7 @@ pub fn random_step(random: &mut Random, tree: &Tree) -> (Step, Vec<u8>) {
         }),
         7 => Step::Free(FreeStep {
             gfid: random.pick(&view.orphans),
+            lost_path: None,
         }),
         _ => {
             let payload = vec![random.next() as u8 | 1; random.below(6_000) as usize];

@@ -21,7 +21,10 @@ fn gfid(lo: u64) -> Gfid {
 
 fn free(gfid: Gfid) -> Change {
     Change {
-        step: Some(Step::Free(FreeStep { gfid: Some(gfid) })),
+        step: Some(Step::Free(FreeStep {
+            gfid: Some(gfid),
+            lost_path: None,
+        })),
         ..Default::default()
     }
 }

@@ -78,7 +78,7 @@ every_kind! {
     Removexattr => [Scene::remove_xattr,],
     TakeOver => [Scene::take_over,],
     Fsync => [Scene::fsync,],
-    Free => [|it| Some((Step::Free(FreeStep { gfid: Some(it.orphan()?) }), Vec::new())),],
+    Free => [|it| Some((Step::Free(FreeStep { gfid: Some(it.orphan()?), lost_path: None }), Vec::new())),],
     Keep => [Scene::keep,],
     // These steps affect only in-memory state.
     SessionOpen => [],

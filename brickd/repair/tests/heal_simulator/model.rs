@@ -262,6 +262,7 @@ fn coarsening_at_the_record_limit_loses_nothing() {
     }
     let free = FreeStep {
         gfid: Some(gfid(777)),
+        lost_path: None,
     };
     let freed = Change {
         step: Some(Step::Free(free)),

@@ -120,7 +120,10 @@ fn file_freed_during_its_heal_does_not_stall_the_heal() {
         rig.change(Step::Unlink(unlinked), b"").unwrap();
         take_target_offline(&rig);
         write(&rig, file, 0, &noise(1 << 20, 3));
-        let free = FreeStep { gfid: Some(file) };
+        let free = FreeStep {
+            gfid: Some(file),
+            lost_path: None,
+        };
         rig.line.lock().later = Some((calls, Step::Free(free)));
         rig.heal();
         if rig.line.lock().later.is_some() {

@@ -139,9 +139,9 @@ impl Core {
         let others = all.filter(|(brick, _)| *brick != self.me);
         let last = others.clone().map(|(_, epoch)| *epoch).max()?;
         let evicted = others.filter(|(_, epoch)| *epoch == last);
-        let is_unproven =
+        let is_adopted =
             self.epoch.in_sync.len() == 1 && (self.copied_at_start || self.entered.number <= last);
-        is_unproven.then(|| (last, evicted.map(|(brick, _)| *brick).collect()))
+        is_adopted.then(|| (last, evicted.map(|(brick, _)| *brick).collect()))
     }
 
     /// Returns the state that `brick` reported within the ping timeout, unless it has died since.

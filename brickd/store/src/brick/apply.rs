@@ -6,8 +6,8 @@ mod create;
 mod heal;
 mod heal_entry;
 mod keep;
-mod last_paths;
 mod link;
+mod lost_and_found;
 mod refusal;
 mod rename;
 mod set_aside;
@@ -16,7 +16,7 @@ mod unlink;
 mod write;
 mod xattrs;
 
-pub(super) use last_paths::LastPaths;
+pub(super) use lost_and_found::LOST_AND_FOUND;
 pub(super) use refusal::parse_staged_keep;
 pub(super) use rename::PENDING_PREFIX;
 pub(super) use unlink::FREE_PREFIX;
@@ -134,7 +134,10 @@ impl OpenBrick {
                 self.sync_disk()
             }
             Step::Fsync(step) => self.sync_object(required_gfid(step.gfid)?, step.data_only),
-            Step::Free(step) => self.free_orphan(required_gfid(step.gfid)?),
+            Step::Free(step) => match &step.lost_path {
+                None => self.free_orphan(required_gfid(step.gfid)?),
+                Some(path) => self.move_to_lost_and_found(required_gfid(step.gfid)?, path),
+            },
             Step::Keep(step) => self.keep(stamp, step),
             Step::HealObject(step) => self.heal_object(stamp, step),
             Step::TakeOver(step) => self.adopt_migrated(stamp, step),

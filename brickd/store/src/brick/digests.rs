@@ -177,10 +177,6 @@ impl OpenBrick {
         totals.unreadable_blocks += unreadable_blocks;
     }
 
-    pub(super) fn count_set_aside(&self) {
-        self.digests.counters.lock().totals.set_aside_objects += 1;
-    }
-
     fn count_adoption(&self, gfid: Gfid, blocks: u64) {
         tracing::debug!(%gfid, blocks,
             "recomputed block checksums of a file, because an unclean stop had outdated them");
@@ -303,13 +299,22 @@ impl BrickDigests<'_> {
         is_adopted.map_err(|error| self.0.object_error(error, "readdir", gfid))
     }
 
-    /// Takes the object `gfid` out of the volume if damage has removed its last name, which another
-    /// replica has as `entry`: a directory and a name. Its data stays on the disk. The caller holds
-    /// off the changes of both.
-    pub fn give_up_if_nameless(self, entry: (Gfid, &[u8]), gfid: Gfid) -> Result<(), BrickError> {
+    /// Takes the object `gfid` out of the volume if damage has removed its last name. `entry` is the
+    /// directory and the name that it has on another replica. Its data stays on the disk. The caller
+    /// holds off the changes of both.
+    pub fn give_up_if_nameless(
+        self,
+        entry: Option<(Gfid, &[u8])>,
+        gfid: Gfid,
+    ) -> Result<(), BrickError> {
         let give_up = || self.0.inner.give_up_if_nameless(entry, gfid);
         self.0
             .write_metadata("moving a file to .mortar/stray", give_up)
+    }
+
+    /// Returns whether `.mortar/stray/lost+found` holds something for the administrator.
+    pub fn has_lost_and_found(self) -> bool {
+        self.0.inner.has_lost_and_found()
     }
 
     /// Checks that "not found" can be trusted after a lookup by gfid. Fails if the object may

@@ -15,6 +15,7 @@ use mortar_proto::data::DiskSpace;
 use rustix::fs::{AtFlags, Mode, OFlags};
 use rustix::io::Errno;
 
+use super::apply::LOST_AND_FOUND;
 use super::durable::{self, OPEN, OPEN_DIR};
 use super::handle::each_entry;
 use super::volume_file::VolumeFile;
@@ -37,6 +38,8 @@ pub enum Decider {
     Planner,
     /// The administrator has confirmed `disk purge`.
     Administrator,
+    /// The administrator has added `force`, which also deletes `.mortar/stray/lost+found`.
+    AdministratorWithForce,
 }
 
 /// An open disk whose marker has been verified. It cannot be unmounted meanwhile.
@@ -212,19 +215,30 @@ impl ManagedDisk {
                     return match decider {
                         Decider::Planner => Ok(Deletion::NeedsPurge),
                         // The brick is gone, and its directory belongs to another.
-                        Decider::Administrator => Ok(Deletion::Done),
+                        Decider::Administrator | Decider::AdministratorWithForce => {
+                            Ok(Deletion::Done)
+                        }
                     };
                 }
                 if let Some(private) = &private {
                     prepare::lock_brick(Path::new(name), private)?;
                 }
-                let has_no_strays = private.as_ref().is_some_and(|it| {
-                    let strays = rustix::fs::openat(it, "stray", OPEN_DIR, Mode::empty());
-                    strays
-                        .and_then(|it| names_in(&it))
-                        .is_ok_and(|it| it.is_empty())
-                });
-                if decider == Decider::Planner && !(file.is_some() && has_no_strays) {
+                let lacks = |path: &str| {
+                    let open = |it| rustix::fs::openat(it, path, OPEN_DIR, Mode::empty());
+                    let names = private.as_ref().ok_or(Errno::NOENT).and_then(open);
+                    names.and_then(|it| names_in(&it)).map(|it| it.is_empty())
+                };
+                let may_go = match decider {
+                    Decider::Planner => file.is_some() && lacks("stray") == Ok(true),
+                    Decider::Administrator => {
+                        matches!(
+                            lacks(&format!("stray/{LOST_AND_FOUND}")),
+                            Ok(true) | Err(Errno::NOENT)
+                        )
+                    }
+                    Decider::AdministratorWithForce => true,
+                };
+                if !may_go {
                     return Ok(Deletion::NeedsPurge);
                 }
                 rustix::fs::renameat(&self.bricks, name, &trash, trash_name())

@@ -48,7 +48,6 @@ pub(super) struct OpenBrick {
     pub txn: OwnedFd,
     pub orphan: OwnedFd,
     pub stray: OwnedFd,
-    pub last_paths: super::apply::LastPaths,
     pub inode_cache: InodeCache,
     pub accounting: super::accounting::Accounting,
     pub listings: ListingCache,
@@ -347,9 +346,8 @@ impl OpenBrick {
     /// Removes the orphan marker for the handle `name`. A missing marker is not an error.
     pub fn unmark_orphan(&self, name: &HandleName) -> Result<(), Errno> {
         match rustix::fs::unlinkat(&self.orphan, name.gfid_c_str(), AtFlags::empty()) {
-            Ok(()) | Err(Errno::NOENT) => self.forget_last_path(name),
-            Err(Errno::ISDIR) => Ok(()),
-            Err(error) => Err(error),
+            Err(Errno::NOENT | Errno::ISDIR) => Ok(()),
+            other => other,
         }
     }
 

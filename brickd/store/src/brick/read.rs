@@ -520,11 +520,6 @@ impl OpenBrick {
     }
 
     fn path_of_dir(&self, dir: &OwnedFd) -> Option<String> {
-        Some(self.path_in_brick(dir)?.to_string_lossy().into_owned())
-    }
-
-    /// Returns the path of `dir` from the brick's root, or `None` if it is outside of that tree.
-    pub fn path_in_brick(&self, dir: &OwnedFd) -> Option<std::path::PathBuf> {
         let path =
             |fd: &OwnedFd| std::fs::read_link(format!("/proc/self/fd/{}", fd.as_raw_fd())).ok();
         let (root, path) = (path(&self.root)?, path(dir)?);
@@ -532,7 +527,7 @@ impl OpenBrick {
         if below.starts_with(PRIVATE_DIR) {
             return None;
         }
-        Some(Path::new("/").join(below))
+        Some(Path::new("/").join(below).to_string_lossy().into_owned())
     }
 
     pub fn each_handle(

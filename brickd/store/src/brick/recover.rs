@@ -40,7 +40,6 @@ impl OpenBrick {
             Err(error) if !is_full(error) => return Err(error),
             _ => {}
         }
-        self.load_last_paths()?;
         self.recover_txn()?;
         // The sweep would destroy the evidence that the brick was emptied.
         if let Some(synced_ms) = swept_from_ms

@@ -40,9 +40,6 @@ scenarios! {
     a_heal_forgets_a_removed_directory_that_its_target_had_lost {}
     a_kill_after_a_truncation_is_no_damage {}
     a_blackout_after_a_scrub_is_no_damage {}
-    a_heal_sets_aside_what_a_changing_directory_has_lost {
-        parts: &[Part::VolumeOption("cluster.failback-delay 3")],
-    }
     an_object_that_one_replica_has_lost_is_found_through_its_pointer {
         sets: 2,
         parts: &[SPREAD, Part::VolumeOption("cluster.failback-delay 3")],
@@ -663,52 +660,4 @@ fn a_blackout_after_a_scrub_is_no_damage(world: &World, _: &mut Random) {
         pool.wait_healed();
     }
     pool.scrub();
-}
-
-/// The brick that serves after the crash cannot tell the damage from a removal in flight.
-fn a_heal_sets_aside_what_a_changing_directory_has_lost(world: &World, _: &mut Random) {
-    let ([app, ..], pool) = (world.apps(), &world.pool);
-    // With fewer files, the brick would count as emptied.
-    (0..200).for_each(|it| app.store(&format!("/top/{it}"), b"").unwrap());
-    for damage in NameDamage::ALL {
-        let directory = format!("top/{damage:?}");
-        let files = ["file", "inner/deep/file", "moved"].map(|it| format!("{directory}/{it}"));
-        for path in ["", "/inner", "/inner/deep"] {
-            app.mkdir(&format!("/{directory}{path}")).unwrap();
-        }
-        for path in &files {
-            app.store(&format!("/{path}"), path.as_bytes()).unwrap();
-        }
-        sleep(Duration::from_secs(35));
-        pool.run("heal v disable");
-        app.store(&format!("/{directory}/new"), b"").unwrap();
-        let [primary, backup] = [0, 1].map(|it| pool.replicas_of(0).swap_remove(it));
-        pool.while_killed(&[backup.host, primary.host], || {
-            for name in ["file", "inner"] {
-                damage.inflict(&primary.path, &primary.path.join(&directory).join(name));
-            }
-        });
-        let moved = format!("/{}", files[2]);
-        eventually("the set serves", || {
-            app.rename(&moved, &format!("{moved}-on"))
-        });
-        assert_eq!(pool.primary_of(0), primary.host);
-        if damage == NameDamage::Cleared {
-            // The doubt ends, and the brick forgets what it has cached.
-            sleep(Duration::from_secs(620));
-            pool.while_stopped(&[primary.host], || ());
-        }
-        pool.run("heal v enable");
-        pool.wait_healed();
-        assert!(
-            pool.text_on(primary.host, "doctor")
-                .contains(".mortar/stray")
-        );
-        assert_eq!(pool.orphans(), 0);
-        let kept = |path| fs::read(backup.path.join(".mortar/stray/lost+found").join(path)).ok();
-        for path in &files[..2] {
-            assert_eq!(kept(path).as_deref(), Some(path.as_bytes()), "{path}");
-        }
-        assert_eq!(kept(&files[2]), None);
-    }
 }

@@ -95,7 +95,15 @@ fn a_lost_host_is_rebuilt_and_keeps_its_bricks(world: &World, _: &mut Random) {
         observe(|| place.exists()),
         "the absent brick was deleted unasked"
     );
-    pool.command(&format!("disk purge {}", address_of(lost.host)));
+    // What a heal has set aside may be the last copy.
+    let (kept, purge) = (
+        lost.path.join(".mortar/stray/lost+found/file"),
+        format!("disk purge {}", address_of(lost.host)),
+    );
+    std::fs::create_dir_all(&kept).unwrap();
+    assert!(pool.mortar(&purge).unwrap_err().contains("lost+found"));
+    std::fs::remove_dir(kept).unwrap();
+    pool.command(&purge);
     assert!(!observe(|| lost.path.exists()));
     // Only the other host of its zone and the third zone may take this one.
     for _ in 0..2 {

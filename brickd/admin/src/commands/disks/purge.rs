@@ -1,6 +1,7 @@
 //! `disk purge`: deletes the former bricks that the planner keeps, and removes a retired disk from the pool.
 
 use brickd_planner::{Change, SetState, Survey};
+use brickd_store::brick::Decider;
 use mortar_proto::control::{Deletion, local_disk_request};
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{
@@ -171,12 +172,27 @@ impl AdminService {
                 .await?;
             }
         }
+        let decider = match force {
+            true => Decider::AdministratorWithForce,
+            false => Decider::Administrator,
+        };
         for (volume, brick) in &purge.deleted {
-            while self
-                .delete_former_brick(&view, &volume.name, brick, true)
-                .await?
-                == Deletion::Unfinished
-            {}
+            loop {
+                match self
+                    .delete_former_brick(&view, &volume.name, brick, decider)
+                    .await?
+                {
+                    Deletion::Unfinished => {}
+                    Deletion::Done => break,
+                    Deletion::NeedsPurge => {
+                        return Err(Refusal(format!(
+                            "{} has files in .mortar/stray/lost+found that the volume lacks: copy what \
+                             you need, and then delete that directory or add 'force'",
+                            view.brick_name(brick)
+                        )));
+                    }
+                }
+            }
         }
         for (volume, brick) in &purge.forgotten {
             let command = ForgetBrick {

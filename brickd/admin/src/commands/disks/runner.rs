@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use brickd_planner::{Change, SetId, Step, Successor, Survey};
+use brickd_store::brick::Decider;
 use futures::future::join_all;
 use mortar_common::events::{self, Kind};
 use mortar_proto::control::{
@@ -158,7 +159,7 @@ impl AdminService {
             Step::Delete(set, brick) => {
                 let brick = former_brick(view, set, *brick).ok_or_else(unknown)?;
                 // The next poll checks the set again before more is deleted.
-                self.delete_former_brick(view, &set.volume, brick, false)
+                self.delete_former_brick(view, &set.volume, brick, Decider::Planner)
                     .await?;
             }
             Step::MarkFailed(disk) => {
@@ -239,13 +240,14 @@ impl AdminService {
         view: &View,
         volume: &str,
         brick: &Brick,
-        is_purge: bool,
+        decider: Decider,
     ) -> Result<Deletion, Refusal> {
-        let request = request_of(local_disk_request::What::Delete(DeleteBrick {
+        let mut request = request_of(local_disk_request::What::Delete(DeleteBrick {
             volume: volume.to_owned(),
             brick: brick.id,
-            is_purge,
+            is_purge: decider != Decider::Planner,
         }));
+        request.force = decider == Decider::AdministratorWithForce;
         let peer = view.peers.get(&brick.peer).ok_or_else(unknown)?;
         let deletion = self.disks_on(peer, request).await?.deletion();
         if deletion != Deletion::Unfinished {

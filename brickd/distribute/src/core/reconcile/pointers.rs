@@ -42,6 +42,7 @@ impl Reconciler<'_> {
         for pointer_id in self.set.sessions(|it| it.deferred_unlinks()) {
             self.order(Step::Free(FreeStep {
                 gfid: Some(pointer_id),
+                lost_path: None,
             }))?;
         }
         Ok(())

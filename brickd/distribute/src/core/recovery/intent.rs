@@ -457,6 +457,7 @@ fn advance_unlink(set: &Distributor, pointer_id: Gfid) -> Result<Progress, NotSe
 fn free_pointer(set: &Distributor, pointer_id: Gfid) -> Result<(), NotServed> {
     let free = Step::Free(FreeStep {
         gfid: Some(pointer_id),
+        lost_path: None,
     });
     order_if(set, free, || set.sessions(|it| it.may_free(pointer_id)))
 }

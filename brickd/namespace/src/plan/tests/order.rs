@@ -148,7 +148,10 @@ fn primary(random: &mut StdRng) -> TestSet {
         let _ = set.try_with(op, b"12345678");
         if random.random_bool(0.1) {
             for gfid in set.memory.freeable() {
-                let step = Step::Free(mortar_proto::data::FreeStep { gfid: Some(gfid) });
+                let step = Step::Free(mortar_proto::data::FreeStep {
+                    gfid: Some(gfid),
+                    lost_path: None,
+                });
                 set.number += 1;
                 let change = Change {
                     number: set.number,

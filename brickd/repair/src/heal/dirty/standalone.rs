@@ -211,6 +211,7 @@ impl DirtyRecords {
                 self.mark(Footprint::Bytes(*gfid, *start..*end), new);
             }
         }
+        self.merge_fates(from, new);
     }
 }
 

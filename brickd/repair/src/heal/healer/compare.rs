@@ -19,7 +19,7 @@ use mortar_common::Gfid;
 use mortar_proto::data::result::Ok as Answer;
 use mortar_proto::data::{self, DirEntry, HealObjectStep, Object, ReadDir};
 
-use super::super::dirty::CompareScope;
+use super::super::dirty::{CompareScope, Fate};
 use super::super::dirty_spans::{Span, read_dirty_spans};
 use super::super::footprint::{END_OF_FILE, Footprint, StaleMetadata};
 use super::super::links::EntryBinding;
@@ -482,8 +482,20 @@ impl Healer<'_> {
     /// Finds the orphans (unlinked objects not yet freed) that exist on the heal target but not on
     /// the source. Adds them to the heal log, so that the heal frees them.
     fn mark_target_only_orphans(&mut self) -> Result<(), HealError> {
-        let mut after = Gfid::default();
+        self.mark_lost_orphans()?;
+        for gfid in self.orphans_on_target()? {
+            if if_exists(self.port.source().object(gfid))?.is_none() {
+                self.mark_missing(gfid, Fate::Unknown)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Lists the orphans of the heal target.
+    pub(super) fn orphans_on_target(&self) -> Result<Vec<Gfid>, HealError> {
+        let mut orphans: Vec<Gfid> = Vec::new();
         loop {
+            let after = orphans.last().copied().unwrap_or_default();
             let reply = self
                 .query_target(vec![orphans_query(after)])?
                 .pop()
@@ -495,17 +507,10 @@ impl Healer<'_> {
                         .to_owned(),
                 ));
             };
-            let gfids: Vec<Gfid> = bytes.chunks(16).filter_map(Gfid::from_slice).collect();
-            let Some(last) = gfids.last() else {
-                return Ok(());
-            };
-            after = *last;
-            for gfid in gfids {
-                if if_exists(self.port.source().object(gfid))?.is_none() {
-                    self.heal_log().edit(|dirty, record| {
-                        dirty.mark(Footprint::Object(gfid, StaleMetadata::Times), record);
-                    })?;
-                }
+            let count = orphans.len();
+            orphans.extend(bytes.chunks(16).filter_map(Gfid::from_slice));
+            if orphans.len() == count {
+                return Ok(orphans);
             }
         }
     }

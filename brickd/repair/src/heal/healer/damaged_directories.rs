@@ -1,8 +1,5 @@
 //! Heals a directory that the source does not verify. A name that it lacks may be lost, or may have been
 //! removed, so nothing is removed or replaced on the target.
-//!
-//! After an unclean stop, the source cannot verify a directory that was changing, and serves the names
-//! that it has. The target follows, but sets aside the files that it would otherwise free.
 
 use brickd_store::brick::{BrickError, total_of};
 use mortar_common::Gfid;
@@ -29,35 +26,6 @@ impl Healer<'_> {
             digests.check_directory(parent)?;
         }
         Ok(found)
-    }
-
-    /// Returns whether the source's directory `gfid` may have lost a name without failing its checksum.
-    pub(super) fn may_have_lost_names(&self, gfid: Gfid) -> Result<bool, HealError> {
-        let digests = self.port.source().digests();
-        let Some(digests) = digests.filter(|_| !is_planted("free-after-adoption")) else {
-            return Ok(false);
-        };
-        Ok(if_exists(digests.has_adopted_names(gfid))? == Some(true))
-    }
-
-    /// Takes the object `gfid` out of the volume if the source has lost its last name, which the target
-    /// has as `name` in `parent`. Otherwise it would stay for good, where no client can reach it.
-    pub(super) fn give_up_if_nameless(
-        &self,
-        (parent, name): (Gfid, &[u8]),
-        gfid: Gfid,
-    ) -> Result<(), HealError> {
-        let Some(digests) = self.port.source().digests() else {
-            return Ok(());
-        };
-        // Without the directory, nothing shows whether the name was removed.
-        if if_exists(digests.has_adopted_names(parent))? == Some(false) {
-            return Ok(());
-        }
-        let keys = [Key::Name(parent, name.to_vec().into()), Key::Object(gfid)];
-        with_keys(self.port, &keys, || {
-            Ok(digests.give_up_if_nameless((parent, name), gfid)?)
-        })
     }
 
     /// Checks that the heal may link `object` as `name` in `parent` on the target. Fails if that
@@ -98,13 +66,12 @@ impl Healer<'_> {
             || Ok::<_, HealError>(if_exists(source.heal_object(gfid))?.and_then(|it| it.names));
         let (before, mut total) = (expected()?, total_of([]));
         log.record_progress(self.attempt, |dirty| dirty.begin_dir_scan(gfid));
+        let mut differing = Vec::new();
         for entry in ReadDir::first(gfid).entries(|it| self.read_dir_on_target(it)) {
             let entry = entry?;
             total = total.wrapping_add(total_of([&entry.name[..]]));
             match source.lookup(gfid, &entry.name) {
-                Ok(found) if found.gfid != entry.gfid => {
-                    self.mark_differing_entry(gfid, &entry.name, entry.gfid, found.gfid)?
-                }
+                Ok(found) if found.gfid != entry.gfid => differing.push((entry, found.gfid)),
                 Ok(_) | Err(BrickError::DamagedDirectory(..)) => {}
                 Err(error) => {
                     return if_exists::<()>(Err(error))
@@ -112,6 +79,9 @@ impl Healer<'_> {
                         .map_err(HealError::from);
                 }
             }
+        }
+        for (entry, on_source) in differing {
+            self.mark_differing_entry(gfid, &entry.name, entry.gfid, on_source)?;
         }
         with_keys(self.port, &[Key::Object(gfid)], || {
             if before != Some(total) || expected()? != before {

@@ -81,8 +81,15 @@ impl Healer<'_> {
     pub(super) fn free(&mut self, gfid: Gfid) -> Result<(), HealError> {
         let (port, dirty) = (self.port, self.heal_log());
         port.wait_for_window(SMALL_CHANGE)?;
+        let lost_path = self.take_lost_path(gfid);
         let number = with_keys(port, &[Key::Object(gfid)], || {
-            let number = port.send(Step::Free(FreeStep { gfid: Some(gfid) }), Vec::new())?;
+            let number = port.send(
+                Step::Free(FreeStep {
+                    gfid: Some(gfid),
+                    lost_path,
+                }),
+                Vec::new(),
+            )?;
             Site::HealTarget.record(gfid);
             dirty.record_progress(self.attempt, |dirty| {
                 dirty.set_attributes_sent(gfid, DirtyState::Sent(number))

@@ -163,6 +163,7 @@ impl Healer<'_> {
             match self.send_entry(&pending)? {
                 EntrySend::Sent(number) => {
                     self.count_sent(number, 0);
+                    self.may_have_lost_orphans = true;
                     for gfid in pending.gfid().into_iter().chain([pending.parent]) {
                         if let Some(seen) = self.target_cache.get_mut(&gfid) {
                             seen.origin = Origin::Existing;
@@ -258,7 +259,7 @@ impl Healer<'_> {
                 name: name.clone(),
                 gfid,
                 directory: again.directory().is_some(),
-                is_unproven: self.may_have_lost_names(*parent)?,
+                is_adopted: self.has_adopted_names(*parent)? == Some(true),
             };
             let number = port.send(Step::HealName(step), Vec::new())?;
             dirty.record_progress(self.attempt, |dirty| {
@@ -383,28 +384,21 @@ impl Healer<'_> {
     /// are the objects that it refers to on each (`None`: no entry). The target's object is marked
     /// dirty too if it does not exist on the source.
     pub(super) fn mark_differing_entry(
-        &self,
+        &mut self,
         parent: Gfid,
         name: &[u8],
         on_target: Option<Gfid>,
         on_source: Option<Gfid>,
     ) -> Result<(), HealError> {
         if let Some(gfid) = on_target {
-            self.give_up_if_nameless((parent, name), gfid)?;
+            self.mark_if_missing((parent, name), gfid)?;
         }
-        let lost = match on_target {
-            Some(gfid) if if_exists(self.port.source().object(gfid))?.is_none() => Some(gfid),
-            _ => None,
-        };
         self.heal_log().edit(|dirty, record: &mut DirtyBatch| {
             let held = EntryBinding::Known {
                 before: on_target,
                 after: on_source,
             };
             dirty.mark(Footprint::Name(parent, name, held), record);
-            if let Some(gfid) = lost {
-                dirty.mark(Footprint::Object(gfid, super::StaleMetadata::Times), record);
-            }
         })?;
         Ok(())
     }

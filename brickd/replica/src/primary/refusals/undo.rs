@@ -60,7 +60,10 @@ fn undo_new_name(change: &Change) -> Option<Step> {
     };
     let (parent, name, gfid) = (step.parent, step.name.clone(), step.gfid);
     (!is_record(parent)).then(|| match step.mode & libc::S_IFMT {
-        _ if name.is_empty() => Step::Free(FreeStep { gfid }),
+        _ if name.is_empty() => Step::Free(FreeStep {
+            gfid,
+            lost_path: None,
+        }),
         libc::S_IFDIR => Step::Rmdir(RmDirStep { parent, name, gfid }),
         _ => Step::Unlink(UnlinkStep {
             parent,

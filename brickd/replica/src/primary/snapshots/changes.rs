@@ -142,7 +142,10 @@ impl Snapshots<'_> {
         file: Gfid,
         may_free: fn(&SessionTable, Gfid) -> bool,
     ) -> Outcome<()> {
-        let free = Step::Free(FreeStep { gfid: Some(file) });
+        let free = Step::Free(FreeStep {
+            gfid: Some(file),
+            lost_path: None,
+        });
         let plan = |history: &History<'_>| {
             history.require(keys_of(&free))?;
             // The marker of a file that has a name again is only removed.

@@ -91,6 +91,7 @@ impl OpenBrick {
             let old = std::mem::replace(state, healed);
             (state.on_dirty_list, state.freed) = (old.on_dirty_list, old.freed);
             (state.names, state.total_on_disk) = (old.names, old.total_on_disk);
+            state.listing = old.listing;
             state.mark_dirty(Dirty::Times);
         });
         if is_retagged {

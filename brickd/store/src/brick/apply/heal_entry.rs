@@ -5,7 +5,6 @@
 //! handle.
 
 use std::os::fd::{AsFd, BorrowedFd};
-use std::path::Path;
 use std::sync::Arc;
 
 use mortar_common::Gfid;
@@ -41,6 +40,10 @@ impl OpenBrick {
     fn set_healed_entry(&self, parent: Gfid, step: &HealNameStep) -> Result<(), Errno> {
         let name = EntryName::new(parent, &step.name)?;
         let (parent_inode, dir) = self.dir(parent)?;
+        if step.is_adopted {
+            // This replica may heal a third one, which still has the lost names.
+            self.mark_names_as_adopted(&parent_inode);
+        }
         let occupant = match self.occupant(dir.as_fd(), &name)? {
             Occupant::Object(there) if !self.entry_matches_handle(there, dir.as_fd(), &name)? => {
                 match self.move_stray_for_heal(parent, dir.as_fd(), &name) {
@@ -61,12 +64,7 @@ impl OpenBrick {
                 return self.unmark_orphan(&HandleName::of(there));
             }
             Occupant::Object(there) => {
-                // What a lost directory contained is lost with it.
-                let last_path = match step.is_unproven || self.last_path(parent)?.is_some() {
-                    true => Some(self.last_path_in((parent, &dir), &name)?),
-                    false => None,
-                };
-                self.displace(there, (dir.as_fd(), &name), last_path.as_deref())?;
+                self.displace(there, dir.as_fd(), &name)?;
                 self.mark_times_dirty(&parent_inode);
             }
         }
@@ -118,25 +116,16 @@ impl OpenBrick {
     }
 
     /// Removes the entry `name` from `dir` without freeing the object `gfid`. A directory moves to
-    /// `.mortar/orphan`; a file that loses its last entry is marked as an orphan. With a
-    /// [`last_path`](super::last_paths), that orphan is never freed.
-    fn displace(
-        &self,
-        gfid: Gfid,
-        (dir, name): (BorrowedFd<'_>, &EntryName),
-        last_path: Option<&Path>,
-    ) -> Result<(), Errno> {
+    /// `.mortar/orphan`; a file that loses its last entry is marked as an orphan.
+    fn displace(&self, gfid: Gfid, dir: BorrowedFd<'_>, name: &EntryName) -> Result<(), Errno> {
         let handle = HandleName::of(gfid);
-        let record_path = || last_path.map_or(Ok(()), |it| self.record_last_path(gfid, it));
         if self.cached_inode(gfid)?.is_dir() {
-            record_path()?;
             let place = handle.gfid_c_str();
             let flags = RenameFlags::NOREPLACE;
             return rustix::fs::renameat_with(dir, name.c_str(), &self.orphan, place, flags);
         }
         let _names = self.link_locks.of(gfid);
         if self.stat_handle(&handle)?.st_nlink <= 2 {
-            record_path()?;
             self.mark_orphan(&handle)?;
         }
         rustix::fs::unlinkat(dir, name.c_str(), AtFlags::empty())
@@ -154,14 +143,11 @@ impl OpenBrick {
                 // entry is healed too, so it can wait in `orphan/` until then.
                 Err(Errno::INVAL) => {
                     let above = self.locate_dir(parent)?;
-                    self.displace(parent, (above.parent.as_fd(), &above.name), None)?;
+                    self.displace(parent, above.parent.as_fd(), &above.name)?;
                     self.mark_parent_times_dirty(above.parent_gfid)?;
                 }
                 Err(error) => return Err(error),
-                Ok(()) => {
-                    self.forget_last_path(&HandleName::of(gfid))?;
-                    return self.mark_parent_times_dirty(place.parent_gfid);
-                }
+                Ok(()) => return self.mark_parent_times_dirty(place.parent_gfid),
             }
         }
         Err(Errno::BUSY)

@@ -11,16 +11,14 @@ use mortar_common::Gfid;
 use rustix::fs::{AtFlags, Mode, renameat, unlinkat};
 use rustix::io::Errno;
 
-use super::Occupant;
 use crate::brick::disk_format::{EntryName, HandleName};
 use crate::brick::durable::OPEN_DIR;
 use crate::brick::handle::each_entry;
 use crate::brick::open_brick::OpenBrick;
-use crate::brick::recover::names_in;
 
 /// A directory tree that leaves the volume.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Tree {
+pub(super) enum Tree {
     /// It has no name, and all its objects belong to the volume.
     Orphan,
     /// Its top has no valid gfid. It may be a copy, whose gfids are those of other inodes.
@@ -52,92 +50,29 @@ impl OpenBrick {
     pub(in crate::brick) fn set_aside_orphans(&self) -> Result<usize, Errno> {
         let mut moved = 0;
         for gfid in self.orphans()? {
-            moved += usize::from(self.set_aside_orphan(gfid)?);
+            let handle = HandleName::of(gfid);
+            let name = handle.gfid_c_str();
+            match rustix::fs::openat(&self.orphan, name, OPEN_DIR, Mode::empty()) {
+                Ok(dir) => {
+                    self.listings.invalidate(gfid);
+                    self.detach_tree(dir, Tree::Orphan)?;
+                    self.move_to_strays(self.orphan.as_fd(), name, gfid)?;
+                }
+                Err(Errno::NOTDIR) if self.is_unlinked_data(&handle)? => {
+                    self.move_to_strays(self.handle.as_fd(), handle.c_str(), gfid)?;
+                    self.unmark_orphan(&handle)?;
+                }
+                Err(Errno::NOTDIR | Errno::NOENT) => continue,
+                Err(error) => return Err(error),
+            }
+            self.drop_handle(gfid)?;
+            self.digests.arrays.remove(self.private.as_fd(), gfid)?;
+            moved += 1;
         }
         self.invalidate_usage();
         // After a power cut, the epoch that is stored next must not find them as orphans again.
         self.sync_disk()?;
         Ok(moved)
-    }
-
-    /// Moves the orphan `gfid` to `.mortar/stray`, if it has content and a heal has removed its name
-    /// only because the source may have lost it. Returns whether it was moved.
-    pub(super) fn set_aside_if_unproven(&self, gfid: Gfid) -> Result<bool, Errno> {
-        let Some(path) = self.last_path(gfid)? else {
-            return Ok(false);
-        };
-        let handle = HandleName::of(gfid);
-        // The heal has already emptied most directories.
-        match rustix::fs::openat(&self.orphan, handle.gfid_c_str(), OPEN_DIR, Mode::empty()) {
-            Ok(dir) if names_in(&dir)?.is_empty() => return Ok(false),
-            Ok(_) => self.invalidate_usage(),
-            Err(Errno::NOTDIR | Errno::NOENT) => {}
-            Err(error) => return Err(error),
-        }
-        let is_moved = self.set_aside_orphan(gfid)?;
-        if is_moved {
-            self.count_set_aside();
-            tracing::info!(brick = %self.path.display(), path = %path.display(), %gfid,
-                "after an unclean stop, the other replica lacks this file, and cannot prove that it \
-                 was removed: this brick keeps its copy in .mortar/stray");
-        }
-        Ok(is_moved)
-    }
-
-    /// Takes the object `gfid` out of the volume if damage has removed its last name, which another
-    /// replica has as `name` in `parent`. No file with content is deleted.
-    pub(in crate::brick) fn give_up_if_nameless(
-        &self,
-        (parent, name): (Gfid, &[u8]),
-        gfid: Gfid,
-    ) -> Result<(), Errno> {
-        let name = EntryName::new(parent, name)?;
-        match self.dir(parent) {
-            Ok((_, dir)) if self.occupant(dir.as_fd(), &name)? == Occupant::Stray => {
-                self.move_stray_for_heal(parent, dir.as_fd(), &name)?;
-                self.listings.invalidate(parent);
-            }
-            Ok(_) | Err(Errno::NOENT | Errno::NOTDIR) => {}
-            Err(error) => return Err(error),
-        }
-        if self.has_left_the_volume(gfid) {
-            let (_, dir) = self.dir(gfid)?;
-            match self.detach_tree(dir.try_clone().map_err(|_| Errno::MFILE)?, Tree::Orphan) {
-                // The directory was removed while it was open.
-                Ok(()) | Err(Errno::NOENT) => self.invalidate_usage(),
-                Err(error) => return Err(error),
-            }
-            return self.forget_dir(gfid);
-        }
-        self.account(&[gfid], || {
-            match self.lacks_entry(gfid)? && !self.set_aside_orphan(gfid)? {
-                true => self.free(gfid),
-                false => Ok(()),
-            }
-        })
-    }
-
-    /// Moves the nameless object `gfid` to `.mortar/stray`, if it has content. Returns whether it was
-    /// moved.
-    fn set_aside_orphan(&self, gfid: Gfid) -> Result<bool, Errno> {
-        let handle = HandleName::of(gfid);
-        let name = handle.gfid_c_str();
-        match rustix::fs::openat(&self.orphan, name, OPEN_DIR, Mode::empty()) {
-            Ok(dir) => {
-                self.listings.invalidate(gfid);
-                self.detach_tree(dir, Tree::Orphan)?;
-                self.move_to_strays(self.orphan.as_fd(), name, gfid)?;
-            }
-            Err(Errno::NOTDIR | Errno::NOENT) if self.is_unlinked_data(&handle)? => {
-                self.move_to_strays(self.handle.as_fd(), handle.c_str(), gfid)?;
-            }
-            Err(Errno::NOTDIR | Errno::NOENT) => return Ok(false),
-            Err(error) => return Err(error),
-        }
-        self.unmark_orphan(&handle)?;
-        self.drop_handle(gfid)?;
-        self.digests.arrays.remove(self.private.as_fd(), gfid)?;
-        Ok(true)
     }
 
     /// Removes the file `name` in `dir` from the gfid index `.mortar/handle`, if the file has lost
@@ -182,12 +117,6 @@ impl OpenBrick {
     }
 
     fn move_to_strays(&self, dir: BorrowedFd<'_>, name: &CStr, gfid: Gfid) -> Result<(), Errno> {
-        // Another version, or a file in place of a directory, may occupy the last path.
-        if let Some(path) = self.last_path(gfid)?
-            && self.move_to_last_path(dir, name, &path).is_ok()
-        {
-            return Ok(());
-        }
         // An earlier forced start may have kept another version.
         let place = format!("{gfid}.{:x}", mortar_common::ids::random_id());
         renameat(dir, name, &self.stray, &*place)
@@ -197,7 +126,7 @@ impl OpenBrick {
     /// that has another hard link stays in the volume, and is unlinked from this tree instead.
     /// `tree` says whether `top` is an unlinked directory or one that is foreign to the volume; in
     /// the latter case, subdirectories stay in the index.
-    fn detach_tree(&self, top: OwnedFd, tree: Tree) -> Result<(), Errno> {
+    pub(super) fn detach_tree(&self, top: OwnedFd, tree: Tree) -> Result<(), Errno> {
         let mut pending = vec![(Rc::new(top), EntryName::unchecked(b"."))];
         while let Some((parent, name)) = pending.pop() {
             let dir = Rc::new(rustix::fs::openat(

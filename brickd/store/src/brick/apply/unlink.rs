@@ -296,19 +296,14 @@ impl OpenBrick {
 
     /// Frees the orphan `gfid`, an object that was kept without a directory entry. A directory that
     /// a heal moved to `.mortar/orphan` is deleted with its contents. A file that has a directory
-    /// entry again only loses its orphan marker. An object with a [last path](super::last_paths) is
-    /// set aside instead. Succeeds if the object is already gone.
+    /// entry again only loses its orphan marker. Succeeds if the object is already gone.
     pub(in crate::brick) fn free_orphan(&self, gfid: Gfid) -> Result<(), Errno> {
-        if self.set_aside_if_unproven(gfid)? {
-            return Ok(());
-        }
         let handle = HandleName::of(gfid);
         let place = handle.gfid_c_str();
         match rustix::fs::openat(&self.orphan, place, OPEN_DIR, Mode::empty()) {
             Ok(_) => {
                 self.free_tree(gfid)?;
                 rustix::fs::unlinkat(&self.orphan, place, AtFlags::REMOVEDIR)?;
-                self.forget_last_path(&handle)?;
                 return self.forget_dir(gfid);
             }
             Err(Errno::NOTDIR | Errno::NOENT) => {}

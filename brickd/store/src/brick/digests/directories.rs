@@ -489,6 +489,11 @@ impl OpenBrick {
         Ok(is_adopted || self.is_directory_in_doubt(&inode))
     }
 
+    /// Records that `directory` follows one of another replica that has adopted its names.
+    pub(in crate::brick) fn mark_names_as_adopted(&self, directory: &CachedInode) {
+        self.set_listing(directory, Listing::Adopted);
+    }
+
     fn set_listing(&self, directory: &CachedInode, listing: Listing) {
         self.update(directory, |state| {
             state.listing = listing;

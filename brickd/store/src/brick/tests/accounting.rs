@@ -29,7 +29,10 @@ fn usage_matches_the_disk_after_every_change() {
                 fixture.apply(create(Gfid::ROOT, "file", file, libc::S_IFREG | 0o644));
                 fixture.apply(set_attr(None, project.0))
             }
-            (Some(0), 0) => fixture.apply(Step::Free(FreeStep { gfid: Some(file) })),
+            (Some(0), 0) => fixture.apply(Step::Free(FreeStep {
+                gfid: Some(file),
+                lost_path: None,
+            })),
             (_, 0) => fixture.apply(unlink(Gfid::ROOT, "file", file, random.random())),
             (_, 1) => fixture.apply(set_attr(Some(size), 0)),
             (_, 2) => fixture.write(file, size, &[]),

@@ -41,7 +41,7 @@ fn heal_name(from: &Fixture, to: &Fixture, parent: Gfid, name: &str) {
         name: name.as_bytes().to_vec().into(),
         gfid: there.and_then(|there| there.gfid),
         directory,
-        is_unproven: false,
+        is_adopted: false,
     }));
 }
 
@@ -256,7 +256,10 @@ fn conflicting_entries_are_displaced_and_relinked() {
     }
     assert_eq!(tree(&to), tree(&from));
     assert_eq!(to.brick().orphans().unwrap(), [ids[5]]);
-    to.apply(Step::Free(FreeStep { gfid: Some(ids[5]) }));
+    to.apply(Step::Free(FreeStep {
+        gfid: Some(ids[5]),
+        lost_path: None,
+    }));
     assert_eq!(to.handles(), from.handles());
 }
 
@@ -282,7 +285,10 @@ fn displaced_directory_is_freed_recursively() {
     assert_eq!(to.brick().orphans().unwrap(), [top]);
     assert_eq!(to.lookup(Gfid::ROOT, "top"), Err(FsError::NotFound));
     assert_eq!(to.brick().path_of(top), None);
-    to.apply(Step::Free(FreeStep { gfid: Some(top) }));
+    to.apply(Step::Free(FreeStep {
+        gfid: Some(top),
+        lost_path: None,
+    }));
     assert!(to.brick().orphans().unwrap().is_empty());
     assert_eq!(to.handles(), [kept]);
     assert_eq!(to.object(kept).nlink, 1);
@@ -346,7 +352,10 @@ fn last_of_two_concurrent_unlinks_marks_the_orphan() {
                 }
             });
             assert_eq!(fix.brick().orphans().unwrap(), [file], "removes: {removes}");
-            fix.apply(Step::Free(FreeStep { gfid: Some(file) }));
+            fix.apply(Step::Free(FreeStep {
+                gfid: Some(file),
+                lost_path: None,
+            }));
             assert!(!fix.handles().contains(&file));
         }
     }
@@ -388,7 +397,10 @@ fn free_racing_with_a_heal_does_not_leak_the_file() {
             name: "f".into(),
             ..Default::default()
         });
-        let frees = Step::Free(FreeStep { gfid: Some(file) });
+        let frees = Step::Free(FreeStep {
+            gfid: Some(file),
+            lost_path: None,
+        });
         let steps = [displaces, frees.clone()].map(|step| fix.change(step));
         let barrier = std::sync::Barrier::new(2);
         std::thread::scope(|scope| {
@@ -483,7 +495,7 @@ fn objects_that_a_heal_has_unlinked_are_set_aside_with_their_data() {
         name: "link".into(),
         gfid: Some(shared),
         directory: false,
-        is_unproven: false,
+        is_adopted: false,
     }));
     for name in ["file", "dir"] {
         heal_name(&empty, &fix, Gfid::ROOT, name);

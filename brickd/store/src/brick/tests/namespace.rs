@@ -146,7 +146,10 @@ fn unnamed_file_is_an_orphan_until_it_is_linked() {
     assert_eq!(fix.brick().orphans().unwrap(), [kept]);
     fix.brick().apply(&linked, &[]).unwrap();
     assert_eq!(fix.lookup(Gfid::ROOT, "n").unwrap().nlink, 1);
-    fix.apply(Step::Free(FreeStep { gfid: Some(kept) }));
+    fix.apply(Step::Free(FreeStep {
+        gfid: Some(kept),
+        lost_path: None,
+    }));
     fix.reopen();
     assert_eq!(fix.handles(), [named]);
     assert!(fix.brick().orphans().unwrap().is_empty());
@@ -228,7 +231,10 @@ fn last_unlink_frees_the_file_unless_it_is_open() {
         (fix.object(file).nlink, fix.read_all(file)),
         (0, b"text".to_vec())
     );
-    let free = Step::Free(FreeStep { gfid: Some(file) });
+    let free = Step::Free(FreeStep {
+        gfid: Some(file),
+        lost_path: None,
+    });
     fix.apply(free.clone());
     fix.apply(free);
     assert_eq!(

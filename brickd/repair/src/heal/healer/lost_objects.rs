@@ -1,0 +1,115 @@
+//! Keeps the objects that the source may have lost.
+//!
+//! After an unclean stop, the source cannot verify a directory that was changing, and serves the names
+//! that it has. The target follows. But it frees an object only if nothing suggests a loss, and
+//! otherwise moves it to `.mortar/stray/lost+found`.
+
+use bytes::Bytes;
+use mortar_common::Gfid;
+use mortar_sys::is_planted;
+
+use super::super::dirty::Fate;
+use super::super::footprint::{Footprint, StaleMetadata};
+use super::super::port::{HealError, Key};
+use super::super::query::if_exists;
+use super::{Healer, with_keys};
+
+/// Maximum number of lost objects whose paths are remembered. The others are kept under their gfids.
+const LOST_PATHS_MAX: usize = 65_536;
+
+impl Healer<'_> {
+    /// Returns whether the source's directory `gfid` may have lost a name without failing its
+    /// checksum, or `None` if the source lacks it.
+    pub(super) fn has_adopted_names(&self, gfid: Gfid) -> Result<Option<bool>, HealError> {
+        match self.port.source().digests() {
+            Some(digests) => Ok(if_exists(digests.has_adopted_names(gfid))?),
+            None => Ok(Some(false)),
+        }
+    }
+
+    /// Handles the object `gfid`, which only the target has as `name` in `parent`. Marks it dirty if
+    /// the source lacks it, and as lost if no change accounts for that.
+    pub(super) fn mark_if_missing(
+        &mut self,
+        (parent, name): (Gfid, &[u8]),
+        gfid: Gfid,
+    ) -> Result<(), HealError> {
+        let is_adopted = self.has_adopted_names(parent)?;
+        if is_adopted != Some(false) {
+            self.give_up_if_nameless(Some((parent, name)), gfid)?;
+        }
+        if if_exists(self.port.source().object(gfid))?.is_some() {
+            return Ok(());
+        }
+        let log = self.heal_log();
+        let is_lost =
+            is_adopted.unwrap_or_else(|| log.with_records(|it| it.explains_entries(parent)));
+        self.mark_missing(gfid, if is_lost { Fate::Named } else { Fate::Unknown })?;
+        if log.with_records(|it| it.fate(gfid)) == Fate::Named
+            && self.lost_paths.len() < LOST_PATHS_MAX
+        {
+            let above = match self.lost_paths.get(&parent) {
+                Some(path) => path.to_vec(),
+                None => {
+                    let path = is_adopted.and_then(|_| self.port.source().path_of(parent));
+                    path.unwrap_or_else(|| parent.to_string()).into_bytes()
+                }
+            };
+            self.lost_paths
+                .insert(gfid, [&above, &b"/"[..], name].concat().into());
+        }
+        Ok(())
+    }
+
+    /// Finds the objects that have lost their names on the target to changes that the heal has sent,
+    /// and that the source has lost too. A later primary would free them.
+    pub(super) fn mark_lost_orphans(&mut self) -> Result<(), HealError> {
+        if self.port.source().digests().is_none() {
+            return Ok(());
+        }
+        for gfid in self.orphans_on_target()? {
+            let is_there = || if_exists(self.port.source().object(gfid)).map(|it| it.is_some());
+            let was_there = is_there()?;
+            if was_there {
+                self.give_up_if_nameless(None, gfid)?;
+            }
+            if !is_there()? && (was_there || !self.heal_log().with_records(|it| it.lists(gfid))) {
+                self.mark_missing(gfid, Fate::Named)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the path at which the target keeps `gfid`, which the source lacks, or `None` if it may
+    /// be freed. The path is empty if it is unknown.
+    pub(super) fn take_lost_path(&mut self, gfid: Gfid) -> Option<Bytes> {
+        let path = self.lost_paths.remove(&gfid).unwrap_or_default();
+        let is_lost = self.heal_log().with_records(|it| it.fate(gfid)) == Fate::Named;
+        (is_lost && self.port.source().digests().is_some() && !is_planted("free-after-adoption"))
+            .then_some(path)
+    }
+
+    pub(super) fn mark_missing(&self, gfid: Gfid, fate: Fate) -> Result<(), HealError> {
+        Ok(self.heal_log().edit(|dirty, record| {
+            dirty.mark(Footprint::Object(gfid, StaleMetadata::Times), record);
+            dirty.raise_fate(gfid, fate, record);
+        })?)
+    }
+
+    /// Takes the object `gfid` out of the volume if the source has lost its last name. Otherwise it
+    /// would stay for good, where no client can reach it.
+    fn give_up_if_nameless(
+        &self,
+        entry: Option<(Gfid, &[u8])>,
+        gfid: Gfid,
+    ) -> Result<(), HealError> {
+        let Some(digests) = self.port.source().digests() else {
+            return Ok(());
+        };
+        let name = entry.map(|(parent, name)| Key::Name(parent, name.to_vec().into()));
+        let keys = Vec::from_iter(name.into_iter().chain([Key::Object(gfid)]));
+        with_keys(self.port, &keys, || {
+            Ok(digests.give_up_if_nameless(entry, gfid)?)
+        })
+    }
+}

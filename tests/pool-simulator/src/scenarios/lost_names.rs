@@ -1,0 +1,171 @@
+//! Damage removes names from a directory that was changing at a crash, so its brick adopts the rest.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use super::scenarios;
+use crate::os::damage::NameDamage;
+use crate::os::scheduler::sleep;
+use crate::plan::Part;
+use crate::pool::{Replica, eventually};
+use crate::random::Random;
+use crate::world::World;
+
+scenarios! {
+    a_heal_sets_aside_what_a_changing_directory_has_lost {
+        parts: &[Part::VolumeOption("cluster.failback-delay 3")],
+    }
+    a_stale_replica_keeps_what_was_lost_and_frees_what_was_removed {}
+    a_healed_replica_passes_the_adoption_on { replicas: 3 }
+}
+
+/// Creates the `directories` and `files` below `/top`. Each file holds its path. Returns the replicas.
+fn populate(world: &World, directories: &[String], files: &[String]) -> Vec<Replica> {
+    let [app, ..] = world.apps();
+    // With fewer files, the brick would count as emptied.
+    (0..200).for_each(|it| app.store(&format!("/top/{it}"), b"").unwrap());
+    for path in directories {
+        app.mkdir(&format!("/top/{path}")).unwrap();
+    }
+    for path in files {
+        app.store(&format!("/top/{path}"), path.as_bytes()).unwrap();
+    }
+    sleep(Duration::from_secs(35));
+    world.pool.replicas_of(0)
+}
+
+fn lost_and_found(replica: &Replica) -> PathBuf {
+    replica.path.join(".mortar/stray/lost+found")
+}
+
+/// Returns the sorted contents of the files that `replica` has set aside.
+fn kept_by(replica: &Replica) -> Vec<String> {
+    let (mut pending, mut kept) = (vec![lost_and_found(replica)], Vec::new());
+    while let Some(path) = pending.pop() {
+        match fs::read_dir(&path) {
+            Ok(entries) => pending.extend(entries.map(|it| it.unwrap().path())),
+            Err(_) => kept.extend(fs::read_to_string(path)),
+        }
+    }
+    kept.sort();
+    kept
+}
+
+/// The brick that serves after the crash cannot tell the damage from a removal in flight.
+fn a_heal_sets_aside_what_a_changing_directory_has_lost(world: &World, _: &mut Random) {
+    let ([app, ..], pool) = (world.apps(), &world.pool);
+    for damage in NameDamage::ALL {
+        let directories = ["", "/inner", "/inner/deep"].map(|it| format!("{damage:?}{it}"));
+        let files = ["file", "inner/deep/file", "moved"].map(|it| format!("{damage:?}/{it}"));
+        let [primary, backup] = &populate(world, &directories, &files)[..] else {
+            panic!("the set needs two replicas");
+        };
+        let top = format!("/top/{damage:?}");
+        app.store(&format!("{top}/inner/empty"), b"").unwrap();
+        pool.run("heal v disable");
+        app.store(&format!("{top}/new"), b"").unwrap();
+        pool.while_killed(&[backup.host, primary.host], || {
+            for name in ["file", "inner"] {
+                damage.inflict(&primary.path, &primary.path.join(&top[1..]).join(name));
+            }
+        });
+        eventually("the set serves", || {
+            app.rename(&format!("{top}/moved"), &format!("{top}/on"))
+        });
+        assert_eq!(pool.primary_of(0), primary.host);
+        if damage == NameDamage::Cleared {
+            // The doubt ends, and the brick forgets what it has cached.
+            sleep(Duration::from_secs(620));
+            pool.while_stopped(&[primary.host], || ());
+        }
+        pool.run("heal v enable");
+        pool.wait_healed();
+        assert_eq!(pool.orphans(), 0);
+        assert_eq!(kept_by(backup), ["", &files[0], &files[1]]);
+        let kept = lost_and_found(backup).join("top");
+        assert!(files[..2].iter().all(|it| kept.join(it).exists()));
+        let mode = |it: PathBuf| it.metadata().unwrap().permissions().mode();
+        for path in &directories {
+            assert_eq!(
+                mode(kept.join(path)),
+                mode(backup.path.join(&top[1..])),
+                "{path}"
+            );
+        }
+        let is_reported = || pool.text_on(primary.host, "doctor").contains("lost+found");
+        assert!(is_reported());
+        for replica in [primary, backup] {
+            drop(fs::remove_dir_all(lost_and_found(replica)));
+        }
+        assert!(!is_reported());
+    }
+}
+
+fn a_stale_replica_keeps_what_was_lost_and_frees_what_was_removed(world: &World, _: &mut Random) {
+    let ([app, ..], pool) = (world.apps(), &world.pool);
+    let directories = ["a", "b", "b/inner", "c", "d"].map(String::from);
+    let files = [
+        "a/moved",
+        "b/inner/renamed",
+        "b/removed",
+        "b/replaced",
+        "c/last",
+        "d/nameless",
+    ];
+    let [primary, backup] = &populate(world, &directories, &files.map(String::from))[..] else {
+        panic!("the set needs two replicas");
+    };
+    let on_primary = |path: &str| primary.path.join("top").join(path);
+    pool.while_stopped(&[backup.host], || {
+        app.rename("/top/a/moved", "/top/b/moved").unwrap();
+        app.rename("/top/d/nameless", "/top/b/nameless").unwrap();
+        app.rename("/top/b/inner/renamed", "/top/b/inner/new")
+            .unwrap();
+        sleep(Duration::from_secs(135));
+        for path in ["/top/b/new", "/top/c/new"] {
+            app.store(path, b"").unwrap();
+        }
+        pool.while_killed(&[primary.host], || {
+            for path in ["b/moved", "b/inner", "b/replaced", "c/last"] {
+                NameDamage::Cleared.inflict(&primary.path, &on_primary(path));
+            }
+            NameDamage::Removed.inflict(&primary.path, &on_primary("b/nameless"));
+        });
+        world.mounts.iter().for_each(|it| it.drop_caches());
+        eventually("the set serves", || app.remove("/top/b/removed"));
+        app.store("/top/b/replaced", b"new").unwrap();
+        app.empty("/top/c")
+            .and_then(|()| app.remove("/top/c"))
+            .unwrap();
+    });
+    pool.wait_healed();
+    let lost = Vec::from_iter(files.into_iter().filter(|it| *it != "b/removed"));
+    assert_eq!(kept_by(backup), lost);
+}
+
+fn a_healed_replica_passes_the_adoption_on(world: &World, _: &mut Random) {
+    let ([app, ..], pool) = (world.apps(), &world.pool);
+    let [primary, second, third] = &populate(world, &["d".into()], &[])[..] else {
+        panic!("the set needs three replicas");
+    };
+    let run = |verb: &str, replica: &Replica| {
+        eventually(verb, || pool.mortar(&format!("brick {verb} {replica}")))
+    };
+    run("stop", second);
+    app.store("/top/d/f", b"precious").unwrap();
+    sleep(Duration::from_secs(35));
+    run("stop", third);
+    app.store("/top/d/new", b"").unwrap();
+    pool.while_killed(&[primary.host], || {
+        NameDamage::Cleared.inflict(&primary.path, &primary.path.join("top/d/f"));
+    });
+    run("start", second);
+    sleep(Duration::from_secs(20));
+    run("stop", primary);
+    run("start", third);
+    sleep(Duration::from_secs(20));
+    assert_eq!(kept_by(third), ["precious"]);
+    run("start", primary);
+}

@@ -65,6 +65,9 @@ impl LocalPeer {
         command: Command,
         wanted: StillWanted,
     ) -> Result<Outcome, RegistryError> {
+        if *self.stopping.borrow() {
+            return Err(RegistryError::stopped("brickd is shutting down"));
+        }
         let (begin, voters) = (Instant::now(), self.node().map_or(0, |it| it.voters()));
         let outcome = self.unless_stopping(self.propose(command, wanted)).await;
         outcome.unwrap_or_else(|| {

@@ -111,7 +111,10 @@ impl Pool {
     pub fn wait_until_planned(&self, replicas: usize) {
         let sets = eventually_every(POLL / 2, "the planner has finished", || {
             let (plan, bricks) = (self.plan()?, self.bricks());
-            let is_done = plan.is_empty() && self.check_healed().is_ok();
+            // A peer that has just returned may still list a brick that has left.
+            let is_done = plan.is_empty()
+                && bricks.len().is_multiple_of(replicas)
+                && self.check_healed().is_ok();
             is_done.then_some(bricks).ok_or(format!("{plan:?}"))
         });
         for set in sets

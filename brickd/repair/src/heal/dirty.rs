@@ -93,6 +93,8 @@ struct ObjectRecords {
     names_pending: usize,
     ranges: Ranges<DirtyState>,
     fate: Fate,
+    /// Number of hard links that recorded changes have added, and not removed again.
+    added_links: u64,
 }
 
 impl ObjectRecords {

@@ -117,6 +117,8 @@ pub struct Healer<'a> {
     lost_paths: HashMap<Gfid, bytes::Bytes>,
     /// Whether names were healed since the target's orphans were last examined.
     may_have_lost_orphans: bool,
+    /// The directories that have adopted their names, and whose entries have been compared.
+    compared_adoptions: HashSet<Gfid>,
     walk: Option<Walk>,
     last_sent: u64,
     changes_sent: u64,
@@ -151,6 +153,7 @@ impl<'a> Healer<'a> {
             to_free: BTreeSet::new(),
             lost_paths: HashMap::new(),
             may_have_lost_orphans: true,
+            compared_adoptions: HashSet::new(),
             walk: None,
             last_sent: 0,
             changes_sent: 0,
@@ -276,8 +279,10 @@ impl<'a> Healer<'a> {
         if !pending.any() {
             return Ok(());
         }
-        if if_exists(self.port.source().object(gfid))?.is_none() {
-            return self.heal_deleted(gfid);
+        match if_exists(self.port.source().object(gfid))? {
+            None => return self.heal_deleted(gfid),
+            Some(object) if object.is_dir() => self.mark_if_adopted(gfid)?,
+            Some(_) => {}
         }
         self.unreadable
             .retain(|_, tried| tried.elapsed() < UNREADABLE_PAUSE);

@@ -35,6 +35,9 @@ pub struct DirtyBatch {
     /// Those of which a change has removed a name.
     #[prost(message, repeated, tag = "9")]
     pub unlinked: Vec<Gfid>,
+    /// Those that the source has lost.
+    #[prost(message, repeated, tag = "10")]
+    pub lost: Vec<Gfid>,
 }
 
 /// A directory entry that may differ.
@@ -77,7 +80,10 @@ impl DirtyBatch {
 
     /// Returns whether the batch holds nothing to write to the heal log.
     pub fn is_empty(&self) -> bool {
-        self.len() == 0 && self.named.is_empty() && self.unlinked.is_empty()
+        self.len() == 0
+            && [&self.named, &self.unlinked, &self.lost]
+                .iter()
+                .all(|it| it.is_empty())
     }
 }
 

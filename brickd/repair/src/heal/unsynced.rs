@@ -11,7 +11,7 @@ use mortar_common::{BrickId, Gfid};
 use mortar_proto::data::Change;
 use mortar_sys::HashMap;
 
-use super::dirty::{CompareScope, DirtyRecords};
+use super::dirty::{CompareScope, DirtyRecords, Fate};
 use super::footprint::{Footprint, StaleMetadata, for_each_footprint};
 use super::links::EntryBinding;
 use super::ranges::{RangeValue, Ranges};
@@ -42,6 +42,8 @@ struct UnsyncedObject {
     listing: u64,
     names: HashMap<Box<[u8]>, u64>,
     ranges: Ranges<u64>,
+    /// Whether a change has removed one of its names, or has freed it.
+    is_unlinked: bool,
 }
 
 impl UnsyncedObject {
@@ -171,6 +173,12 @@ impl UnsyncedChanges {
             {
                 dirty.mark(Footprint::Bytes(*gfid, range.clone()), &mut record);
             }
+            let fate = if object.is_unlinked {
+                Fate::Unlinked
+            } else {
+                Fate::Named
+            };
+            dirty.raise_fate(*gfid, fate, &mut record);
             record = DirtyBatch::default();
         }
         dirty
@@ -205,10 +213,11 @@ impl UnsyncedChanges {
 
     fn record_access(&mut self, access: Footprint<'_>, number: u64) {
         let gfid = match &access {
-            Footprint::Object(gfid, _) | Footprint::Name(gfid, ..) | Footprint::Bytes(gfid, _) => {
-                *gfid
-            }
-            Footprint::Reads(..) | Footprint::Requires(_) | Footprint::Unlinks(_) => return,
+            Footprint::Object(gfid, _)
+            | Footprint::Name(gfid, ..)
+            | Footprint::Bytes(gfid, _)
+            | Footprint::Unlinks(gfid) => *gfid,
+            Footprint::Reads(..) | Footprint::Requires(_) => return,
         };
         let count = &mut self.count;
         let object = self.objects.entry(gfid).or_insert_with(|| {
@@ -232,7 +241,8 @@ impl UnsyncedChanges {
                 object.ranges.set(range, number);
                 *count = *count + object.ranges.len() - before;
             }
-            Footprint::Reads(..) | Footprint::Requires(_) | Footprint::Unlinks(_) => {}
+            Footprint::Unlinks(_) => object.is_unlinked = true,
+            Footprint::Reads(..) | Footprint::Requires(_) => {}
         }
     }
 

@@ -28,6 +28,10 @@ pub fn partial_blocks(
         Step::HealObject(step) | Step::TakeOver(step) => {
             (step.object?.gfid, range(step.object?.size, 0))
         }
+        Step::HealFile(step) => {
+            let object = step.file.as_ref()?.object?;
+            (object.gfid, 0..object.size)
+        }
         Step::Create(_)
         | Step::Link(_)
         | Step::Unlink(_)
@@ -39,7 +43,6 @@ pub fn partial_blocks(
         | Step::Free(_)
         | Step::Keep(_)
         | Step::HealName(_)
-        | Step::HealFile(_)
         | Step::Sync(_)
         | Step::SessionOpen(_)
         | Step::SessionEnd(_)

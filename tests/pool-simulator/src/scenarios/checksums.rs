@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use libc::{O_CREAT, O_RDWR};
 use mortar_common::FsError;
+use mortar_common::destruction::Site;
 
 use super::{Ending, SPREAD, WITHOUT_CHECKSUMS, assert_fails, scenarios};
 use crate::kernel::{App, Failed};
@@ -49,6 +50,7 @@ scenarios! {
     a_false_hole_is_not_copied {}
     a_removal_leaves_no_handle_of_a_stray { seeds: 3 }
     a_change_evicts_no_damaged_backup {}
+    a_bad_block_in_a_small_file_does_not_fail_a_heals_target { reaches: &[Site::PartlyCoveredBlock] }
     a_scrub_covers_no_replicas_that_differ { parts: &[WITHOUT_CHECKSUMS], ending: Ending::Damaged }
     a_truncation_that_removes_the_checksums_survives_a_kill {}
     a_new_file_does_not_replace_one_that_the_primary_has_lost { ending: Ending::Damaged }
@@ -660,4 +662,18 @@ fn a_blackout_after_a_scrub_is_no_damage(world: &World, _: &mut Random) {
         pool.wait_healed();
     }
     pool.scrub();
+}
+
+/// The backup has not confirmed a sync, so the heal sends the new file again, in one step.
+fn a_bad_block_in_a_small_file_does_not_fail_a_heals_target(world: &World, _: &mut Random) {
+    let (pool, backup) = (&world.pool, world.pool.replicas_of(0).swap_remove(1));
+    let (data, place) = (content(1, 5_000), backup.path.join("top/small"));
+    sleep(Duration::from_secs(5));
+    world.apps()[0].store("/top/small", &data).unwrap();
+    pool.while_killed(&[backup.host], || {
+        crate::os::bad_blocks::add(backup.host, &place, 4_096);
+        sleep(Duration::from_secs(1));
+    });
+    pool.wait_healed();
+    assert!(fs::read(place).unwrap() == data);
 }

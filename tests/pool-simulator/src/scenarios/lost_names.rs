@@ -18,6 +18,8 @@ scenarios! {
         parts: &[Part::VolumeOption("cluster.failback-delay 3")],
     }
     a_stale_replica_keeps_what_was_lost_and_frees_what_was_removed {}
+    a_heal_finds_lost_files_with_and_without_records {}
+    the_removal_of_one_link_does_not_free_a_lost_file {}
     a_healed_replica_passes_the_adoption_on { replicas: 3 }
 }
 
@@ -143,6 +145,55 @@ fn a_stale_replica_keeps_what_was_lost_and_frees_what_was_removed(world: &World,
     pool.wait_healed();
     let lost = Vec::from_iter(files.into_iter().filter(|it| *it != "b/removed"));
     assert_eq!(kept_by(backup), lost);
+}
+
+/// Has the primary lose the `names` in `/top/d` at a crash, while the backup is away and misses
+/// `changes`. Returns what the backup then sets aside.
+fn lose_in_absence(world: &World, names: &[&str], changes: impl FnOnce()) -> Vec<String> {
+    let ([app, ..], pool) = (world.apps(), &world.pool);
+    let [primary, backup] = [0, 1].map(|it| pool.replicas_of(0).swap_remove(it));
+    pool.run("heal v disable");
+    app.store("/top/d/recent", b"d/recent").unwrap();
+    pool.while_killed(&[backup.host], || {
+        changes();
+        app.store("/top/d/new", b"").unwrap();
+        pool.while_killed(&[primary.host], || {
+            for name in names {
+                NameDamage::Cleared.inflict(&primary.path, &primary.path.join("top/d").join(name));
+            }
+        });
+        eventually("the set serves", || app.store("/top/d/newer", b""));
+    });
+    sleep(Duration::from_secs(5));
+    // An administrator may delete it along with its content.
+    fs::remove_dir(backup.path.join(".mortar/stray")).unwrap();
+    pool.run("heal v enable");
+    pool.wait_healed();
+    kept_by(&backup)
+}
+
+/// The heal log is complete, so nothing makes the heal compare both bricks.
+fn a_heal_finds_lost_files_with_and_without_records(world: &World, _: &mut Random) {
+    populate(world, &["d".into()], &["d/old".into()]);
+    assert_eq!(
+        lose_in_absence(world, &["old", "recent"], || ()),
+        ["d/old", "d/recent"]
+    );
+}
+
+fn the_removal_of_one_link_does_not_free_a_lost_file(world: &World, _: &mut Random) {
+    let [app, ..] = world.apps();
+    let files = ["d/linked", "e/mail", "e/removed"].map(String::from);
+    populate(world, &["d".into(), "e".into()], &files);
+    app.link("/top/d/linked", "/top/e/link").unwrap();
+    sleep(Duration::from_secs(35));
+    let kept = lose_in_absence(world, &["linked", "mail"], || {
+        app.link("/top/e/mail", "/top/d/mail").unwrap();
+        for path in ["mail", "link", "removed"] {
+            app.remove(&format!("/top/e/{path}")).unwrap();
+        }
+    });
+    assert_eq!(kept, ["d/linked", "e/mail"]);
 }
 
 fn a_healed_replica_passes_the_adoption_on(world: &World, _: &mut Random) {

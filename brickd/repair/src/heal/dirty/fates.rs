@@ -1,24 +1,36 @@
 //! What became of the objects with dirty records. A heal frees an object that its source lacks, unless
 //! the records suggest that the source has lost it.
 
-use brickd_store::steps::{Effect, StepKind, for_each_effect, kind_of};
 use mortar_common::Gfid;
 use mortar_proto::data::Change;
+use mortar_proto::data::change::Step;
 
+use super::super::footprint::{Footprint, for_each_footprint};
 use super::super::record::DirtyBatch;
 use super::DirtyRecords;
 
 /// What is known about the names of an object. A greater value replaces a lesser one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub enum Fate {
-    /// Nothing is recorded.
+    /// Nothing is recorded, as for an object that only a comparison has found.
     #[default]
     Unknown,
-    /// It should have a name on the source: it has got a new one, or the target has it in a directory
-    /// that may have lost names.
+    /// It has existed since the records began, and none of them shows its removal.
     Named,
-    /// A change has removed one of its names, or has freed it.
+    /// A change has removed a name that may have been its last, or has freed it.
     Unlinked,
+    /// The source has lost it, whatever else is recorded.
+    Lost,
+}
+
+impl Fate {
+    /// Returns whether an object with this fate must be kept if the source lacks it.
+    pub fn forbids_freeing(self) -> bool {
+        match self {
+            Fate::Named | Fate::Lost => true,
+            Fate::Unknown | Fate::Unlinked => false,
+        }
+    }
 }
 
 impl DirtyRecords {
@@ -32,10 +44,14 @@ impl DirtyRecords {
         self.objects.contains_key(&gfid)
     }
 
-    /// Returns whether the target's entries in the directory `gfid` should all have been removed by
-    /// changes that have records, or are lost with the directory.
+    /// Returns whether each entry that the target has in the directory `gfid`, which the source lacks,
+    /// is lost unless a record shows its removal.
     pub fn explains_entries(&self, gfid: Gfid) -> bool {
-        self.fate(gfid) != Fate::Unknown && !self.has_overflowed
+        match self.fate(gfid) {
+            Fate::Unknown => false,
+            Fate::Unlinked => !self.has_overflowed,
+            Fate::Named | Fate::Lost => true,
+        }
     }
 
     /// Raises the fate of `gfid`, if it has a dirty record. Adds what is new to `record`.
@@ -46,49 +62,56 @@ impl DirtyRecords {
         }
     }
 
+    /// Records the fates of the objects that `change` has just made dirty.
     pub(super) fn add_fates(&mut self, change: &Change, record: &mut DirtyBatch) {
-        let Some(step) = change
-            .step
-            .as_ref()
-            .filter(|it| kind_of(it) != StepKind::Heal)
-        else {
-            return;
-        };
-        for_each_effect(step, |effect| match effect.clone() {
-            Effect::Renames(gfid) => self.raise_fate(gfid, Fate::Named, record),
-            Effect::Unlinks(gfid) | Effect::Removes(gfid) | Effect::Frees(gfid) => {
-                self.raise_fate(gfid, Fate::Unlinked, record)
+        if let Some(Step::Link(link)) = &change.step
+            && !link.orphan
+            && let Some(object) = link.gfid.and_then(|it| self.objects.get_mut(&it))
+        {
+            object.added_links += 1;
+        }
+        for_each_footprint(change, &mut |access| match access {
+            Footprint::Object(gfid, _) | Footprint::Name(gfid, ..) | Footprint::Bytes(gfid, _) => {
+                self.raise_fate(gfid, Fate::Named, record)
             }
-            Effect::Name { .. }
-            | Effect::Creates(_)
-            | Effect::Changes(_)
-            | Effect::TouchesVisibleParent(_)
-            | Effect::Writes(..)
-            | Effect::Reads(..)
-            | Effect::Syncs(_)
-            | Effect::Needs(_)
-            | Effect::MovesDirectory
-            | Effect::Opens(..)
-            | Effect::OpensForRequester
-            | Effect::Closes(..)
-            | Effect::Locks(..)
-            | Effect::Session(_) => {}
+            Footprint::Unlinks(gfid) => match self.objects.get_mut(&gfid) {
+                Some(object) if object.added_links > 0 => object.added_links -= 1,
+                Some(_) | None => self.raise_fate(gfid, Fate::Unlinked, record),
+            },
+            Footprint::Reads(..) | Footprint::Requires(_) => {}
         });
     }
 
     pub(super) fn merge_fates(&mut self, from: &DirtyBatch, new: &mut DirtyBatch) {
-        for (gfids, fate) in [(&from.named, Fate::Named), (&from.unlinked, Fate::Unlinked)] {
+        let lists = [
+            (&from.named, Fate::Named),
+            (&from.unlinked, Fate::Unlinked),
+            (&from.lost, Fate::Lost),
+        ];
+        for (gfids, fate) in lists {
             gfids.iter().for_each(|it| self.raise_fate(*it, fate, new));
         }
     }
 }
 
 impl DirtyBatch {
+    /// Returns these records of another replica without its fates, which do not hold on this one.
+    #[must_use]
+    pub fn without_fates(self) -> Self {
+        DirtyBatch {
+            named: Vec::new(),
+            unlinked: Vec::new(),
+            lost: Vec::new(),
+            ..self
+        }
+    }
+
     pub(super) fn add_fate(&mut self, gfid: Gfid, fate: Fate) {
         match fate {
             Fate::Unknown => {}
             Fate::Named => self.named.push(gfid),
             Fate::Unlinked => self.unlinked.push(gfid),
+            Fate::Lost => self.lost.push(gfid),
         }
     }
 }

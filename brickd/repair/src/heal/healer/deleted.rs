@@ -81,7 +81,7 @@ impl Healer<'_> {
     pub(super) fn free(&mut self, gfid: Gfid) -> Result<(), HealError> {
         let (port, dirty) = (self.port, self.heal_log());
         port.wait_for_window(SMALL_CHANGE)?;
-        let lost_path = self.take_lost_path(gfid);
+        let lost_path = self.take_lost_path(gfid)?;
         let number = with_keys(port, &[Key::Object(gfid)], || {
             let number = port.send(
                 Step::Free(FreeStep {

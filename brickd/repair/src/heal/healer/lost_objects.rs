@@ -16,6 +16,8 @@ use super::{Healer, with_keys};
 
 /// Maximum number of lost objects whose paths are remembered. The others are kept under their gfids.
 const LOST_PATHS_MAX: usize = 65_536;
+/// Maximum number of adopted directories that are remembered as compared.
+const ADOPTIONS_MAX: usize = 65_536;
 
 impl Healer<'_> {
     /// Returns whether the source's directory `gfid` may have lost a name without failing its
@@ -25,6 +27,22 @@ impl Healer<'_> {
             Some(digests) => Ok(if_exists(digests.has_adopted_names(gfid))?),
             None => Ok(Some(false)),
         }
+    }
+
+    /// Marks the directory `gfid` dirty as a whole if it has adopted its names, and this heal has not
+    /// compared it yet. No record lists a name that it has lost.
+    pub(super) fn mark_if_adopted(&mut self, gfid: Gfid) -> Result<(), HealError> {
+        if self.has_adopted_names(gfid)? != Some(true) || is_planted("heal-adopted-by-records") {
+            return Ok(());
+        }
+        if self.compared_adoptions.len() >= ADOPTIONS_MAX {
+            self.compared_adoptions.clear();
+        }
+        if self.compared_adoptions.insert(gfid) {
+            self.heal_log()
+                .edit(|dirty, record| dirty.mark_whole_dir(gfid, record))?;
+        }
+        Ok(())
     }
 
     /// Handles the object `gfid`, which only the target has as `name` in `parent`. Marks it dirty if
@@ -42,10 +60,14 @@ impl Healer<'_> {
             return Ok(());
         }
         let log = self.heal_log();
-        let is_lost =
-            is_adopted.unwrap_or_else(|| log.with_records(|it| it.explains_entries(parent)));
-        self.mark_missing(gfid, if is_lost { Fate::Named } else { Fate::Unknown })?;
-        if log.with_records(|it| it.fate(gfid)) == Fate::Named
+        let fate = log.with_records(|dirty| match is_adopted {
+            Some(true) if dirty.pending_entry_version(parent, name).is_none() => Fate::Lost,
+            Some(true) => Fate::Named,
+            None if dirty.explains_entries(parent) => Fate::Named,
+            Some(false) | None => Fate::Unknown,
+        });
+        self.mark_missing(gfid, fate)?;
+        if log.with_records(|it| it.fate(gfid).forbids_freeing())
             && self.lost_paths.len() < LOST_PATHS_MAX
         {
             let above = match self.lost_paths.get(&parent) {
@@ -82,11 +104,20 @@ impl Healer<'_> {
 
     /// Returns the path at which the target keeps `gfid`, which the source lacks, or `None` if it may
     /// be freed. The path is empty if it is unknown.
-    pub(super) fn take_lost_path(&mut self, gfid: Gfid) -> Option<Bytes> {
-        let path = self.lost_paths.remove(&gfid).unwrap_or_default();
-        let is_lost = self.heal_log().with_records(|it| it.fate(gfid)) == Fate::Named;
-        (is_lost && self.port.source().digests().is_some() && !is_planted("free-after-adoption"))
-            .then_some(path)
+    pub(super) fn take_lost_path(&mut self, gfid: Gfid) -> Result<Option<Bytes>, HealError> {
+        let (log, path) = (
+            self.heal_log(),
+            self.lost_paths.remove(&gfid).unwrap_or_default(),
+        );
+        if !log.with_records(|it| it.fate(gfid).forbids_freeing())
+            || self.port.source().digests().is_none()
+            || is_planted("free-after-adoption")
+        {
+            return Ok(None);
+        }
+        // If the target fails to apply the heal's own change, that is recorded like a removal.
+        log.edit(|dirty, record| dirty.raise_fate(gfid, Fate::Lost, record))?;
+        Ok(Some(path))
     }
 
     pub(super) fn mark_missing(&self, gfid: Gfid, fate: Fate) -> Result<(), HealError> {

@@ -190,7 +190,7 @@ impl DriverPort {
             };
             let record = DirtyBatch::decode(&record[..])
                 .map_err(|error| HealError::InvalidReply(error.to_string()))?;
-            self.marks.merge_batch(&record)?;
+            self.marks.merge_batch(&record.without_fates())?;
             let last = answer.objects.first().and_then(|object| object.gfid);
             after = Some(last.ok_or_else(|| {
                 invalid_reply(

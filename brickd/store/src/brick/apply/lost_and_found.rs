@@ -29,7 +29,8 @@ fn names_of(path: &[u8]) -> Vec<&[u8]> {
 impl OpenBrick {
     /// Returns whether `.mortar/stray/lost+found` has an entry.
     pub(in crate::brick) fn has_lost_and_found(&self) -> bool {
-        let top = rustix::fs::openat(&self.stray, LOST_AND_FOUND, OPEN_DIR, Mode::empty());
+        let path = format!("stray/{LOST_AND_FOUND}");
+        let top = rustix::fs::openat(&self.private, path, OPEN_DIR, Mode::empty());
         top.and_then(|it| names_in(&it))
             .is_ok_and(|it| !it.is_empty())
     }
@@ -127,7 +128,9 @@ impl OpenBrick {
             Ok(made)
         };
         let mut model = open(&self.root, b".").ok();
-        let mut dir = enter(&self.stray, LOST_AND_FOUND.as_bytes(), model.as_ref())?;
+        // The administrator may have deleted `.mortar/stray` along with its content.
+        let strays = enter(&self.private, b"stray", None)?;
+        let mut dir = enter(&strays, LOST_AND_FOUND.as_bytes(), model.as_ref())?;
         for name in names {
             model = model.and_then(|it| open(&it, name).ok());
             dir = enter(&dir, name, model.as_ref())?;

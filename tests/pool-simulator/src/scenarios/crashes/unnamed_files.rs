@@ -101,4 +101,12 @@ pub(super) fn unnamed_files_are_linked_or_freed_after_a_crash(world: &World, ran
         observer.stat(&path).unwrap();
     }
     assert_only_named_files_are_stored(world);
+    // A killed caller's create can reach the file's set after its release. The empty file then
+    // stays until that session ends.
+    eventually("all unnamed files with data are freed", || {
+        let size = world.pool.largest_orphan();
+        (size == 0).then_some(()).ok_or(size)
+    });
+    world.pool.run("stop v");
+    world.pool.run("start v");
 }

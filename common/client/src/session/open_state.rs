@@ -37,6 +37,10 @@ pub(super) const REOPEN_OPS_MAX: usize = 256;
 /// Interval at which a blocked caller is checked for cancellation.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Delay between the two releases of a file whose create was abandoned. It exceeds the time for which
+/// another replica set retries that create once the file's set is reachable.
+const SECOND_RELEASE_AFTER: Duration = Duration::from_secs(10);
+
 /// Cancellation callback, polled every [`POLL_INTERVAL`] during a wait. An error ends the wait.
 pub type CheckCancel<'a> = &'a dyn Fn() -> Result<(), FsError>;
 
@@ -95,6 +99,8 @@ struct OpenObject {
     idle_since: Option<Instant>,
     /// Another open is expected until this time, so the object is not released before.
     open_expected_until: Option<Instant>,
+    /// An abandoned create may open the file after its next release, so another must follow.
+    needs_second_release: bool,
     locks: Vec<HeldLock>,
     /// When this mount last learned that the locks of each owner were broken.
     broken_ms: HashMap<(u64, LockKind), u64>,
@@ -199,13 +205,28 @@ impl OpenState {
         held.stage = Stage::Registered;
     }
 
-    /// Records that an `Open` or a create of `gfid` has failed, but may have been applied.
+    /// Records that an `Open` of `gfid` has failed, but may have been applied.
     pub fn mark_unconfirmed(&self, gfid: Gfid) {
         let mut state = self.lock();
         let held = state.entry(gfid, self.set);
         if held.stage == Stage::Unregistered {
             held.stage = Stage::Unconfirmed;
         }
+    }
+
+    /// Schedules the release of the new file `gfid`, which may be open at the primary but gets no
+    /// handle. The directory's replica set may still be forwarding the create, so the file is released
+    /// twice.
+    pub fn abandon_created(&self, gfid: Gfid) {
+        let mut state = self.lock();
+        let held = state.entry(gfid, self.set);
+        held.add_handle();
+        if held.stage == Stage::Unregistered {
+            held.stage = Stage::Unconfirmed;
+        }
+        held.needs_second_release = !mortar_sys::is_planted("release-abandoned-create-once");
+        drop(state);
+        self.close(gfid);
     }
 
     /// Closes a handle of `gfid`, but keeps the file open at the primary at least until `until`.
@@ -310,6 +331,10 @@ impl OpenState {
             match state.held.get_mut(gfid) {
                 Some(held) if held.stage != Stage::Releasing => {}
                 Some(held) if !is_closed(held) => held.stage = Stage::Unconfirmed,
+                Some(held) if held.needs_second_release => {
+                    (held.stage, held.needs_second_release) = (Stage::Unconfirmed, false);
+                    held.open_expected_until = Some(mortar_sys::now() + SECOND_RELEASE_AFTER);
+                }
                 _ => drop(state.held.remove(gfid)),
             }
         }

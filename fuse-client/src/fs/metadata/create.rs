@@ -349,14 +349,9 @@ impl Fs {
 
     /// Schedules the release of a new file that may be open at its primary, but gets no handle.
     fn abandon_open(&self, created: Option<Gfid>) {
-        let Some((gfid, Ok(session))) = created.map(|it| (it, self.session_of(it))) else {
-            return;
-        };
-        let opens = session.open_state();
-        // No release of a new file can be in flight, so this never blocks.
-        let _ = opens.begin_open(gfid, &|| Ok(()));
-        opens.mark_unconfirmed(gfid);
-        opens.close(gfid);
+        if let Some((gfid, Ok(session))) = created.map(|it| (it, self.session_of(it))) {
+            session.open_state().abandon_created(gfid);
+        }
     }
 
     /// Returns the ID of this mount's session with the replica set that will store the new file, or

@@ -22,7 +22,8 @@ use crate::workload::{Workload, content};
 use crate::world::{TOP, World};
 use names::{directory_moves_make_no_cycle, name_changes_are_all_or_nothing};
 use unnamed_files::{
-    unnamed_files_are_linked_or_freed_after_a_crash, unnamed_files_are_placed_like_named_ones,
+    a_killed_callers_late_create_is_released, unnamed_files_are_linked_or_freed_after_a_crash,
+    unnamed_files_are_placed_like_named_ones,
     unnamed_files_that_lose_the_race_for_a_name_are_freed,
 };
 
@@ -39,6 +40,7 @@ scenarios! {
     unnamed_files_that_lose_the_race_for_a_name_are_freed { sets: 3, replicas: 1, parts: &[SPREAD] }
     unnamed_files_are_linked_or_freed_after_a_crash { sets: 3, replicas: 1, parts: &[SPREAD], seeds: 3 }
     unnamed_files_are_linked_or_freed_after_a_crash as replicated { sets: 3, parts: &[SPREAD] }
+    a_killed_callers_late_create_is_released { sets: 2, replicas: 1, parts: &[SPREAD] }
     a_synced_file_keeps_its_name { sets: 2, replicas: 1, parts: &[SPREAD] }
     a_change_whose_reply_is_lost_is_applied_once {}
     a_synced_link_is_counted_in_the_set_of_its_file { sets: 2, replicas: 1, parts: &[SPREAD] }

@@ -7,7 +7,8 @@ use mortar_common::FsError;
 
 use super::{Crash, ROUNDS};
 use crate::kernel::{App, Failed};
-use crate::os::network::wait_for_packets;
+use crate::os::network::{slow_down_link, wait_for_packets};
+use crate::os::scheduler::sleep;
 use crate::pool::eventually;
 use crate::random::Random;
 use crate::world::{TOP, World};
@@ -101,12 +102,28 @@ pub(super) fn unnamed_files_are_linked_or_freed_after_a_crash(world: &World, ran
         observer.stat(&path).unwrap();
     }
     assert_only_named_files_are_stored(world);
-    // A killed caller's create can reach the file's set after its release. The empty file then
-    // stays until that session ends.
-    eventually("all unnamed files with data are freed", || {
-        let size = world.pool.largest_orphan();
-        (size == 0).then_some(()).ok_or(size)
-    });
-    world.pool.run("stop v");
-    world.pool.run("start v");
+}
+
+/// The directory's set forwards the create slowly, so the mount's release reaches the file's set first.
+pub(super) fn a_killed_callers_late_create_is_released(world: &World, _: &mut Random) {
+    for number in 0..ROUNDS {
+        publish(&world.apps()[0], &format!("{TOP}/{number}")).unwrap();
+    }
+    let top = world.set_of(TOP);
+    let link = [top, 1 - top].map(|it| world.pool.primary_of(it));
+    slow_down_link(link, Duration::from_millis(1_500));
+    let mut interrupted = 0;
+    for _ in 0..ROUNDS {
+        let [app, ..] = world.apps();
+        std::thread::scope(|scope| {
+            let call = scope.spawn(|| app.open_unnamed(TOP).is_err());
+            sleep(Duration::from_millis(200));
+            app.kill();
+            interrupted += usize::from(call.join().unwrap());
+        });
+        sleep(Duration::from_secs(2));
+    }
+    slow_down_link(link, Duration::ZERO);
+    assert!(interrupted > 0);
+    assert_only_named_files_are_stored(world);
 }

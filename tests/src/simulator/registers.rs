@@ -114,7 +114,6 @@ pub fn product_change(change: &Change) -> data::Change {
             name: name_of(change.key),
             gfid: cell.value.and_then(gfid_of_value),
             directory: false,
-            is_adopted: false,
         }),
         Step::Heal(None) => Does::HealObject(HealObjectStep::default()),
         Step::Sync => Does::Sync(SyncStep {}),

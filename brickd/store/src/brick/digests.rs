@@ -349,10 +349,13 @@ impl BrickDigests<'_> {
     }
 
     /// Durably replaces the checksum of the directory `gfid` with that of its present names, so
-    /// that it no longer counts as damaged.
+    /// that it no longer counts as damaged. A heal then sets aside what only its target has there.
     pub fn accept_directory(self, gfid: Gfid) -> Result<(), BrickError> {
         let inner = &self.0.inner;
         let accept = || {
+            if !mortar_sys::is_planted("free-after-accept") {
+                inner.mark_names_as_adopted(&*inner.cached_inode(gfid)?);
+            }
             inner
                 .adopt_names(gfid, None)
                 .and_then(|()| inner.sync_total(gfid))

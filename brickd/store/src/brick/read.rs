@@ -342,6 +342,7 @@ impl OpenBrick {
             replace: false,
             reserved: Vec::new(),
             names: inode.state().names,
+            is_adopted: false,
         })
     }
 

@@ -28,6 +28,7 @@ pub fn partial_blocks(
         Step::HealObject(step) | Step::TakeOver(step) => {
             (step.object?.gfid, range(step.object?.size, 0))
         }
+        Step::HealFile(_) if mortar_sys::is_planted("fail-on-healed-bad-block") => return None,
         Step::HealFile(step) => {
             let object = step.file.as_ref()?.object?;
             (object.gfid, 0..object.size)

@@ -21,6 +21,9 @@ scenarios! {
     a_heal_finds_lost_files_with_and_without_records {}
     the_removal_of_one_link_does_not_free_a_lost_file {}
     a_healed_replica_passes_the_adoption_on { replicas: 3 }
+    a_new_replica_passes_the_adoption_of_an_empty_directory_on { replicas: 3 }
+    a_returning_replica_keeps_what_an_accepted_directory_lacks {}
+    a_forced_start_destroys_no_file_that_the_stale_replica_has_lost {}
 }
 
 /// Creates the `directories` and `files` below `/top`. Each file holds its path. Returns the replicas.
@@ -174,11 +177,15 @@ fn lose_in_absence(world: &World, names: &[&str], changes: impl FnOnce()) -> Vec
 
 /// The heal log is complete, so nothing makes the heal compare both bricks.
 fn a_heal_finds_lost_files_with_and_without_records(world: &World, _: &mut Random) {
-    populate(world, &["d".into()], &["d/old".into()]);
+    let [app, ..] = world.apps();
+    let backup = populate(world, &["d".into()], &["d/old".into()]).swap_remove(1);
+    app.make_symlink("/top/d/link", b"new").unwrap();
     assert_eq!(
-        lose_in_absence(world, &["old", "recent"], || ()),
+        lose_in_absence(world, &["link", "old", "recent"], || ()),
         ["d/old", "d/recent"]
     );
+    let link = fs::read_link(lost_and_found(&backup).join("top/d/link"));
+    assert_eq!(link.unwrap(), PathBuf::from("new"));
 }
 
 fn the_removal_of_one_link_does_not_free_a_lost_file(world: &World, _: &mut Random) {
@@ -196,14 +203,18 @@ fn the_removal_of_one_link_does_not_free_a_lost_file(world: &World, _: &mut Rand
     assert_eq!(kept, ["d/linked", "e/mail"]);
 }
 
+fn run_on_brick(world: &World, verb: &str, replica: &Replica) {
+    eventually(verb, || {
+        world.pool.mortar(&format!("brick {verb} {replica}"))
+    });
+}
+
 fn a_healed_replica_passes_the_adoption_on(world: &World, _: &mut Random) {
     let ([app, ..], pool) = (world.apps(), &world.pool);
     let [primary, second, third] = &populate(world, &["d".into()], &[])[..] else {
         panic!("the set needs three replicas");
     };
-    let run = |verb: &str, replica: &Replica| {
-        eventually(verb, || pool.mortar(&format!("brick {verb} {replica}")))
-    };
+    let run = |verb, replica| run_on_brick(world, verb, replica);
     run("stop", second);
     app.store("/top/d/f", b"precious").unwrap();
     sleep(Duration::from_secs(35));
@@ -219,4 +230,70 @@ fn a_healed_replica_passes_the_adoption_on(world: &World, _: &mut Random) {
     sleep(Duration::from_secs(20));
     assert_eq!(kept_by(third), ["precious"]);
     run("start", primary);
+}
+
+/// The heal of the new replica sends no name of that directory.
+fn a_new_replica_passes_the_adoption_of_an_empty_directory_on(world: &World, _: &mut Random) {
+    let ([app, ..], pool) = (world.apps(), &world.pool);
+    let [primary, second, third] = &populate(world, &["d".into()], &["d/f".into()])[..] else {
+        panic!("the set needs three replicas");
+    };
+    let run = |verb, replica| run_on_brick(world, verb, replica);
+    run("stop", second);
+    run("stop", third);
+    app.store("/top/d/new", b"").unwrap();
+    app.remove("/top/d/new").unwrap();
+    pool.while_killed(&[primary.host], || {
+        NameDamage::Cleared.inflict(&primary.path, &primary.path.join("top/d/f"));
+    });
+    let replace = format!("replace-brick v {second} {second}-new commit force");
+    eventually("the brick is replaced", || pool.volume(&replace));
+    sleep(Duration::from_secs(30));
+    run("stop", primary);
+    run("start", third);
+    sleep(Duration::from_secs(30));
+    assert_eq!(kept_by(third), ["d/f"]);
+    run("start", primary);
+}
+
+fn a_returning_replica_keeps_what_an_accepted_directory_lacks(world: &World, _: &mut Random) {
+    let ([app, ..], pool) = (world.apps(), &world.pool);
+    let [primary, backup] = &populate(world, &["d".into()], &["d/f".into()])[..] else {
+        panic!("the set needs two replicas");
+    };
+    pool.while_stopped(&[backup.host], || {
+        app.store("/top/d/new", b"").unwrap();
+        sleep(Duration::from_secs(135));
+        pool.while_stopped(&[primary.host], || {
+            NameDamage::Cleared.inflict(&primary.path, &primary.path.join("top/d/f"));
+        });
+        world.mounts.iter().for_each(|it| it.drop_caches());
+        app.list("/top/d").unwrap_err();
+        pool.run("heal v accept /top/d");
+        assert_eq!(app.list("/top/d").unwrap(), ["new"]);
+    });
+    pool.wait_healed();
+    assert_eq!(kept_by(backup), ["d/f"]);
+}
+
+fn a_forced_start_destroys_no_file_that_the_stale_replica_has_lost(world: &World, _: &mut Random) {
+    let ([app, ..], pool) = (world.apps(), &world.pool);
+    let [primary, backup] = &populate(world, &["d".into()], &["d/f".into()])[..] else {
+        panic!("the set needs two replicas");
+    };
+    app.store("/top/d/new", b"").unwrap();
+    pool.kill(backup.host);
+    NameDamage::Cleared.inflict(&backup.path, &backup.path.join("top/d/f"));
+    app.commit("missed");
+    pool.while_killed(&[primary.host], || {
+        pool.start(backup.host);
+        let force = format!("volume start v force {backup}");
+        pool.wait_for_text(backup.host, "volume status v", &force);
+        pool.run_on(backup.host, &force);
+        eventually("the set serves", || app.store("/top/d/newer", b""));
+    });
+    pool.wait_healed();
+    world.mounts.iter().for_each(|it| it.drop_caches());
+    let is_in_volume = app.load("/top/d/f").is_ok_and(|it| it == b"d/f");
+    assert!(is_in_volume || kept_by(primary) == ["d/f"]);
 }

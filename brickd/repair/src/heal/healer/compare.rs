@@ -321,7 +321,7 @@ impl Healer<'_> {
     ) -> Result<(), HealError> {
         let is_equal = object_sum(step) == stat.sum
             || object_sum(&with_labels(self.port.source(), step.clone())?) == stat.sum;
-        if !is_equal {
+        if !is_equal || self.must_pass_adoption_on(&step.object.unwrap_or_default())? {
             self.heal_log().edit(|dirty, record| {
                 dirty.mark(Footprint::Object(gfid, StaleMetadata::Attributes), record);
             })?;

@@ -259,7 +259,6 @@ impl Healer<'_> {
                 name: name.clone(),
                 gfid,
                 directory: again.directory().is_some(),
-                is_adopted: self.has_adopted_names(*parent)? == Some(true),
             };
             let number = port.send(Step::HealName(step), Vec::new())?;
             dirty.record_progress(self.attempt, |dirty| {

@@ -6,6 +6,7 @@
 
 use bytes::Bytes;
 use mortar_common::Gfid;
+use mortar_proto::data::Object;
 use mortar_sys::is_planted;
 
 use super::super::dirty::Fate;
@@ -26,6 +27,16 @@ impl Healer<'_> {
         match self.port.source().digests() {
             Some(digests) => Ok(if_exists(digests.has_adopted_names(gfid))?),
             None => Ok(Some(false)),
+        }
+    }
+
+    /// Returns whether `object` is a directory that has adopted its names. The target must record that
+    /// even if no name differs, because it may heal a third replica that still has the lost ones.
+    pub(super) fn must_pass_adoption_on(&self, object: &Object) -> Result<bool, HealError> {
+        match object.gfid.filter(|_| object.is_dir()) {
+            Some(_) if is_planted("keep-adoption-local") => Ok(false),
+            Some(gfid) => Ok(self.has_adopted_names(gfid)? == Some(true)),
+            None => Ok(false),
         }
     }
 

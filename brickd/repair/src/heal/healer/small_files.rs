@@ -123,7 +123,6 @@ impl Healer<'_> {
                 name: entry.name.clone(),
                 gfid: Some(gfid),
                 directory: false,
-                is_adopted: self.has_adopted_names(entry.parent)? == Some(true),
             }),
         };
         let number = self.port.send(Step::HealFile(step), content)?;

@@ -34,6 +34,10 @@ impl OpenBrick {
         })?;
         let inode = self.cached_inode(required_gfid(step.object.and_then(|it| it.gfid))?)?;
         if inode.is_dir() {
+            if step.is_adopted {
+                // This replica may heal a third one, which still has the lost names.
+                self.mark_names_as_adopted(&inode);
+            }
             self.take_total(&inode, step.names);
         }
         Ok(())

@@ -40,10 +40,6 @@ impl OpenBrick {
     fn set_healed_entry(&self, parent: Gfid, step: &HealNameStep) -> Result<(), Errno> {
         let name = EntryName::new(parent, &step.name)?;
         let (parent_inode, dir) = self.dir(parent)?;
-        if step.is_adopted {
-            // This replica may heal a third one, which still has the lost names.
-            self.mark_names_as_adopted(&parent_inode);
-        }
         let occupant = match self.occupant(dir.as_fd(), &name)? {
             Occupant::Object(there) if !self.entry_matches_handle(there, dir.as_fd(), &name)? => {
                 match self.move_stray_for_heal(parent, dir.as_fd(), &name) {

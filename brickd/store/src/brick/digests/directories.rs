@@ -489,7 +489,7 @@ impl OpenBrick {
         Ok(is_adopted || self.is_directory_in_doubt(&inode))
     }
 
-    /// Records that `directory` follows one of another replica that has adopted its names.
+    /// Records that `directory` may lack names although it matches its checksum.
     pub(in crate::brick) fn mark_names_as_adopted(&self, directory: &CachedInode) {
         self.set_listing(directory, Listing::Adopted);
     }

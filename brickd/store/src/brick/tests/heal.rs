@@ -41,7 +41,6 @@ fn heal_name(from: &Fixture, to: &Fixture, parent: Gfid, name: &str) {
         name: name.as_bytes().to_vec().into(),
         gfid: there.and_then(|there| there.gfid),
         directory,
-        is_adopted: false,
     }));
 }
 
@@ -495,7 +494,6 @@ fn objects_that_a_heal_has_unlinked_are_set_aside_with_their_data() {
         name: "link".into(),
         gfid: Some(shared),
         directory: false,
-        is_adopted: false,
     }));
     for name in ["file", "dir"] {
         heal_name(&empty, &fix, Gfid::ROOT, name);

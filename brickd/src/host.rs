@@ -12,6 +12,7 @@ mod layout_fence;
 mod link_events;
 mod local_bricks;
 mod overload;
+mod partners;
 mod peer_addresses;
 mod ports;
 mod prepare;
@@ -76,6 +77,7 @@ pub struct BrickHost {
     /// The timing of all replicas, before their volume's options.
     timing: Timing,
     links: OnceLock<Arc<Links>>,
+    partners: Mutex<partners::Partners>,
     /// The top layer of each running brick.
     running: Mutex<HashMap<BrickId, Arc<Distributor>>>,
     start_failures: Mutex<HashMap<BrickId, StartFailure>>,
@@ -158,6 +160,7 @@ impl BrickHost {
             control,
             timing,
             links: OnceLock::new(),
+            partners: Mutex::default(),
             running: Mutex::default(),
             start_failures: Mutex::default(),
             liveness_tokens: Mutex::default(),
@@ -310,7 +313,7 @@ impl BrickHost {
         running
     }
 
-    /// Completes shutdown: notifies the other peers so that their replicas take over immediately,
+    /// Completes shutdown: notifies the partner peers so that their replicas take over immediately,
     /// then stops the `halted` replicas and waits for their bricks to close.
     ///
     /// The local Raft node must already be stopped, because the notified peers assume that it no
@@ -353,8 +356,9 @@ impl BrickHost {
     /// their data may be stale. Returns `Pending` (call again soon) while that is still unknown, or
     /// while a brick must finish closing before it can restart.
     fn reconcile_bricks(self: &Arc<Self>, view: &View) -> ReconcileOutcome {
-        self.links()
-            .set_peers(self.me(), view.peers.values().cloned());
+        let me = self.me();
+        let partners = self.partners.lock().update(view, me, mortar_sys::now());
+        self.links().set_peers(me, partners);
         self.routers.close_stale(view);
         self.disconnect_denied_clients(view);
         self.lift_abandoned_fences(view);

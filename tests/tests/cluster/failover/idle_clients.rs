@@ -1,4 +1,5 @@
 //! An idle mount costs a host one connection and no thread, yet keeps its session and stays coherent.
+//! A peer that shares no replica set with it costs no thread either.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -6,6 +7,7 @@ use std::time::Duration;
 
 use rustix::fs::{FlockOperation, XattrFlags, flock, setxattr};
 use rustix::io::Errno;
+use tests::client_processes::has_thread;
 use tests::cluster::{Cluster, Host, VOLUME, wait_until};
 
 const PEERS: [&str; 3] = ["gfs01", "gfs02", "gfs03"];
@@ -18,6 +20,19 @@ fn wait_until_idle(client: &Host, peers: &[&Host]) {
     wait_until(IDLE_TIMEOUT, "one connection per host remains", || {
         peers.iter().all(|it| client.connections_with(it) == 1)
     });
+}
+
+#[test]
+fn a_host_watches_only_the_peers_that_share_a_replica_set() {
+    let cluster = Cluster::three_peers_and(2, &[]);
+    let watches = |host: &str, peer: &str| {
+        let pid = cluster.host(host).brickd_pid().unwrap();
+        has_thread(pid, &format!("watch-{peer}"))
+    };
+    wait_until(IDLE_TIMEOUT, "the replicas' hosts watch each other", || {
+        watches("gfs01", "gfs02") && watches("gfs02", "gfs01")
+    });
+    assert!(!watches("gfs01", "gfs03") && !watches("gfs03", ""));
 }
 
 #[test(guarantee, long)]

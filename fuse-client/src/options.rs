@@ -37,6 +37,7 @@ Mount options (-o), in addition to the generic ones (ro, noatime, nosuid, …):
                                 volume [0: wait forever]
   x-mortar.takeover-after=SECS  after being cut off for this long, fail all changes of the
                                 programs that are running [0: never]
+  zone=NAME                     read from the replicas in this zone [that of this host]
   inode-limit=N                 maximum number of inodes in the kernel's cache [500000]
   write-behind=off              buffer no writes, even with performance.write-behind
   write-behind=full             with it, also buffer creates, renames and removals until fsync
@@ -261,6 +262,8 @@ pub struct MountOptions {
     pub io_timeout: Option<Duration>,
     /// The outage after which another host may have replaced this mount's programs.
     pub takeover_after: Option<Duration>,
+    /// The zone whose replicas serve the reads.
+    pub zone: Option<String>,
     /// The log level: `error` to `trace`, or `off`.
     pub log_level: String,
     /// The log file. `None` means stderr in the foreground, and otherwise a file named after the
@@ -362,6 +365,7 @@ impl MountOptions {
             negative_timeout: Duration::ZERO,
             io_timeout: None,
             takeover_after: None,
+            zone: None,
             log_level: if line.verbose { "debug" } else { "info" }.to_owned(),
             log_file: None,
             inode_limit: None,
@@ -455,6 +459,7 @@ impl MountOptions {
                 let timeout = parse_seconds(key, required_value()?)?;
                 self.io_timeout = (!timeout.is_zero()).then_some(timeout);
             }
+            "zone" => self.zone = Some(required_value()?.to_owned()),
             "log-level" => self.log_level = parse_log_level(required_value()?)?,
             "key-dir" => self.key_dir = PathBuf::from(required_value()?),
             "log-file" => self.log_file = Some(PathBuf::from(required_value()?)),

@@ -70,6 +70,7 @@ fn run_client() {
         open_table: Arc::default(),
         latencies: Arc::default(),
         caching: Caching::Leases,
+        zone: None,
     };
     let router = Router::open(Arc::new(view), info).expect("open the volume");
     let statfs = |set| {

@@ -51,6 +51,9 @@ impl RequestHandler for Distributor {
         if !request.for_set && request.ops.iter().any(is_internal) {
             return Ok(vec![plan::error_reply(FsError::NotPermitted)]);
         }
+        if let Some(counter) = request.backup_counter {
+            return Ok(vec![self.replica.read_as_backup(request, counter, output)?]);
+        }
         // If the volume gets a layout meanwhile, 0 makes every link count suspect.
         let unlink_count = layout.map_or(0, |_| {
             self.replica.lock_session_state().completed_unlink_count()

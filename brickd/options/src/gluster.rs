@@ -116,7 +116,7 @@ const OPTIONS: [(&str, Treatment); 18] = [
          client.event-threads client.keepalive-* client.tcp-user-timeout \
          server.event-threads server.keepalive-* server.tcp-user-timeout \
          server.outstanding-rpc-limit transport.listen-backlog cluster.eager-lock \
-         cluster.locking-scheme cluster.choose-local cluster.read-hash-mode \
+         cluster.locking-scheme \
          cluster.lookup-optimize cluster.lookup-unhashed cluster.readdir-optimize \
          storage.fips-mode-rchecksum storage.linux-aio storage.linux-io_uring \
          storage.batch-fsync-delay-usec",

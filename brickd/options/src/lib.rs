@@ -189,6 +189,25 @@ const PLACEMENT: Spec = Spec {
          the entries of wide ones; 'file' hashes every file, as GlusterFS does.",
 };
 
+const CHOOSE_LOCAL: Spec = Spec {
+    key: "cluster.choose-local",
+    kind: Kind::Switch,
+    min: 0,
+    max: 1,
+    default: "on",
+    description: "Read from the nearest in-sync replica: one on the client's host, or else in its zone.",
+};
+
+const READ_HASH_MODE: Spec = Spec {
+    key: "cluster.read-hash-mode",
+    kind: Kind::Count,
+    min: 0,
+    max: 5,
+    default: "1",
+    description: "With 2, the clients of one file read from different replicas among the nearest. Any \
+         other value prefers the primary.",
+};
+
 const PRIMARY_PLACEMENT: Spec = Spec {
     key: "cluster.primary-placement",
     kind: Kind::Keyword(&["spread", "first"]),
@@ -300,6 +319,8 @@ pub const TABLE: &[Spec] = &[
     PLACEMENT,
     PRIMARY_PLACEMENT,
     FAILBACK_DELAY,
+    CHOOSE_LOCAL,
+    READ_HASH_MODE,
     MANAGED,
     REBUILD_DELAY,
     REBAL_THROTTLE,

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures::{Stream, stream};
 use mortar_proto::control::WatchViewRequest;
-use mortar_proto::registry::{ReplicaSet, Snapshot, Snapshots, View, Volume};
+use mortar_proto::registry::{Inventory, ReplicaSet, Snapshot, Snapshots, View, Volume};
 use mortar_sys::ProcessLocal;
 use tokio::sync::watch::Receiver;
 
@@ -145,6 +145,11 @@ fn for_mount(view: &View, name: &str) -> View {
         generation: view.generation,
         level: view.level,
         peers: view.peers.clone(),
+        // A mount reads from the replicas in its zone.
+        inventory: view.inventory.as_ref().map(|it| Inventory {
+            peers: it.peers.clone(),
+            ..Inventory::default()
+        }),
         security: view.security.as_ref().map(|it| it.public_part()),
         volumes: view
             .volumes

@@ -1,7 +1,7 @@
 //! Peer messaging and failure detection.
 //!
-//! Every peer opens two connections to every other peer. On the *link* it sends small messages
-//! (heartbeats, queries, goodbyes) and the other peer only receives. On the *watch* only the
+//! A peer opens two connections to each peer with which it shares a replica set. On the *link* it
+//! sends small messages (heartbeats, queries, goodbyes) and the other peer only receives. On the *watch* only the
 //! watched peer sends, one byte every [`HEARTBEAT_MS`]. The kernel therefore closes the watch of a
 //! killed brickd with a FIN, whereas a firewall produces RSTs or silence. A FIN followed by a
 //! refused connect, or a new process in place of the old one, is proof of death. Anything else only
@@ -48,7 +48,7 @@ pub trait Events: Send + Sync {
     fn died(&self, peer: PeerId, process: Incarnation, replaced: bool);
 }
 
-/// Link and watch connections to all other peers.
+/// Link and watch connections to other peers.
 pub struct Links {
     process: Incarnation,
     dialer: Dialer,
@@ -121,7 +121,7 @@ impl Links {
         }
     }
 
-    /// Queues for all peers a notice that a local brick is shutting down cleanly. Brick ID 0 means
+    /// Queues for all linked peers a notice that a local brick is shutting down cleanly. Brick ID 0 means
     /// the whole process. Delivery is best effort.
     pub fn broadcast_goodbye(&self, goodbye: Goodbye) {
         let ids: Vec<PeerId> = {

@@ -131,6 +131,7 @@ impl BrickHost {
         let mounted = MountInfo {
             lineage: Default::default(),
             caching: mortar_client::session::Caching::Timeouts,
+            zone: None,
             host: local.host,
             mount_point: mortar_proto::INTER_SET_MOUNT_POINT.to_owned(),
             io_timeout: None,

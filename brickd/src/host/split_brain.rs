@@ -278,6 +278,7 @@ impl BrickHost {
         let mounted = MountInfo {
             lineage: Default::default(),
             caching: mortar_client::session::Caching::Timeouts,
+            zone: None,
             host: local.host,
             mount_point: "split-brain".to_owned(),
             io_timeout: Some(IO_TIMEOUT),

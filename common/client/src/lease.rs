@@ -15,12 +15,14 @@
 //! This module has no threads or I/O, and takes the time as an argument. The primary's side is
 //! `brickd/namespace/src/lease_table.rs`.
 
+mod backup_reads;
 mod cache;
 mod directory;
 mod kernel;
 mod local_opens;
 mod overlay;
 
+pub use backup_reads::{BackupReads, DataChange, ReadPermit};
 pub use cache::{DirTimes, KeyTenure, LeaseCache, Ticket};
 pub use kernel::{KernelAction, KernelDentry, KernelTask, KernelView};
 pub use local_opens::{LocalOpenId, LocalOpens, OpenFilter};

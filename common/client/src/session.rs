@@ -12,6 +12,7 @@ mod journal;
 mod keepalive;
 mod leases;
 mod liveness;
+mod nearby_reads;
 pub mod open_state;
 mod outage_timer;
 mod page_caches;
@@ -86,6 +87,8 @@ pub struct MountInfo {
     pub latencies: Arc<Latencies>,
     /// Whether the sessions take leases.
     pub caching: Caching,
+    /// The zone whose replicas serve the reads. `None` stands for that of this host, if it is a peer.
+    pub zone: Option<String>,
     /// What the mount keeps across its client processes.
     pub lineage: Lineage,
 }
@@ -118,6 +121,7 @@ pub struct Session {
     /// When the session was last resumed after a silence.
     resumed_ms: AtomicU64,
     lease_cache: Mutex<LeaseCache>,
+    nearby: Mutex<nearby_reads::Nearby>,
     /// Set before the close is sent. From then on, a lost session is not reopened.
     close_started: AtomicBool,
     closing: AtomicBool,
@@ -280,6 +284,7 @@ impl Session {
             })),
             resumed_ms: AtomicU64::new(0),
             lease_cache: Mutex::default(),
+            nearby: Mutex::default(),
             close_started: AtomicBool::new(false),
             closing: AtomicBool::new(false),
             closed: Mutex::new(false),

@@ -9,12 +9,14 @@ mod features;
 mod lagging_peer;
 mod path_info;
 mod peer_addresses;
+mod proximity;
 mod restart;
 mod rollback;
 mod root_entries;
 mod root_squash;
 mod watch;
 
+pub use proximity::{ReadPolicy, ReadSpread};
 pub use restart::KEYS_MISSING;
 
 use std::collections::HashMap;
@@ -105,6 +107,8 @@ pub struct VolumeView {
     pub inode_limit: Option<usize>,
     /// The volume's `features.read-only`.
     pub is_read_only: bool,
+    /// Which replica serves a read.
+    pub read_policy: ReadPolicy,
     /// The quota settings, if quotas are enabled. They list only what a confined client needs.
     pub quotas: Option<mortar_proto::registry::Quotas>,
     /// Whether directories have a `.snaps`.
@@ -132,6 +136,8 @@ pub struct SetView {
     pub bricks: Vec<BrickAddress>,
     /// The primary of the latest epoch in this view.
     pub primary: Option<BrickId>,
+    /// The bricks that this epoch lists as in sync.
+    pub in_sync: Vec<BrickId>,
     /// The latest epoch in this view.
     pub epoch: EpochRef,
     /// The version of the volume's layout.
@@ -153,6 +159,8 @@ pub struct ViewWatch {
     shared: Arc<Shared>,
     /// Whether this host is a peer of the pool. Computed on first use.
     is_pool_member: OnceLock<bool>,
+    /// Whether each host that has been resolved is this one.
+    own_hosts: Mutex<HashMap<Host, bool>>,
     /// Runs on the background thread.
     runtime: tokio::runtime::Handle,
     pub(crate) heartbeats: OnceLock<Arc<crate::session::Heartbeats>>,
@@ -263,6 +271,7 @@ impl ViewWatch {
         Ok(ViewWatch {
             shared,
             is_pool_member: OnceLock::new(),
+            own_hosts: Mutex::default(),
             runtime: handle,
             heartbeats: OnceLock::new(),
             stop: Some(stop),
@@ -505,6 +514,7 @@ fn read_volume(view: &View, hosts: &HashMap<u64, Host>, name: &str) -> Option<Vo
         inode_limit: option("client.inode-limit")
             .and_then(|it| it.trim().parse().ok())
             .filter(|it| *it != 0),
+        read_policy: ReadPolicy::of(view, volume, hosts),
         quotas: volume.enabled_quotas().cloned(),
         shows_snapshots: option("features.uss").and_then(values::switch) != Some(false),
         snapshots: volume
@@ -554,6 +564,11 @@ fn read_set(
         primary: epoch
             .filter(|epoch| epoch.primary != 0)
             .map(|epoch| BrickId(epoch.primary)),
+        in_sync: epoch
+            .iter()
+            .flat_map(|it| &it.in_sync)
+            .map(|it| BrickId(it.brick))
+            .collect(),
         epoch: epoch.map_or(EpochRef::default(), |epoch| EpochRef {
             number: epoch.number,
             id: epoch.id,

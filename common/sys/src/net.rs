@@ -5,7 +5,7 @@ mod kernel;
 use std::error::Error;
 use std::fmt::Debug;
 use std::io::{self, IoSlice, Read, Write};
-use std::net::{Shutdown, SocketAddr};
+use std::net::{IpAddr, Shutdown, SocketAddr};
 use std::time::Duration;
 
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -63,6 +63,17 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> AsyncStream for T {}
 pub trait Listener: Send {
     /// Blocks until a connection arrives.
     fn accept(&self) -> io::Result<TcpStream>;
+}
+
+/// Returns the IP addresses of this host's interfaces, or an empty list if they cannot be read.
+/// Testing an address with bind(2) would not work, because `ip_nonlocal_bind` allows binding any
+/// address.
+pub fn own_addresses() -> Vec<IpAddr> {
+    if let Some(simulator) = simulator() {
+        return vec![simulator.own_address()];
+    }
+    let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
+    interfaces.iter().map(if_addrs::Interface::ip).collect()
 }
 
 /// A blocking connection that one thread may read while another writes.

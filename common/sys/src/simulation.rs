@@ -1,7 +1,7 @@
 //! The interface through which a test replaces the operating system.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 use std::os::fd::BorrowedFd;
 use std::pin::Pin;
@@ -63,6 +63,8 @@ pub trait Simulator: Sync {
     fn start_of_process(&self, process: u32) -> Option<Duration>;
     /// Returns the first word of the simulated command line of `process`.
     fn title_of_process(&self, process: u32) -> io::Result<String>;
+    /// Returns the address of the calling host in the simulated network.
+    fn own_address(&self) -> IpAddr;
     /// Listens on `address` in the simulated network.
     fn listen(&self, address: SocketAddr) -> io::Result<Box<dyn Listener>>;
     /// Connects to `to` in the simulated network, waiting at most `timeout`.

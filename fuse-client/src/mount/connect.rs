@@ -207,6 +207,7 @@ fn mount_info(
         open_table: Arc::new(OpenTable::new(store)),
         latencies: Arc::default(),
         caching: options.caching,
+        zone: options.zone.clone(),
         lineage: Lineage {
             id: name.mount,
             pid: name.pid,

@@ -146,6 +146,10 @@ impl Simulator for Os {
         Ok(applications::get(process).title.unwrap_or_default())
     }
 
+    fn own_address(&self) -> std::net::IpAddr {
+        network::address_of(Process::current().host())
+    }
+
     fn listen(&self, address: SocketAddr) -> io::Result<Box<dyn Listener>> {
         Ok(network::listen(address))
     }

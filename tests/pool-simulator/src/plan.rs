@@ -71,8 +71,10 @@ pub const DIRSYNC: &str = "dirsync";
 pub const SPREAD: &str = "cluster.placement file";
 pub const QUICK_FAILBACK: &str = "cluster.failback-delay 3";
 const SHORT_TIMEOUT: &str = "network.ping-timeout 2";
-const VOLUME_OPTIONS: [&str; 5] = [
+const VOLUME_OPTIONS: [&str; 6] = [
     WRITE_BEHIND,
+    // A part of the reads goes to backups.
+    "cluster.read-hash-mode 2",
     SPREAD,
     "cluster.rebal-min-file-size 0",
     "cluster.rebal-throttle aggressive",

@@ -24,6 +24,7 @@ mod lost_names;
 mod merges;
 mod merges_in_use;
 mod migrations;
+mod nearby_reads;
 mod new_replicas;
 mod open_files;
 mod overwrites;
@@ -159,6 +160,7 @@ pub fn all() -> impl Iterator<Item = &'static Scenario> {
         merges::ALL,
         merges_in_use::ALL,
         migrations::ALL,
+        nearby_reads::ALL,
         new_replicas::ALL,
         open_files::ALL,
         overwrites::ALL,

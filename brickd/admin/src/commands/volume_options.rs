@@ -129,6 +129,7 @@ fn chown_root(
     let client = MountInfo {
         lineage: Default::default(),
         caching: Caching::Timeouts,
+        zone: None,
         host: "brickd".to_owned(),
         mount_point: "storage.owner-uid".to_owned(),
         io_timeout: Some(CHOWN_TIMEOUT),

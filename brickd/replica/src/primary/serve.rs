@@ -204,7 +204,8 @@ impl Replica {
                 frame::send(&mut connection, Kind::Reply, &reply, &[])?;
                 continue;
             }
-            let stamp = self.leases().receive(&request);
+            let is_for_primary = request.backup_counter.is_none();
+            let stamp = is_for_primary.then(|| self.leases().receive(&request));
             let results = if let Err(denied) = privilege.check(&request) {
                 Ok(vec![plan::error_reply(denied)])
             } else if from_peer {
@@ -220,8 +221,14 @@ impl Replica {
             match results {
                 Ok(results) => {
                     reply.results = results;
-                    self.leases()
-                        .complete_reply(&request, (stamp, readable), handler, &mut reply);
+                    if let Some(stamp) = stamp {
+                        self.leases().complete_reply(
+                            &request,
+                            (stamp, readable),
+                            handler,
+                            &mut reply,
+                        );
+                    }
                 }
                 Err(not_served) => {
                     output.clear();

@@ -5,6 +5,7 @@
 mod logged;
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
 use bytes::Bytes;
 use mortar_common::Gfid;
@@ -17,7 +18,7 @@ use mortar_proto::lease::{KeyKind, LeaseKey, TERM_MS};
 use mortar_sys::{HashMap, HashSet};
 
 use super::directory::Directory;
-use super::{KernelDentry, KernelView, LocalOpenId, LocalOpens, Overlay};
+use super::{BackupReads, KernelDentry, KernelView, LocalOpenId, LocalOpens, Overlay, ReadPermit};
 
 /// Number of recalls remembered. A reply that more have overtaken grants nothing.
 const RECALLS_KEPT: usize = 256;
@@ -67,6 +68,8 @@ pub struct LeaseCache {
     pub opens: LocalOpens,
     /// The changes that the primary has yet to acknowledge.
     pub overlay: Overlay,
+    /// The reads that go to a backup under a key.
+    pub backup_reads: BackupReads,
     last_tenure: KeyTenure,
     /// By scope, where a file was last seen: the scope of the directory, and the hash of the name.
     positions: HashMap<u64, (u64, u64)>,
@@ -205,6 +208,7 @@ impl LeaseCache {
             self.kernel.recall(recall, target, now_ms);
             self.opens.recall(key, recall.number);
             self.overlay.recall(key);
+            self.backup_reads.recall(key);
             self.undisturbed.remove(&key.scope);
             for (_, first) in self
                 .dirty
@@ -369,6 +373,29 @@ impl LeaseCache {
     /// cache. Only one caller gets `true`, in the second half of the lease term.
     pub fn claim_renewal(&mut self, now_ms: u64) -> bool {
         now_ms + TERM_MS / 2 > self.until_ms && !std::mem::replace(&mut self.is_renewing, true)
+    }
+
+    /// Returns whether the lease runs.
+    pub fn is_valid(&self, now_ms: u64) -> bool {
+        now_ms < self.until_ms
+    }
+
+    /// Begins a read of `bytes` in `file` from a backup, if the session holds the file's key. The lease
+    /// need not run yet: its renewal brings any recall of that key.
+    pub fn begin_backup_read(&mut self, file: Gfid, bytes: Range<u64>) -> Option<ReadPermit> {
+        if self.overlay.objects.contains_key(&file) {
+            return None;
+        }
+        let cached = self.objects.get(&LeaseKey::object(file).scope);
+        let granted = cached
+            .map(|it| &it.object)
+            .filter(|it| it.gfid == Some(file));
+        self.backup_reads.begin(file, bytes, granted)
+    }
+
+    /// Ends the read of `permit`, and returns whether its data may be used.
+    pub fn end_backup_read(&mut self, permit: ReadPermit, now_ms: u64) -> bool {
+        self.backup_reads.end(permit) && self.is_valid(now_ms)
     }
 
     /// Returns the cached attributes of `gfid`.

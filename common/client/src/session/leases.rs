@@ -10,7 +10,7 @@ use mortar_sys::{MutexGuard, now_ms};
 
 use super::open_state::{REOPEN_OPS_MAX, Registration, reopen};
 use super::{Call, Idempotency, Session, WaitPolicy};
-use crate::lease::{LeaseCache, LocalOpenId, OpenFilter, Ticket};
+use crate::lease::{DataChange, LeaseCache, LocalOpenId, OpenFilter, Ticket};
 
 /// What limits the lifetime of a client's cache.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -31,12 +31,19 @@ impl Drop for LocalOpen {
     }
 }
 
-/// Suspends local opens of the files that a request in flight may change.
-pub(super) struct Changing<'a>(&'a Session, Option<Gfid>);
+/// Suspends local opens, and reads from backups, of what a request in flight may change.
+pub(super) struct Changing<'a> {
+    session: &'a Session,
+    /// The file whose local opens are suspended; the inner `None` stands for all.
+    opens: Option<Option<Gfid>>,
+    data: DataChange,
+}
 
 impl Drop for Changing<'_> {
     fn drop(&mut self) {
-        self.0.lease_cache().opens.end_change(self.1);
+        let mut cache = self.session.lease_cache();
+        self.opens.inspect(|it| cache.opens.end_change(*it));
+        cache.backup_reads.end_change(&self.data);
     }
 }
 
@@ -85,6 +92,7 @@ impl Session {
             let facts = facts_of(request, &reply.results);
             let (mut cache, now_ms) = (self.lease_cache(), now_ms());
             cache.on_reply(&ticket, reply.lease.as_ref(), &facts, now_ms);
+            cache.backup_reads.record_reply(reply.epoch, &facts);
             if let Some(time) = reply.lease.as_ref().and_then(|it| it.time) {
                 cache
                     .overlay
@@ -106,28 +114,39 @@ impl Session {
     }
 
     /// Prepares the open files for the modifying `call`. Suspends local opens (those made without a
-    /// request) until the returned guard is dropped, and registers at the primary the local opens
-    /// of files that the call may free.
+    /// request) and reads from backups until the returned guard is dropped. Registers at the primary
+    /// the local opens of files that the call may free.
     pub(super) fn prepare_change(
         &self,
         call: &Call<'_>,
         waiting: &WaitPolicy,
     ) -> Result<Option<Changing<'_>>, FsError> {
+        if !call.idempotency.is_change() {
+            return Ok(None);
+        }
         // The files in a change log have no local opens.
         let op = call
             .ops
             .last()
             .and_then(|it| it.op.as_ref())
             .filter(|_| call.logged.is_empty());
-        let (file, may_free) = match (call.idempotency, op) {
-            (Idempotency::Read | Idempotency::Repeatable, _) | (_, None) => return Ok(None),
-            (_, Some(op::Op::Unlink(unlink))) => (unlink.gfid, true),
-            (_, Some(op::Op::Rename(_))) => (None, true),
-            (_, Some(op)) => (mortar_proto::routing_target(op), false),
+        let (opens, may_free) = match op {
+            None => (None, false),
+            Some(op::Op::Unlink(unlink)) => (Some(unlink.gfid), true),
+            Some(op::Op::Rename(_)) => (Some(None), true),
+            Some(op) => (Some(mortar_proto::routing_target(op)), false),
         };
-        self.lease_cache().opens.begin_change(file);
-        let changing = Changing(self, file);
-        if may_free {
+        let data = DataChange::of(&call.ops);
+        let mut cache = self.lease_cache();
+        opens.inspect(|it| cache.opens.begin_change(*it));
+        cache.backup_reads.begin_change(data.clone());
+        drop(cache);
+        let changing = Changing {
+            session: self,
+            opens,
+            data,
+        };
+        if let Some(file) = opens.filter(|_| may_free) {
             // The primary may lack opens after a restart or a resume.
             if self.opens_confirmed_in.load(Ordering::Acquire) == 0 {
                 self.reclaim_opens(waiting)?;

@@ -505,6 +505,7 @@ mod tests {
             volume: vec![0; 16],
             bricks: vec![brick(1), brick(2), brick(3)],
             primary: None,
+            in_sync: Vec::new(),
             epoch: EpochRef::default(),
             layout_version: 0,
         }

@@ -121,8 +121,8 @@ impl Fs {
         Ok(ReadOutcome { bytes, refresh })
     }
 
-    /// Reads up to `len` bytes at `offset` from `file`. Returns the data and, unless it was
-    /// prefetched, the file's attributes with the time at which they were requested.
+    /// Reads up to `len` bytes at `offset` from `file`. Returns the data and, if the primary has
+    /// just sent it, the file's attributes with the time at which they were requested.
     fn read_from_handle(
         &self,
         caller: Caller,
@@ -159,14 +159,25 @@ impl Fs {
         if is_plain && let Some(bytes) = self.small_file_reader().take_read_ahead(&read) {
             return Ok((bytes, None));
         }
-        let mut reply = match is_plain
-            .then(|| {
-                self.small_file_reader()
-                    .read_with_neighbours(caller, file, read)
-            })
-            .transpose()?
-            .flatten()
+        let with_neighbours = match is_plain {
+            true => self
+                .small_file_reader()
+                .read_with_neighbours(caller, file, read)?,
+            false => None,
+        };
+        // The mapping of a handle for direct I/O depends on the versions that the primary reports.
+        let may_use_backup = match target {
+            ReadTarget::PageCache => is_plain,
+            ReadTarget::Application => !file.eof_zeros.direct_mapping.has_faults(),
+        };
+        if with_neighbours.is_none()
+            && may_use_backup
+            && let Some(bytes) = self.session_of(file.gfid)?.read_nearby(caller, read)?
         {
+            self.lock_checker().check_handle(file)?;
+            return Ok((bytes, None));
+        }
+        let mut reply = match with_neighbours {
             Some(reply) => reply,
             None => self.send_ops_for_files(
                 &[file],

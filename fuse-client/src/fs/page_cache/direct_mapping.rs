@@ -17,6 +17,11 @@ impl DirectMapping {
         *oldest = Some(oldest.map_or(version, |it| it.min(version)));
     }
 
+    /// Returns whether a page fault has cached anything.
+    pub fn has_faults(&self) -> bool {
+        self.0.lock().is_some()
+    }
+
     /// Returns whether a page fault has read the file at a content version other than `version`,
     /// and clears that record if so. The caller must then invalidate all pages of the file.
     pub fn take_if_outdated(&self, version: u64) -> bool {

@@ -99,6 +99,8 @@ struct Network {
     delayed: Option<(IpAddr, Duration)>,
     /// One direction between two hosts, and the extra time that its packets take.
     slow_link: Option<([IpAddr; 2], Duration)>,
+    /// The bytes that each host has sent.
+    sent_bytes: BTreeMap<IpAddr, u64>,
     /// How many more packets of at least which size [`wait_for_packets`] awaits.
     awaited: (u64, usize),
     /// Woken when the lock is released, because waking a task may close its sockets.
@@ -118,6 +120,7 @@ static NETWORK: Mutex<Network> = Mutex::new(Network {
     distant: None,
     delayed: None,
     slow_link: None,
+    sent_bytes: BTreeMap::new(),
     awaited: (0, 0),
     to_wake: Vec::new(),
 });
@@ -209,6 +212,9 @@ impl Network {
         let hosts = [self.end(id).local.ip(), self.end(id).remote.ip()];
         if hosts.iter().any(|it| self.congested.contains(it)) && self.random.percent(25) {
             latency += self.random.millis(0..CONGESTION_DELAY_MAX_MS);
+        }
+        if let Packet::Data(data) = &packet {
+            *self.sent_bytes.entry(hosts[0]).or_default() += data.len() as u64;
         }
         latency += self.distance(id);
         latency += self
@@ -442,6 +448,15 @@ pub fn wait_for_packets(count: u64, len_min: usize, timeout: Duration) {
     let mut network = lock();
     network.awaited = (count, len_min);
     drop(AWAITED_SENT.wait_timeout_while(network, timeout, |it| it.awaited.0 > 0));
+}
+
+/// Returns how many bytes `host` has sent, also to itself.
+pub fn bytes_sent_by(host: Host) -> u64 {
+    lock()
+        .sent_bytes
+        .get(&address_of(host))
+        .copied()
+        .unwrap_or(0)
 }
 
 /// Lengthens every round trip between `host` and the others.

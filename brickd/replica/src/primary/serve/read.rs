@@ -198,6 +198,23 @@ impl Replica {
         Ok(result)
     }
 
+    /// Executes a read-only operation with what the local brick has, in any role. Returns `None` if it
+    /// fails for any reason.
+    pub(crate) fn try_read_locally(
+        &self,
+        operation: &Operation<'_>,
+        output: &mut Vec<u8>,
+    ) -> Option<data::Result> {
+        let (op, keys) = (operation.op, Keys::none());
+        let conflict = self
+            .split_brain()
+            .reads_conflicted_file(op, None, SplitBrainWork::None);
+        if conflict.ok()? {
+            return None;
+        }
+        plan::read(op, &self.plan_context(operation, &keys, None), output).ok()
+    }
+
     fn read_brick(
         &self,
         op: &Op,

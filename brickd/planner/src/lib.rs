@@ -68,6 +68,8 @@ pub enum Change {
     Recall(u64),
     /// The outgoing brick leaves the set.
     Remove(u64),
+    /// It leaves, although it may have files that the others have lost. Its deletion then needs `force`.
+    RemoveNeeded(u64),
     /// The scrub after a rebuild has ended.
     Scrubbed,
 }
@@ -92,7 +94,12 @@ impl Change {
             }
             Change::Dismiss(id) => change_members::What::Dismiss(id),
             Change::Recall(id) => change_members::What::Recall(id),
-            Change::Remove(brick) => change_members::What::Remove(RemoveMember { brick }),
+            Change::Remove(brick) | Change::RemoveNeeded(brick) => {
+                change_members::What::Remove(RemoveMember {
+                    brick,
+                    may_be_needed: self == Change::RemoveNeeded(brick),
+                })
+            }
             Change::Scrubbed => change_members::What::Scrubbed(true),
         };
         Some(What::ChangeMembers(ChangeMembers::of(volume, set, what)))

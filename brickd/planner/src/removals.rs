@@ -123,7 +123,13 @@ fn remove_stale(
         );
         report.say(set, Outlook::Blocked, text);
     } else if all(|it| !it.is_in_doubt) {
-        report.change(set, Change::Remove(id));
+        let change = match all(|it| !it.may_lack_objects)
+            || mortar_sys::is_planted("purge-unhealed-brick")
+        {
+            true => Change::Remove(id),
+            false => Change::RemoveNeeded(id),
+        };
+        report.change(set, change);
         report.say(set, Outlook::Working, "removing the old brick".to_owned());
     } else {
         let text = "keeps its old brick until the files of a crashed brick are verified, which \

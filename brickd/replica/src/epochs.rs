@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use brickd_store::brick::BrickError;
 use mortar_common::BrickId;
 use mortar_common::events::{self, Kind};
 use mortar_proto::data::{CleanStop, EpochRef};
@@ -46,6 +47,12 @@ impl Replica {
                 && !was_in_sync
             {
                 self.snapshots().distrust_history()?;
+                if state.emptied && !mortar_sys::is_planted("free-files-of-emptied-brick") {
+                    // The files that have lost their names wait as orphans for a heal that never comes.
+                    self.set_aside_orphans(
+                        "serves although files were removed from its directory",
+                    )?;
+                }
             }
             self.lock_grace.on_epoch(&previous, &epoch, me);
             state.ancestry = ancestry.clone();
@@ -94,7 +101,7 @@ impl Replica {
     /// snapshot data as untrusted, if epoch `next` forces it to be primary although it is out of
     /// sync. This keeps the orphans from being freed: an interrupted heal may have been renaming
     /// them.
-    fn keep_orphans_if_forced(&self, next: &Epoch) -> Result<(), brickd_store::brick::BrickError> {
+    fn keep_orphans_if_forced(&self, next: &Epoch) -> Result<(), BrickError> {
         let me = self.setting().me;
         let stored = self.store.stored_state().epoch;
         let is_left_out =
@@ -112,14 +119,19 @@ impl Replica {
             return Ok(());
         }
         self.snapshots().distrust_history()?;
+        self.set_aside_orphans("was forced to serve before its heal had finished")
+    }
+
+    /// Moves this brick's orphans to `.mortar/stray`. `cause` says in the log why it has them.
+    fn set_aside_orphans(&self, cause: &str) -> Result<(), BrickError> {
         let count = self.store.set_aside_orphans()?;
         if count > 0 {
             tracing::warn!(
                 brick = %self.setting().brick_dir.display(),
                 count,
-                "this brick was forced to serve before its heal had finished, so some files and \
-                 directories had no directory entry. They were moved to .mortar/stray on the \
-                 brick; copy what you need from there into the mounted volume"
+                "this brick {cause}, so some files and directories had no directory entry. They \
+                 were moved to .mortar/stray on the brick; copy what you need from there into the \
+                 mounted volume"
             );
         }
         Ok(())
@@ -129,7 +141,7 @@ impl Replica {
     /// durable. The other replicas' sync points and the last change number are stored with it. If
     /// this replica is in sync, its brick also stops being flagged as restored from a file-by-file
     /// copy.
-    pub(super) fn store_synced(&self, up_to: u64) -> Result<(), brickd_store::brick::BrickError> {
+    pub(super) fn store_synced(&self, up_to: u64) -> Result<(), BrickError> {
         let is_in_sync = matches!(self.role().0, Role::Primary | Role::Backup);
         let _one_at_a_time = self.stored_epoch.lock();
         let mut state = self.store.stored_state();

@@ -47,6 +47,7 @@ pub(crate) struct IntegrityState {
     donors: Mutex<HashMap<BrickId, donors::Donor>>,
     is_settling: AtomicBool,
     is_repairing: AtomicBool,
+    is_forgetting_adoptions: AtomicBool,
     /// Set while the replica decides whether to leave its set because of a damaged directory.
     may_leave: AtomicBool,
 }
@@ -106,6 +107,11 @@ impl Integrity<'_> {
                 .store
                 .digests()
                 .is_some_and(BrickDigests::has_lost_and_found),
+            may_lack_objects: self
+                .replica
+                .store
+                .digests()
+                .is_some_and(|it| it.has_adopted_names(Gfid::ROOT).unwrap_or(true)),
             damaged_objects: self.replica.damaged_files().count(),
             ..self
                 .replica
@@ -192,6 +198,12 @@ impl Integrity<'_> {
         };
         if digests.is_in_doubt() {
             self.run_alone(|it| &it.is_settling, |it, digests| it.settle_doubt(digests));
+        }
+        if digests.has_obsolete_adoptions() {
+            self.run_alone(
+                |it| &it.is_forgetting_adoptions,
+                |it, digests| it.tolerate_full_disk(digests.forget_adoptions()),
+            );
         }
         if digests.has_queued_repairs() {
             self.run_alone(

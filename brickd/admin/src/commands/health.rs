@@ -413,9 +413,10 @@ pub fn repaired_damage(brick: &BrickState) -> Option<String> {
 /// Returns a message if a heal has set files aside on `brick`.
 pub fn set_aside_files(brick: &BrickState) -> Option<String> {
     let name = brick_name(&brick.host, &brick.path);
-    brick.checksums?.has_lost_and_found.then(|| {
-        format!("{name}/.mortar/stray/lost+found holds files that the volume lacks since an unclean stop")
-    })
+    brick
+        .checksums?
+        .has_lost_and_found
+        .then(|| format!("{name}/.mortar/stray/lost+found holds files that the volume lacks"))
 }
 
 /// Returns the problem messages for a brick of a started volume: why it is not serving normally,

@@ -270,7 +270,7 @@ impl ResolvedRename<'_> {
     fn build_plan(&self, mut touched: Vec<Gfid>, context: &Context<'_>) -> Result<Plan, PlanError> {
         let whiteout = Whiteout::of(self.op, self.from_parent, context)?;
         let mut freed = None;
-        let mut replaced_orphan = false;
+        let (mut replaced_orphan, mut replaced_keeps_links) = (false, false);
         if let Some((gfid, target)) = self.target
             && self.how != RenameMode::RenameExchange
         {
@@ -279,6 +279,7 @@ impl ResolvedRename<'_> {
             // writing to an old version that nobody sees.
             let is_kept = context.split == SplitBrainWork::None && context.is_open(gfid);
             replaced_orphan = is_last && !target.is_dir() && is_kept;
+            replaced_keeps_links = !is_last;
             freed = (is_last && !replaced_orphan).then(|| without_links(target));
         }
         let replaced = self.target.as_ref().map(|(gfid, _)| *gfid);
@@ -291,6 +292,7 @@ impl ResolvedRename<'_> {
             to_name: self.op.to_name.clone(),
             replaced,
             replaced_orphan,
+            replaced_keeps_links,
             how: self.how.into(),
             moves_directory: self.moves_directory(),
             ..Default::default()

@@ -68,6 +68,7 @@ pub(super) fn unlink_local(
         name: name.clone(),
         gfid: Some(gfid),
         orphan,
+        keeps_links: !is_last,
         keeps_ctime: !is_last && parent.is_link_dir() && is_announced(gfid, name, context),
         ..Default::default()
     };

@@ -74,7 +74,9 @@ fn check_step(pool: &Pool, step: &Step, seed: u64) {
                 "seed {seed}: {step:?} overfills"
             );
         }
-        Change::Dismiss(brick) | Change::Remove(brick) if !set.filling.contains(&brick) => {
+        Change::Dismiss(brick) | Change::Remove(brick) | Change::RemoveNeeded(brick)
+            if !set.filling.contains(&brick) =>
+        {
             let reliable = staying.filter(|it| pool.is_alive(it) && set.is_in_sync(it.id));
             assert_eq!(
                 reliable.count(),

@@ -64,6 +64,7 @@ pub(super) fn change(view: &mut View, command: &ChangeMembers) -> Result<(), Str
                 id if set.dismissed == id => Remains::Redundant,
                 // An administrator gives up only what the planner keeps for its data.
                 id if set.skipped.contains(&id) || command.is_manual => Remains::Skipped,
+                _ if step.may_be_needed => Remains::Skipped,
                 _ => Remains::Unique,
             };
             if remains != Remains::Partial {

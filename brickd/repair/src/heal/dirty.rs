@@ -20,7 +20,8 @@ use mortar_common::Gfid;
 use mortar_proto::data::Change;
 
 pub use self::comparison::CompareScope;
-pub use self::fates::Fate;
+pub(super) use self::fates::keeps_links;
+pub use self::fates::{Completeness, Fate};
 use super::links::{EntryBinding, PendingLinks};
 pub use standalone::Link;
 

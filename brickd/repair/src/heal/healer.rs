@@ -180,6 +180,10 @@ impl<'a> Healer<'a> {
         if let Err(gone) = self.port.sync_target(0) {
             return gone.into();
         }
+        // The root tells the target that the source may lack objects.
+        if let Err(error) = self.mark_if_adopted(Gfid::ROOT) {
+            return error;
+        }
         loop {
             if let Err(error) = self.run_once() {
                 return error;

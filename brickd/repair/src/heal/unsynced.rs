@@ -42,7 +42,7 @@ struct UnsyncedObject {
     listing: u64,
     names: HashMap<Box<[u8]>, u64>,
     ranges: Ranges<u64>,
-    /// Whether a change has removed one of its names, or has freed it.
+    /// Whether a change has removed a name that may have been its last, or has freed it.
     is_unlinked: bool,
 }
 
@@ -117,7 +117,11 @@ impl UnsyncedChanges {
             return;
         }
         let number = change.number;
-        for_each_footprint(change, &mut |access| self.record_access(access, number));
+        for_each_footprint(change, &mut |access| {
+            if !(matches!(access, Footprint::Unlinks(_)) && super::dirty::keeps_links(change)) {
+                self.record_access(access, number);
+            }
+        });
         if self.count > UNSYNCED_MAX {
             self.coarsen();
         }

@@ -6,7 +6,6 @@ use brickd_store::brick::BrickDigests;
 use mortar_common::SessionId;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, Request};
-use mortar_sys::is_planted;
 
 use crate::Replica;
 use crate::core::Role;
@@ -42,11 +41,9 @@ impl Replica {
         check_role()?;
         let result = self.try_read_locally(&Operation::of_request(op, request, 0), output);
         let is_current = |it: &data::Result| {
-            let has_counter = it
-                .objects
+            it.objects
                 .first()
-                .is_some_and(|it| it.data_counter >= data_counter);
-            has_counter || is_planted("read-lagging-backup")
+                .is_some_and(|it| it.data_counter >= data_counter)
         };
         let result = result.filter(is_current);
         check_role()?;

@@ -342,6 +342,17 @@ impl BrickDigests<'_> {
         }
     }
 
+    /// Returns whether [`BrickDigests::forget_adoptions`] is due. Does no I/O.
+    pub fn has_obsolete_adoptions(self) -> bool {
+        self.0.inner.has_obsolete_adoptions()
+    }
+
+    /// Records that the brick lacks no object of another replica, if all of them are in sync.
+    pub fn forget_adoptions(self) -> Result<(), BrickError> {
+        let forgotten = self.0.inner.forget_adoptions();
+        forgotten.map_err(|error| self.0.object_error(error, "getattr", Gfid::ROOT))
+    }
+
     /// Computes a checksum of the entry names that the directory `gfid` currently has on disk.
     pub fn total_on_disk(self, gfid: Gfid) -> Result<u64, BrickError> {
         let total = self.0.inner.total_on_disk(gfid);
@@ -354,7 +365,8 @@ impl BrickDigests<'_> {
         let inner = &self.0.inner;
         let accept = || {
             if !mortar_sys::is_planted("free-after-accept") {
-                inner.mark_names_as_adopted(&*inner.cached_inode(gfid)?);
+                inner.mark_names_as_adopted(&*inner.cached_inode(gfid)?)?;
+                inner.sync_total(Gfid::ROOT)?;
             }
             inner
                 .adopt_names(gfid, None)

@@ -148,7 +148,12 @@ impl OpenBrick {
             for gfid in self.handles_in(bucket, usize::MAX)? {
                 let name = HandleName::of(gfid);
                 if self.lacks_entry(gfid)? {
-                    self.mark_orphan(&name)?;
+                    // An orphaned pointer would count as deleted, and take its target along.
+                    let is_pointer = gfid.is_pointer() && !is_file(&self.stat_handle(&name)?);
+                    match is_pointer && !mortar_sys::is_planted("orphan-lost-pointers") {
+                        true => self.drop_handle(gfid)?,
+                        false => self.mark_orphan(&name)?,
+                    }
                     nameless += 1;
                 } else if self.is_dir_handle(&name)?
                     && matches!(self.open_dir_once(gfid), Err(Errno::STALE))

@@ -35,6 +35,7 @@ scenarios! {
     a_recovered_registry_pauses_the_planner { parts: MANAGED }
     an_old_registry_learns_of_the_bricks_that_have_replaced_all_of_its_own { peers: 5, parts: MANAGED }
     the_former_brick_of_an_abandoned_set_needs_force { peers: 5, sets: 2, parts: MANAGED, ending: Ending::Damaged }
+    the_brick_that_was_away_during_a_crash_needs_force { parts: MANAGED }
     a_brick_that_is_too_full_to_heal_is_rebuilt { parts: MANAGED }
     a_stopped_volume_holds_up_a_retirement_visibly { parts: MANAGED }
     a_pool_of_two_peers_rebuilds_nothing { peers: 2, parts: MANAGED }
@@ -309,6 +310,26 @@ fn the_former_brick_of_an_abandoned_set_needs_force(world: &World, _: &mut Rando
     let refusal = pool.mortar(&format!("disk purge {}", address_of(former.host)));
     assert!(refusal.unwrap_err().contains("gone on without its data"));
     assert!(observe(|| std::fs::read(&place).unwrap()) == DATA);
+}
+
+/// The survivor cannot verify a directory that was changing, and may have lost a file in it.
+fn the_brick_that_was_away_during_a_crash_needs_force(world: &World, _: &mut Random) {
+    let (pool, [(survivor, _), (former, _)]) = (&world.pool, store_file(world));
+    pool.while_killed(&[former.host], || {
+        world.apps()[0].store("/top/new", b"").unwrap();
+        pool.kill_and_restart(survivor.host);
+        sleep(Duration::from_secs(600));
+        wait_until_gone(world, &former);
+        pool.wait_until_planned(2);
+    });
+    let purge = format!("disk purge {}", address_of(former.host));
+    eventually("the purge is refused", || {
+        match pool.mortar(&purge).unwrap_err() {
+            refusal if refusal.contains("may have cost files") => Ok(()),
+            refusal => Err(refusal),
+        }
+    });
+    pool.command(&format!("{purge} force"));
 }
 
 fn a_brick_that_is_too_full_to_heal_is_rebuilt(world: &World, _: &mut Random) {

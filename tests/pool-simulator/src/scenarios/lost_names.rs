@@ -22,7 +22,10 @@ scenarios! {
     the_removal_of_one_link_does_not_free_a_lost_file {}
     a_healed_replica_passes_the_adoption_on { replicas: 3 }
     a_new_replica_passes_the_adoption_of_an_empty_directory_on { replicas: 3 }
+    a_successor_without_a_heal_log_frees_no_lost_file { replicas: 3 }
     a_returning_replica_keeps_what_an_accepted_directory_lacks {}
+    an_emptied_brick_that_is_forced_frees_no_file {}
+    an_emptied_brick_frees_no_file_of_another_set { sets: 2, replicas: 1, parts: &[super::SPREAD], ending: super::Ending::Damaged }
     a_forced_start_destroys_no_file_that_the_stale_replica_has_lost {}
 }
 
@@ -190,17 +193,19 @@ fn a_heal_finds_lost_files_with_and_without_records(world: &World, _: &mut Rando
 
 fn the_removal_of_one_link_does_not_free_a_lost_file(world: &World, _: &mut Random) {
     let [app, ..] = world.apps();
-    let files = ["d/linked", "e/mail", "e/removed"].map(String::from);
+    let files = ["d/linked", "e/mail", "e/moved", "e/removed"].map(String::from);
     populate(world, &["d".into(), "e".into()], &files);
     app.link("/top/d/linked", "/top/e/link").unwrap();
+    app.link("/top/e/moved", "/top/e/second").unwrap();
     sleep(Duration::from_secs(35));
-    let kept = lose_in_absence(world, &["linked", "mail"], || {
+    let kept = lose_in_absence(world, &["linked", "mail", "moved"], || {
         app.link("/top/e/mail", "/top/d/mail").unwrap();
-        for path in ["mail", "link", "removed"] {
+        for path in ["mail", "link", "second", "removed"] {
             app.remove(&format!("/top/e/{path}")).unwrap();
         }
+        app.rename("/top/e/moved", "/top/d/moved").unwrap();
     });
-    assert_eq!(kept, ["d/linked", "e/mail"]);
+    assert_eq!(kept, ["d/linked", "e/mail", "e/moved"]);
 }
 
 fn run_on_brick(world: &World, verb: &str, replica: &Replica) {
@@ -256,21 +261,56 @@ fn a_new_replica_passes_the_adoption_of_an_empty_directory_on(world: &World, _: 
     run("start", primary);
 }
 
+/// The third replica has the files in directories that the crash has not touched, or that are gone.
+fn a_successor_without_a_heal_log_frees_no_lost_file(world: &World, _: &mut Random) {
+    let ([app, ..], pool) = (world.apps(), &world.pool);
+    let (directories, files) = (
+        ["from", "gone"].map(String::from),
+        ["from/f", "gone/f"].map(String::from),
+    );
+    let [primary, second, third] = &populate(world, &directories, &files)[..] else {
+        panic!("the set needs three replicas");
+    };
+    let run = |verb, replica| run_on_brick(world, verb, replica);
+    run("stop", second);
+    run("stop", third);
+    app.rename("/top/from/f", "/top/gone/moved").unwrap();
+    sleep(Duration::from_secs(135));
+    app.store("/top/gone/new", b"").unwrap();
+    pool.while_killed(&[primary.host], || {
+        for name in ["f", "moved"] {
+            NameDamage::Cleared.inflict(&primary.path, &primary.path.join("top/gone").join(name));
+        }
+    });
+    world.mounts.iter().for_each(|it| it.drop_caches());
+    eventually("the set serves", || app.empty("/top/gone"));
+    app.remove("/top/gone").unwrap();
+    let replace = format!("replace-brick v {second} {second}-new commit force");
+    eventually("the brick is replaced", || pool.volume(&replace));
+    sleep(Duration::from_secs(30));
+    run("stop", primary);
+    run("start", third);
+    sleep(Duration::from_secs(30));
+    assert_eq!(kept_by(third), files);
+    run("start", primary);
+}
+
 fn a_returning_replica_keeps_what_an_accepted_directory_lacks(world: &World, _: &mut Random) {
     let ([app, ..], pool) = (world.apps(), &world.pool);
     let [primary, backup] = &populate(world, &["d".into()], &["d/f".into()])[..] else {
         panic!("the set needs two replicas");
     };
     pool.while_stopped(&[backup.host], || {
-        app.store("/top/d/new", b"").unwrap();
-        sleep(Duration::from_secs(135));
+        // The heal log does not list the damaged directory.
+        app.commit("elsewhere");
         pool.while_stopped(&[primary.host], || {
             NameDamage::Cleared.inflict(&primary.path, &primary.path.join("top/d/f"));
         });
-        world.mounts.iter().for_each(|it| it.drop_caches());
+        // The mount's lease on the listing ends.
+        sleep(Duration::from_secs(2));
         app.list("/top/d").unwrap_err();
         pool.run("heal v accept /top/d");
-        assert_eq!(app.list("/top/d").unwrap(), ["new"]);
+        assert!(app.list("/top/d").unwrap().is_empty());
     });
     pool.wait_healed();
     assert_eq!(kept_by(backup), ["d/f"]);
@@ -296,4 +336,72 @@ fn a_forced_start_destroys_no_file_that_the_stale_replica_has_lost(world: &World
     world.mounts.iter().for_each(|it| it.drop_caches());
     let is_in_volume = app.load("/top/d/f").is_ok_and(|it| it == b"d/f");
     assert!(is_in_volume || kept_by(primary) == ["d/f"]);
+}
+
+/// Asserts that some brick holds each of the `files`, whose content is their path.
+fn assert_stored(world: &World, files: &[String]) {
+    let (mut pending, mut stored) = (world.pool.brick_paths(), Vec::new());
+    while let Some(path) = pending.pop() {
+        match fs::read_dir(&path) {
+            _ if path.is_symlink() => {}
+            Ok(entries) => pending.extend(entries.map(|it| it.unwrap().path())),
+            Err(_) if path.metadata().is_ok_and(|it| it.len() < 100) => {
+                stored.extend(fs::read_to_string(path))
+            }
+            Err(_) => {}
+        }
+    }
+    let missing = Vec::from_iter(files.iter().filter(|it| !stored.contains(it)));
+    assert!(missing.is_empty(), "{missing:?} are on no brick");
+}
+
+/// Creates `count` files in each of the `directories`, and nothing else. Returns their paths below `/top`.
+fn fill(world: &World, directories: &[&str], count: usize) -> Vec<String> {
+    let ([app, ..], mut files) = (world.apps(), Vec::new());
+    for directory in directories {
+        app.mkdir(&format!("/top/{directory}")).unwrap();
+        files.extend((0..count).map(|it| format!("{directory}/{it}")));
+    }
+    for path in &files {
+        app.store(&format!("/top/{path}"), path.as_bytes()).unwrap();
+    }
+    sleep(Duration::from_secs(135));
+    files
+}
+
+/// Each replica has lost other files, so neither starts by itself.
+fn an_emptied_brick_that_is_forced_frees_no_file(world: &World, _: &mut Random) {
+    let (pool, files) = (&world.pool, fill(world, &["a", "b"], 4));
+    let [first, second] = [0, 1].map(|it| pool.replicas_of(0).swap_remove(it));
+    // After a later sync, the recovery does not take the files for creates in flight.
+    world.apps()[0].store("/top/a/0", b"a/0").unwrap();
+    sleep(Duration::from_secs(35));
+    pool.while_killed(&[first.host, second.host], || {
+        NameDamage::Removed.inflict(&first.path, &first.path.join("top/a"));
+        NameDamage::Removed.inflict(&second.path, &second.path.join("top/b"));
+    });
+    pool.wait_for_text(first.host, "volume status v", "has lost files");
+    eventually("the brick is forced", || {
+        pool.volume(&format!("start v force {first}"))
+    });
+    pool.wait_healed();
+    sleep(Duration::from_secs(60));
+    assert_stored(world, &files);
+}
+
+fn an_emptied_brick_frees_no_file_of_another_set(world: &World, _: &mut Random) {
+    let (pool, files) = (&world.pool, fill(world, &["d"], 16));
+    let brick = pool.replicas_of(world.set_of("/top/d")).swap_remove(0);
+    pool.while_stopped(&[brick.host], || {
+        for entry in fs::read_dir(&brick.path)
+            .unwrap()
+            .map(|it| it.unwrap().path())
+        {
+            if entry.is_dir() && !entry.is_symlink() && !entry.ends_with(".mortar") {
+                NameDamage::Removed.inflict(&brick.path, &entry);
+            }
+        }
+    });
+    sleep(Duration::from_secs(180));
+    assert_stored(world, &files);
 }

@@ -33,7 +33,10 @@ pub(super) fn doubt_about(
 ) -> Option<String> {
     let mut own = sets.iter().filter(|it| it.volume.name == volume.name);
     match (former.remains(), own.find(|it| it.set.index == former.set)) {
-        (Remains::Skipped, _) => Some("the set has gone on without its data".to_owned()),
+        (Remains::Skipped, _) => Some(
+            "the set has gone on without its data, or after a crash that may have cost files"
+                .to_owned(),
+        ),
         (Remains::Unique | Remains::Redundant | Remains::Partial, Some(set)) => set.doubt(),
         (Remains::Unique | Remains::Redundant | Remains::Partial, None) => volume
             .set(former.set)

@@ -225,7 +225,9 @@ impl AdminService {
                     self.planner.lock().forget_size(set);
                     format!("an earlier brick takes the place of {} again", name(old))
                 }
-                Change::Remove(id) => format!("{} has left the set", name(id)),
+                Change::Remove(id) | Change::RemoveNeeded(id) => {
+                    format!("{} has left the set", name(id))
+                }
                 Change::Recall(id) => format!("{} is needed again", name(id)),
                 Change::Dismiss(_) | Change::Scrubbed => return Ok(()),
             }

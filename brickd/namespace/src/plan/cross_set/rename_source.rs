@@ -363,6 +363,7 @@ fn remove_source_entry(
                 let step = RenameStep {
                     replaced: Some(object),
                     replaced_orphan: found.nlink <= 1 && context.is_open(object),
+                    replaced_keeps_links: found.nlink > 1,
                     ..rename((parent, name), whiteout.gfid, old_entry)
                 };
                 Planned::disk(Step::Rename(step), vec![object, from_parent])

@@ -24,13 +24,30 @@ pub enum Fate {
 }
 
 impl Fate {
-    /// Returns whether an object with this fate must be kept if the source lacks it.
-    pub fn forbids_freeing(self) -> bool {
+    /// Returns whether an object with this fate must be kept if the `source` lacks it.
+    pub fn forbids_freeing(self, source: Completeness) -> bool {
         match self {
             Fate::Named | Fate::Lost => true,
-            Fate::Unknown | Fate::Unlinked => false,
+            Fate::Unknown => source == Completeness::MayLackObjects,
+            Fate::Unlinked => false,
         }
     }
+}
+
+/// Whether the source of a heal has every object that no change has removed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Completeness {
+    /// The checksums of its directories prove that.
+    Verified,
+    /// Some directory has adopted its names. A lost object may be anywhere on the target.
+    MayLackObjects,
+}
+
+/// Returns whether `change` is known to leave another link to the file that it unlinks.
+pub(in crate::heal) fn keeps_links(change: &Change) -> bool {
+    let keeps_links = matches!(&change.step, Some(Step::Unlink(it)) if it.keeps_links)
+        || matches!(&change.step, Some(Step::Rename(it)) if it.replaced_keeps_links);
+    keeps_links && !mortar_sys::is_planted("take-any-link-for-the-last")
 }
 
 impl DirtyRecords {
@@ -76,6 +93,7 @@ impl DirtyRecords {
             }
             Footprint::Unlinks(gfid) => match self.objects.get_mut(&gfid) {
                 Some(object) if object.added_links > 0 => object.added_links -= 1,
+                Some(_) | None if keeps_links(change) => {}
                 Some(_) | None => self.raise_fate(gfid, Fate::Unlinked, record),
             },
             Footprint::Reads(..) | Footprint::Requires(_) => {}

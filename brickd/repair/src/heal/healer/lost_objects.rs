@@ -2,14 +2,15 @@
 //!
 //! After an unclean stop, the source cannot verify a directory that was changing, and serves the names
 //! that it has. The target follows. But it frees an object only if nothing suggests a loss, and
-//! otherwise moves it to `.mortar/stray/lost+found`.
+//! otherwise moves it to `.mortar/stray/lost+found`. The lost name may be one that the target has never
+//! seen. So after any adoption, only a recorded removal frees an object.
 
 use bytes::Bytes;
 use mortar_common::Gfid;
 use mortar_proto::data::Object;
 use mortar_sys::is_planted;
 
-use super::super::dirty::Fate;
+use super::super::dirty::{Completeness, Fate};
 use super::super::footprint::{Footprint, StaleMetadata};
 use super::super::port::{HealError, Key};
 use super::super::query::if_exists;
@@ -28,6 +29,19 @@ impl Healer<'_> {
             Some(digests) => Ok(if_exists(digests.has_adopted_names(gfid))?),
             None => Ok(Some(false)),
         }
+    }
+
+    /// Returns whether the target must keep `gfid`, which the source lacks.
+    fn must_keep(&self, gfid: Gfid) -> Result<bool, HealError> {
+        let source = match self.has_adopted_names(Gfid::ROOT)? {
+            Some(true) if !is_planted("free-outside-adopted-directory") => {
+                Completeness::MayLackObjects
+            }
+            Some(_) | None => Completeness::Verified,
+        };
+        Ok(self
+            .heal_log()
+            .with_records(|it| it.fate(gfid).forbids_freeing(source)))
     }
 
     /// Returns whether `object` is a directory that has adopted its names. The target must record that
@@ -78,9 +92,7 @@ impl Healer<'_> {
             Some(false) | None => Fate::Unknown,
         });
         self.mark_missing(gfid, fate)?;
-        if log.with_records(|it| it.fate(gfid).forbids_freeing())
-            && self.lost_paths.len() < LOST_PATHS_MAX
-        {
+        if self.must_keep(gfid)? && self.lost_paths.len() < LOST_PATHS_MAX {
             let above = match self.lost_paths.get(&parent) {
                 Some(path) => path.to_vec(),
                 None => {
@@ -120,7 +132,7 @@ impl Healer<'_> {
             self.heal_log(),
             self.lost_paths.remove(&gfid).unwrap_or_default(),
         );
-        if !log.with_records(|it| it.fate(gfid).forbids_freeing())
+        if !self.must_keep(gfid)?
             || self.port.source().digests().is_none()
             || is_planted("free-after-adoption")
         {

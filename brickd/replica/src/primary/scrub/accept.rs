@@ -33,7 +33,10 @@ impl Scrubs<'_> {
         }
         Site::DifferingRange.record(gfid);
         match object.is_dir() {
-            true => digests.accept_directory(gfid)?,
+            true => {
+                digests.accept_directory(gfid)?;
+                scrubber.touch(gfid)?;
+            }
             false => scrubber.accept_file(digests, gfid, object.size)?,
         }
         warn!(

@@ -36,7 +36,7 @@ impl OpenBrick {
         if inode.is_dir() {
             if step.is_adopted {
                 // This replica may heal a third one, which still has the lost names.
-                self.mark_names_as_adopted(&inode);
+                self.mark_names_as_adopted(&inode)?;
             }
             self.take_total(&inode, step.names);
         }

@@ -7,7 +7,8 @@
 //! The total is written back later, so the first change marks the stored one as *changing*. After a
 //! crash, only a marked directory is in doubt. Its names are then *adopted*: the total is recomputed
 //! from them. The directory records that until all replicas are in sync again, so that a heal
-//! destroys no file merely because this directory lacks it.
+//! destroys no file merely because this directory lacks it. So does the root, for the whole brick: the
+//! record must outlast the directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::{AsFd, OwnedFd};
@@ -140,6 +141,8 @@ pub(super) struct Directories {
     pub are_verified: AtomicBool,
     /// Whether a heal has replaced the directory checksums that the last stop had outdated.
     pub are_healed: AtomicBool,
+    /// Whether the root is known to record no adoption.
+    is_root_complete: AtomicBool,
     pub damaged: OftenEmpty<BTreeMap<Gfid, Prospect>>,
     queued: Mutex<BTreeSet<Gfid>>,
     /// When a missing object next makes the brick verify its [`LinkDir`]s.
@@ -423,7 +426,7 @@ impl OpenBrick {
         if is_in_doubt {
             // A name that was added and then lost leaves the stored total right.
             if found != expected || state.total_on_disk == StoredTotal::Outdated {
-                self.set_listing(inode, Listing::Adopted);
+                self.mark_names_as_adopted(inode)?;
             }
             self.set_total(inode, Some(found));
             self.digests.counters.lock().totals.adopted_directories += u64::from(found != expected);
@@ -490,8 +493,43 @@ impl OpenBrick {
     }
 
     /// Records that `directory` may lack names although it matches its checksum.
-    pub(in crate::brick) fn mark_names_as_adopted(&self, directory: &CachedInode) {
+    pub(in crate::brick) fn mark_names_as_adopted(
+        &self,
+        directory: &CachedInode,
+    ) -> Result<(), Errno> {
+        self.set_listing(&*self.cached_inode(Gfid::ROOT)?, Listing::Adopted);
+        self.digests
+            .directories
+            .is_root_complete
+            .store(false, Ordering::SeqCst);
         self.set_listing(directory, Listing::Adopted);
+        Ok(())
+    }
+
+    /// Returns whether [`Self::forget_adoptions`] may have work to do.
+    pub(super) fn has_obsolete_adoptions(&self) -> bool {
+        self.digests.is_fully_redundant()
+            && !self
+                .digests
+                .directories
+                .is_root_complete
+                .load(Ordering::SeqCst)
+    }
+
+    /// Clears the root's record of adoptions if all replicas are in sync, because none then has an
+    /// object that this one lacks.
+    pub(super) fn forget_adoptions(&self) -> Result<(), Errno> {
+        let root = self.cached_inode(Gfid::ROOT)?;
+        if self.digests.is_fully_redundant() {
+            self.digests
+                .directories
+                .is_root_complete
+                .store(true, Ordering::SeqCst);
+            if root.state().listing == Listing::Adopted {
+                self.set_listing(&root, Listing::Complete);
+            }
+        }
+        Ok(())
     }
 
     fn set_listing(&self, directory: &CachedInode, listing: Listing) {

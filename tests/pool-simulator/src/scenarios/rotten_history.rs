@@ -35,6 +35,7 @@ scenarios! {
     a_save_waits_for_the_intact_replica {}
     a_version_that_is_removed_on_the_primary_is_not_saved_again {}
     a_version_that_is_removed_on_the_primary_is_read_elsewhere {}
+    a_version_that_is_lost_at_a_crash_shows_no_newer_data { replicas: 1, ending: super::Ending::Damaged }
     replacing_a_stopped_brick_names_the_damage {}
     a_kept_file_that_fails_its_checksum_is_listed {}
     a_rotten_hole_entry_frees_no_kept_block { parts: &[WITHOUT_CHECKSUMS] }
@@ -308,6 +309,16 @@ fn a_version_that_is_removed_on_the_primary_is_not_saved_again(world: &World, _:
     folder.set_modified(mtime).unwrap();
     eventually("the file is written", || app.store(&path, b"newer"));
     assert_intact(world, &path);
+}
+
+fn a_version_that_is_lost_at_a_crash_shows_no_newer_data(world: &World, _: &mut Random) {
+    let ([app, other, _], path) = (world.apps(), file_in_a_snapshot(world));
+    app.store(&path, &content(2, BYTES)).unwrap();
+    let version = saved_copies(world).swap_remove(0);
+    world.pool.while_killed(&[world.pool.primary_of(0)], || {
+        damage::NameDamage::Cleared.inflict(version.ancestors().nth(3).unwrap(), &version);
+    });
+    assert_fails(other.load(&format!("/.snaps/s{path}")), FsError::Io);
 }
 
 fn a_version_that_is_removed_on_the_primary_is_read_elsewhere(world: &World, _: &mut Random) {

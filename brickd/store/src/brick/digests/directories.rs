@@ -223,6 +223,11 @@ impl OpenBrick {
                     state.mark_dirty(Dirty::Attributes);
                 }
             });
+            // If a folder adopted its names, a lost version would make its snapshot show newer data.
+            if directory.gfid.is_history_dir() && !is_planted("adopt-history-folders") {
+                // The change has been applied, so it must not fail. The write-back retries.
+                let _ = self.write_back(directory);
+            }
         }
         if !are_kept {
             self.note_uncovered();

@@ -8,6 +8,7 @@ mod compat;
 mod cross_set;
 mod definitions;
 mod disks;
+mod greetings;
 mod layout_fence;
 mod link_events;
 mod local_bricks;
@@ -78,6 +79,7 @@ pub struct BrickHost {
     timing: Timing,
     links: OnceLock<Arc<Links>>,
     partners: Mutex<partners::Partners>,
+    greetings: greetings::Greetings,
     /// The top layer of each running brick.
     running: Mutex<HashMap<BrickId, Arc<Distributor>>>,
     start_failures: Mutex<HashMap<BrickId, StartFailure>>,
@@ -161,6 +163,7 @@ impl BrickHost {
             timing,
             links: OnceLock::new(),
             partners: Mutex::default(),
+            greetings: Default::default(),
             running: Mutex::default(),
             start_failures: Mutex::default(),
             liveness_tokens: Mutex::default(),
@@ -359,6 +362,7 @@ impl BrickHost {
         let me = self.me();
         let partners = self.partners.lock().update(view, me, mortar_sys::now());
         self.links().set_peers(me, partners);
+        self.greet_peers(view);
         self.routers.close_stale(view);
         self.disconnect_denied_clients(view);
         self.lift_abandoned_fences(view);

@@ -195,6 +195,9 @@ impl BrickHost {
             Ok(_) if matches!(role, Role::Link | Role::Watch) => {
                 self.peer_addresses
                     .record_link_source(who.peer, endpoints.0);
+                if let Some(peer) = view.peers.get(&who.peer.0) {
+                    self.greet_in_turn(peer, mortar_common::Incarnation(hello.from_incarnation));
+                }
             }
             Err(refusal) if knows_others && self.denial_log.should_log(role, who) => {
                 info!(address = %endpoints.0, peer = %who.peer, ?role, %refusal, "connection refused by access control");

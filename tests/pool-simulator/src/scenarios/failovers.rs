@@ -235,7 +235,8 @@ fn the_witness_relays_between_two_primaries(world: &World, _: &mut Random) {
     let here = world.store_in(0, &format!("{}/file", dirs[0]), b"data");
     let there = format!("{}/file", dirs[1]);
     let links = [(PEERS[0], PEERS[1]), (PEERS[1], PEERS[0])];
-    for &host in &PEERS[..2] {
+    // The witness forgets the addresses of the others, and has no link to them.
+    for host in PEERS {
         fail_and_recover(world, host, ServerFault::Kill, Duration::from_secs(2));
     }
     for links in [&links[..1], &links[1..], &links[..]] {

@@ -191,7 +191,8 @@ fn a_job_deletes_a_failed_clone_that_nobody_waits_for(world: &World, _: &mut Ran
 /// Returns when both sides of a partition have changed `path`, and are merged.
 fn cause_conflict(world: &World, path: &str) {
     diverge(world, |app, side| {
-        app.store(path, &vec![b'x'; side + 1]).unwrap()
+        // A version that is a prefix of the other one would be merged.
+        app.store(path, &vec![b"xy"[side]; side + 1]).unwrap()
     });
     eventually("the merge has ended", || {
         world.apps()[0].stat("/.split-brain").map_err(drop)?;

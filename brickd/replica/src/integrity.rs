@@ -45,6 +45,8 @@ enum Arrival {
 pub(crate) struct IntegrityState {
     arrival: Mutex<Arrival>,
     donors: Mutex<HashMap<BrickId, donors::Donor>>,
+    /// Whether `features.bitrot` is off.
+    is_disabled: AtomicBool,
     is_settling: AtomicBool,
     is_repairing: AtomicBool,
     is_forgetting_adoptions: AtomicBool,
@@ -78,6 +80,9 @@ impl Integrity<'_> {
         let Some(digests) = self.replica.store.digests() else {
             return;
         };
+        self.state
+            .is_disabled
+            .store(wanted == Bitrot::Off, Ordering::Relaxed);
         digests.set_checksumming(match wanted {
             Bitrot::On => Checksumming::On,
             Bitrot::Off => Checksumming::Off,
@@ -127,6 +132,11 @@ impl Integrity<'_> {
     pub fn covers(self, gfid: Gfid, range: &Range<u64>) -> bool {
         let digests = self.replica.store.digests();
         digests.is_some_and(|it| it.covers(gfid, range))
+    }
+
+    /// Returns whether the administrator has turned the checksums off.
+    pub(crate) fn is_disabled(self) -> bool {
+        self.state.is_disabled.load(Ordering::Relaxed)
     }
 
     /// Returns whether all files on the brick are protected by checksums.

@@ -5,7 +5,7 @@ use brickd_namespace::session_state::SessionStatus;
 use brickd_store::brick::BrickDigests;
 use mortar_common::SessionId;
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{self, Request};
+use mortar_proto::data::{self, Op, Read, Request};
 
 use crate::Replica;
 use crate::core::Role;
@@ -28,9 +28,13 @@ impl Replica {
             true => Ok(()),
             false => Err(refusal("not an in-sync backup in the client's epoch")),
         };
-        let op = match &request.ops[..] {
-            [op] if matches!(op.op, Some(OpKind::Read(_))) => op,
-            _ => return Err(refusal("a backup serves only single reads")),
+        let [
+            op @ Op {
+                op: Some(OpKind::Read(read)),
+            },
+        ] = &request.ops[..]
+        else {
+            return Err(refusal("a backup serves only single reads"));
         };
         let status = self
             .lock_session_state()
@@ -45,12 +49,22 @@ impl Replica {
                 .first()
                 .is_some_and(|it| it.data_counter >= data_counter)
         };
-        let result = result.filter(is_current);
+        let result = result
+            .filter(is_current)
+            .filter(|_| self.has_verified(read, output.len()));
         check_role()?;
-        let result =
-            result.ok_or_else(|| refusal("the backup lacks a change, or cannot read the data"))?;
+        let result = result
+            .ok_or_else(|| refusal("the backup lacks a change, or cannot verify the data"))?;
         self.usage.add_read(output.len() as u64);
         Ok(result)
+    }
+
+    /// Returns whether checksums cover the `len` bytes that `read` has returned. With `bitrot disable`,
+    /// the administrator relies on the brick's file system for that.
+    fn has_verified(&self, read: &Read, len: usize) -> bool {
+        let range = read.offset..read.offset.saturating_add(len as u64);
+        let integrity = self.integrity();
+        integrity.is_disabled() || integrity.covers(read.gfid.unwrap_or_default(), &range)
     }
 
     fn is_in_sync_backup_for(&self, request: &Request) -> bool {

@@ -106,8 +106,8 @@ pub struct ReadPermit {
     pub epoch: EpochRef,
     /// The least data counter of its file.
     pub data_counter: u64,
-    /// Whether the read includes the end of the file. Only then may it be short.
-    pub reaches_end: bool,
+    /// How many bytes the read must return.
+    pub len: u64,
 }
 
 /// The state of one session's reads from backups.
@@ -141,8 +141,8 @@ impl BackupReads {
             self.files.insert(file, Version::of(object));
         }
         let Version { data_counter, size } = *self.files.get(&file)?;
-        let reaches_end = bytes.end > size;
-        let bytes = bytes.start..if reaches_end { END } else { bytes.end };
+        let len = bytes.end.min(size).saturating_sub(bytes.start);
+        let bytes = bytes.start..if bytes.end > size { END } else { bytes.end };
         self.last_id += 1;
         let read = RunningRead {
             id: self.last_id,
@@ -157,7 +157,7 @@ impl BackupReads {
             id: self.last_id,
             epoch,
             data_counter,
-            reaches_end,
+            len,
         })
     }
 

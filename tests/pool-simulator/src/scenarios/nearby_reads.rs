@@ -7,7 +7,7 @@ use super::scenarios;
 use crate::faults::both_ways;
 use crate::kernel::{App, File};
 use crate::os::Host;
-use crate::os::damage::Damage;
+use crate::os::damage::{self, Damage};
 use crate::os::disk::stall_next_write;
 use crate::os::network::{Cut, address_of, bytes_sent_by, slow_down_link};
 use crate::os::scheduler::{now, sleep};
@@ -23,6 +23,8 @@ scenarios! {
     a_backup_that_lags_serves_no_read {}
     an_unreachable_or_evicted_backup_delays_one_read {}
     a_damaged_backup_returns_intact_data {}
+    a_truncated_backup_shortens_no_read { parts: &[super::WITHOUT_CHECKSUMS], ending: super::Ending::Damaged }
+    a_backup_serves_no_file_that_lacks_checksums { parts: &[super::WITHOUT_CHECKSUMS] }
 }
 
 const PATH: &str = "/top/file";
@@ -194,4 +196,26 @@ fn a_damaged_backup_returns_intact_data(world: &World, random: &mut Random) {
     assert!(file.read_at(0, PIECE_BYTES).unwrap() == [OLD; PIECE_BYTES as usize]);
     assert!(share_of(primary.host, &file) <= 10);
     assert!(fs::read(place).unwrap().iter().all(|it| *it == OLD));
+}
+
+fn a_truncated_backup_shortens_no_read(world: &World, _: &mut Random) {
+    let [primary, backup] = prepare(world);
+    let file = open_in_zone(world);
+    assert!(share_of(primary.host, &file) <= 5);
+    damage::expect();
+    let copy = fs::File::options()
+        .write(true)
+        .open(backup.path.join(&PATH[1..]));
+    copy.unwrap().set_len(FILE_BYTES - 100).unwrap();
+    assert_eq!(
+        file.read_at(FILE_BYTES - 1_000, PIECE_BYTES).unwrap().len(),
+        1_000
+    );
+}
+
+fn a_backup_serves_no_file_that_lacks_checksums(world: &World, _: &mut Random) {
+    let [primary, _] = prepare(world);
+    world.pool.run("bitrot v enable");
+    sleep(SECOND);
+    assert!(share_of(primary.host, &open_in_zone(world)) >= 90);
 }

@@ -1,5 +1,5 @@
-//! The peers that share a replica set with this host. Only they get a link and a watch, so an idle host
-//! costs the same in a pool of any size. Raft watches the voters by itself.
+//! The peers that share a replica set with this host. Only they get a link and a watch, so a host's threads
+//! do not grow with the pool. Raft watches the voters by itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

@@ -145,6 +145,10 @@ fn a_crashed_survivor_is_verified_before_the_absent_brick_leaves(world: &World, 
 fn an_absent_brick_can_be_forced_until_its_successor_is_complete(world: &World, _: &mut Random) {
     let (pool, [(survivor, _), (absent, _)]) = (&world.pool, store_file(world));
     pool.kill(absent.host);
+    // The copy must not end before the heal is disabled.
+    let mut others = pool.joined().iter();
+    let third = others.find(|it| ![survivor.host, absent.host].contains(it));
+    disk::stall_next_write(*third.unwrap(), Duration::from_secs(3));
     wait_for_steps(1, OVERDUE);
     pool.run("heal v disable");
     pool.wait_for_plan("is stalled");
@@ -290,11 +294,12 @@ fn an_old_registry_learns_of_the_bricks_that_have_replaced_all_of_its_own(
 fn the_former_brick_of_an_abandoned_set_needs_force(world: &World, _: &mut Random) {
     let (pool, [_, (former, place)]) = (&world.pool, store_file(world));
     let set = world.set_of(FILE);
-    pool.while_killed(&[former.host], || {
+    // A peer that has just returned may still list the former brick.
+    let members = pool.while_killed(&[former.host], || {
         wait_until_gone(world, &former);
         pool.wait_until_planned(2);
+        pool.replicas_of(set)
     });
-    let members = pool.replicas_of(set);
     for member in &members {
         pool.kill(member.host);
         observe(|| std::fs::remove_dir_all(&member.path).unwrap());

@@ -271,6 +271,9 @@ fn a_forced_start_waits_for_the_locks_that_its_replica_has_missed(world: &World,
         drop(lock(&rival, &lock_path, LockKind::LockPosix));
         assert!(now() - began > 7 * SECOND);
     });
+    // The old primary returns in split-brain if it has made a change of its own meanwhile.
+    sleep(5 * SECOND);
+    drop(pool.volume(&format!("heal v split-brain source-brick {}", replicas[1])));
 }
 
 fn a_restart_of_the_volume_delays_no_lock(world: &World, _: &mut Random) {

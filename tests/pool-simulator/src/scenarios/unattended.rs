@@ -412,7 +412,9 @@ fn a_repeated_full_comparison_keeps_a_snapshot_only_of_a_difference(
         assert_eq!(kept_after_comparison(), 0);
     }
     let mut copies = pool.stored_files();
-    copies.retain(|it| it.ends_with("top/file"));
+    // It has another path if it is not in the replica set of its directory.
+    copies.retain(|it| std::fs::read(it).is_ok_and(|it| it == b"data"));
+    assert!(!copies.is_empty());
     pool.while_stopped(pool.joined(), || {
         for file in copies {
             std::fs::set_permissions(file, std::fs::Permissions::from_mode(0o400)).unwrap();

@@ -307,7 +307,9 @@ impl SilentDamage {
                     .iter()
                     .flat_map(|(places, data)| places.iter().map(move |it| (it, *data)));
                 let wrong = copies.find(|(place, data)| {
-                    observe(|| std::fs::read(place).ok().as_ref() != Some(*data))
+                    // The planner may have deleted an outgoing brick meanwhile.
+                    let has_brick = || place.ancestors().any(|it| it.join(".mortar").exists());
+                    observe(|| std::fs::read(place).ok().as_ref() != Some(*data) && has_brick())
                 });
                 wrong.map_or(Ok(()), |it| Err(it.0.display().to_string()))
             });

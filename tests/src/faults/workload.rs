@@ -32,6 +32,9 @@ use crate::simulator::Random;
 trait Workload: Send {
     /// Runs and records one step of the workload. The mount may disappear at any time.
     fn step(&mut self, context: &mut WorkerContext, root: &MountRoot);
+
+    /// Runs the checks that are still due when the round stops.
+    fn finish(&mut self, _context: &WorkerContext, _root: &MountRoot) {}
 }
 
 /// Returns a new instance of each workload that a client runs.
@@ -109,6 +112,9 @@ impl Workers {
                     while let Some(root) = context.root() {
                         workload.step(&mut context, &root);
                         context.pace();
+                    }
+                    if let Some(root) = context.client.root() {
+                        workload.finish(&context, &root);
                     }
                 }));
             }

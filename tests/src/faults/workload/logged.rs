@@ -169,4 +169,13 @@ impl Workload for Logged {
             }
         }
     }
+
+    /// The last fault of a round kills a client, so no step may follow its new mount.
+    fn finish(&mut self, context: &WorkerContext, root: &MountRoot) {
+        if let Some(series) = &self.series
+            && series.generation != root.generation
+        {
+            series.verify(context, root);
+        }
+    }
 }

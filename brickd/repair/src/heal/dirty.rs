@@ -411,6 +411,12 @@ impl DirtyRecords {
         (mark.state == DirtyState::Pending).then_some(mark.counter)
     }
 
+    /// Returns what is known about a directory entry, or `None` if it is not waiting to be healed.
+    pub fn pending_binding(&self, parent: Gfid, name: &[u8]) -> Option<EntryBinding> {
+        let mark = self.objects.get(&parent)?.names.get(name)?;
+        (mark.state == DirtyState::Pending).then_some(mark.binding)
+    }
+
     /// Returns the file's first byte range at or after offset `from` that is waiting to be healed.
     /// A range that starts before `from` is clipped.
     pub fn pending_range(&self, gfid: Gfid, from: u64) -> Option<Range<u64>> {

@@ -27,6 +27,8 @@ scenarios! {
     an_emptied_brick_that_is_forced_frees_no_file {}
     an_emptied_brick_frees_no_file_of_another_set { sets: 2, replicas: 1, parts: &[super::SPREAD], ending: super::Ending::Damaged }
     a_forced_start_destroys_no_file_that_the_stale_replica_has_lost {}
+    a_heal_tells_lost_names_from_removed_ones {}
+    a_lost_name_does_not_return_with_old_content {}
 }
 
 /// Creates the `directories` and `files` below `/top`. Each file holds its path. Returns the replicas.
@@ -404,4 +406,69 @@ fn an_emptied_brick_frees_no_file_of_another_set(world: &World, _: &mut Random) 
     });
     sleep(Duration::from_secs(180));
     assert_stored(world, &files);
+}
+
+/// Has the primary lose the `names` in `directory` while it is stopped, after the backup has missed `changes`.
+fn lose_after_missed_changes(
+    world: &World,
+    (directory, names): (&str, &[&str]),
+    changes: impl FnOnce(),
+) {
+    let pool = &world.pool;
+    let [primary, backup] = [0, 1].map(|it| pool.replicas_of(0).swap_remove(it));
+    let [primary, backup] = match pool.primary_of(0) == primary.host {
+        true => [primary, backup],
+        false => [backup, primary],
+    };
+    pool.while_stopped(&[backup.host], || {
+        changes();
+        sleep(Duration::from_secs(35));
+        pool.while_stopped(&[primary.host], || {
+            for name in names {
+                let path = primary.path.join("top").join(directory).join(name);
+                NameDamage::Cleared.inflict(&primary.path, &path);
+            }
+        });
+        eventually("the set serves", || world.apps()[0].fsync_dir(""));
+    });
+    world.mounts.iter().for_each(|it| it.drop_caches());
+}
+
+fn a_heal_tells_lost_names_from_removed_ones(world: &World, _: &mut Random) {
+    let [app, ..] = world.apps();
+    let files = ["d/a", "d/b", "d/removed", "d/renamed"].map(String::from);
+    let replicas = populate(world, &["d".into()], &files);
+    lose_after_missed_changes(world, ("d", &["a", "b"]), || {
+        app.remove("/top/d/removed").unwrap();
+        app.rename("/top/d/renamed", "/top/d/new").unwrap();
+    });
+    world.pool.wait_healed();
+    world.wait_for_contents("/top/d", &["d/a", "d/b", "d/renamed"]);
+    world.pool.wait_healed();
+    assert!(replicas.iter().all(|it| kept_by(it).is_empty()));
+}
+
+fn a_lost_name_does_not_return_with_old_content(world: &World, _: &mut Random) {
+    let [app, ..] = world.apps();
+    let directories = ["written", "replaced", "inside", "inside/lost"].map(String::from);
+    let files = ["written/lost", "replaced/lost", "inside/lost/file"].map(String::from);
+    let replicas = populate(world, &directories, &files);
+    for (directory, file) in directories.iter().zip(&files) {
+        let path = format!("/top/{file}");
+        lose_after_missed_changes(world, (directory, &["lost"]), || {
+            if directory == "replaced" {
+                app.remove(&path).unwrap();
+            }
+            app.store(&path, b"new").unwrap();
+            app.store(&format!("/top/{directory}/other"), b"").unwrap();
+        });
+        sleep(Duration::from_secs(40));
+        let seen = app.load(&path).map_err(|it| it.error);
+        assert_eq!(seen, Err(mortar_common::FsError::Io), "{path}");
+        world.pool.run(&format!("heal v accept /top/{directory}"));
+        world.pool.wait_healed();
+    }
+    let mut kept = Vec::from_iter(replicas.iter().flat_map(kept_by));
+    kept.sort();
+    assert_eq!(kept, ["inside/lost/file", "written/lost"]);
 }

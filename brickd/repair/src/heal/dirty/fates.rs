@@ -56,6 +56,20 @@ impl DirtyRecords {
         self.objects.get(&gfid).map_or(Fate::Unknown, |it| it.fate)
     }
 
+    /// Returns whether the target lacks changes to the bytes or the entries of `gfid`, which no
+    /// change has removed.
+    pub fn has_missed_content(&self, gfid: Gfid) -> bool {
+        let pending = self.pending_parts(gfid);
+        self.fate(gfid) == Fate::Named && (pending.bytes || pending.names)
+    }
+
+    /// Returns the objects that are lost, or whose content the target has missed.
+    pub fn changed_or_lost(&self) -> Vec<Gfid> {
+        let all = self.objects.keys().copied();
+        all.filter(|it| self.fate(*it) == Fate::Lost || self.has_missed_content(*it))
+            .collect()
+    }
+
     /// Returns whether `gfid` has a dirty record.
     pub fn lists(&self, gfid: Gfid) -> bool {
         self.objects.contains_key(&gfid)

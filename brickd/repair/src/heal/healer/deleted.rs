@@ -5,7 +5,7 @@ use mortar_common::destruction::Site;
 use mortar_proto::data::FreeStep;
 use mortar_proto::data::change::Step;
 
-use super::super::dirty::{CompareScope, DirtyState};
+use super::super::dirty::{CompareScope, DirtyState, Fate};
 use super::super::footprint::END_OF_FILE;
 use super::super::port::{HealError, Key};
 use super::super::query::file_type;
@@ -21,6 +21,15 @@ impl Healer<'_> {
             self.finish_object(gfid);
             return Ok(());
         }
+        let log = self.heal_log();
+        // A removal holds the key until it is recorded.
+        with_keys(self.port, &[Key::Object(gfid)], || {
+            if log.with_records(|it| it.has_missed_content(gfid)) {
+                // This outlasts the records of that content.
+                log.edit(|dirty, record| dirty.raise_fate(gfid, Fate::Lost, record))?;
+            }
+            Ok(())
+        })?;
         if self
             .heal_log()
             .with_records(|dirty| dirty.pending_parts(gfid))
@@ -114,8 +123,22 @@ impl Healer<'_> {
     /// Handles an object that is deleted on the source but still linked on the heal target,
     /// although the heal log lists no such entry. The object is not freed. The first such case
     /// starts a full scan of both replicas for differences; later ones are only logged.
+    ///
+    /// A lost object keeps its record until that scan has ended. Otherwise the scan would take the
+    /// target's outdated copy for an intact one.
     fn handle_unexplained_link(&mut self, gfid: Gfid) -> Result<(), HealError> {
-        self.finish_object(gfid);
+        let (is_lost, is_comparing) = self.heal_log().with_records(|it| {
+            (
+                it.fate(gfid) == Fate::Lost,
+                it.comparison_generation().is_some(),
+            )
+        });
+        if is_lost && is_comparing {
+            return Ok(());
+        }
+        if !is_lost || self.comparisons_left == 0 {
+            self.finish_object(gfid);
+        }
         if self.comparisons_left > 0 {
             self.comparisons_left -= 1;
             tracing::info!(%gfid, "heal: the target replica has a directory entry for an object that does not \

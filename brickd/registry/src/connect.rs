@@ -21,6 +21,8 @@ const CHANNELS_MAX: usize = 64;
 const AGE_MAX_MS: u64 = 60_000;
 /// Age at which a channel that reaches the wrong peer is replaced, in milliseconds.
 const WRONG_AGE_MAX_MS: u64 = 2_000;
+/// Time without a lookup after which a channel is closed. Each open one costs keepalive pings.
+const UNUSED_MAX: Duration = Duration::from_secs(8);
 /// Keepalive ping interval, in milliseconds. TCP alone takes minutes to detect a network partition.
 const PING_EVERY_MS: u64 = 2000;
 /// Keepalive ping timeout, in milliseconds.
@@ -42,6 +44,7 @@ struct CachedChannel {
     address: String,
     channel: Channel,
     since: Instant,
+    used_at: Instant,
 }
 
 impl Connections {
@@ -71,7 +74,18 @@ impl Connections {
     /// # Errors
     /// A message if the peer's host and port are not a valid address.
     pub fn open_uncached(&self, peer: &Peer) -> Result<Channel, String> {
-        self.open(&self.dialer, &address(peer))
+        self.open_once(&address(peer))
+    }
+
+    /// Like [`Connections::open_uncached`], for `address` (HOST:PORT).
+    pub(super) fn open_once(&self, address: &str) -> Result<Channel, String> {
+        self.open(&self.dialer, address)
+    }
+
+    /// Drops the channels that nobody has asked for lately. Their calls in progress continue.
+    pub(super) fn close_unused(&self) {
+        self.lock()
+            .retain(|cached| cached.used_at.elapsed() < UNUSED_MAX);
     }
 
     fn open(&self, dialer: &Dialer, address: &str) -> Result<Channel, String> {
@@ -126,7 +140,8 @@ impl Connections {
             && self.age_max.is_none_or(|most| found.since.elapsed() < most)
         {
             let channel = found.channel.clone();
-            channels.push_back(found);
+            let used_at = mortar_sys::now();
+            channels.push_back(CachedChannel { used_at, ..found });
             return Ok(channel);
         }
         let channel = self.open(&self.dialer, address)?;
@@ -137,6 +152,7 @@ impl Connections {
             address: address.to_owned(),
             channel: channel.clone(),
             since: mortar_sys::now(),
+            used_at: mortar_sys::now(),
         });
         Ok(channel)
     }

@@ -15,6 +15,7 @@ use mortar_proto::control::Empty;
 use mortar_proto::control::pool_client::PoolClient;
 use mortar_sys::Mutex;
 use serde::{Deserialize, Serialize};
+use tonic::transport::Channel;
 
 use super::LocalPeer;
 use super::disk::{Key, Put, to_json};
@@ -28,6 +29,8 @@ const POLL_MS: u64 = 1000;
 const QUERY_TIMEOUT_MS: u64 = 500;
 /// Maximum number of peers queried in each poll after the first.
 const QUERIES_MAX: usize = 8;
+/// In a pool with more peers than that, the quorum is confirmed once in this many polls.
+const POLLS_PER_QUORUM_CHECK: usize = 10;
 
 /// A newer generation of this peer's pool that was started without this peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -123,18 +126,27 @@ fn next_status(
 /// Periodically polls other peers to detect that `registry recover` has restarted the pool without
 /// this peer. Runs until the registry stops.
 pub async fn run(inner: Weak<LocalPeer>) {
-    let (mut queried, mut asked) = (0, BTreeSet::new());
-    loop {
+    let (mut has_quorum, mut asked) = (false, BTreeSet::new());
+    for poll in 0.. {
         let Some(inner) = inner.upgrade() else { return };
         if *inner.stopping.borrow() {
             return;
         }
         if let Some(node) = inner.node() {
-            inner.poll_generations(&node, queried).await;
+            let may_poll_slowly = node.generation_tracker.get() == GenerationStatus::Current
+                && inner.known_peers(&node).len() > QUERIES_MAX;
+            if may_poll_slowly && poll % POLLS_PER_QUORUM_CHECK == 0 {
+                has_quorum = inner.barrier().await.is_ok();
+            }
+            if may_poll_slowly && has_quorum {
+                inner.poll_one_peer(&node, poll).await;
+            } else {
+                inner.poll_generations(&node, poll * QUERIES_MAX).await;
+            }
             let returned = node.generation_tracker.peers_in_other_generations();
             inner.learn_from_returned_peers(returned, &mut asked).await;
         }
-        queried += QUERIES_MAX;
+        inner.connections.close_unused();
         drop(inner);
         tokio::time::sleep(Duration::from_millis(POLL_MS)).await;
     }
@@ -177,6 +189,24 @@ impl LocalPeer {
         next
     }
 
+    /// Notes the generation of one other peer, a different one in each `poll`. That is enough for a
+    /// peer with quorum, which cannot be superseded. It keeps no connection open, so its idle
+    /// traffic does not grow with the pool.
+    async fn poll_one_peer(&self, node: &Node, poll: usize) {
+        let others = self.known_peers(node);
+        // The offset keeps all peers from asking the same one.
+        let offset = others.partition_point(|it| it.0 < node.pool.peer);
+        let Some(at) = (offset + poll).checked_rem(others.len()) else {
+            return;
+        };
+        let (_, host, address) = &others[at];
+        if let Ok(channel) = self.connections.open_once(address) {
+            let report = query_generation(host, channel).await;
+            node.generation_tracker
+                .record_reports(&node.pool, report.as_slice());
+        }
+    }
+
     /// Returns whether the pool that `registry recover` re-created without this peer is still
     /// running, so that this peer could rejoin it. Queries the peer named in `newer`, which
     /// reported the recovery. That peer must reply, belong to this pool, and have a higher
@@ -210,27 +240,7 @@ impl LocalPeer {
     }
 
     async fn query_generation(&self, host: &str, address: &str) -> Option<GenerationReport> {
-        let channel = self.connections.to_address(address).ok()?;
-        let mut client = PoolClient::new(channel);
-        let queried = async {
-            let identity = client.identify(Empty {}).await.ok()?.into_inner();
-            // Older releases report the generation only in the status reply.
-            let generation = match identity.generation {
-                0 => client.status(Empty {}).await.ok()?.get_ref().generation,
-                generation => generation,
-            };
-            Some(GenerationReport {
-                peer: identity.peer,
-                host: host.to_owned(),
-                pool: identity.pool,
-                generation,
-                generation_id: identity.generation_id,
-                is_active: identity.goes_on,
-            })
-        };
-        tokio::time::timeout(Duration::from_millis(QUERY_TIMEOUT_MS), queried)
-            .await
-            .ok()?
+        query_generation(host, self.connections.to_address(address).ok()?).await
     }
 
     /// Stores `next`, the verdict on whether `registry recover` has made this peer's registry
@@ -270,6 +280,29 @@ impl LocalPeer {
         node.generation_tracker.set(next);
         instance.applied.wake_subscribers();
     }
+}
+
+async fn query_generation(host: &str, channel: Channel) -> Option<GenerationReport> {
+    let mut client = PoolClient::new(channel);
+    let queried = async {
+        let identity = client.identify(Empty {}).await.ok()?.into_inner();
+        // Older releases report the generation only in the status reply.
+        let generation = match identity.generation {
+            0 => client.status(Empty {}).await.ok()?.get_ref().generation,
+            generation => generation,
+        };
+        Some(GenerationReport {
+            peer: identity.peer,
+            host: host.to_owned(),
+            pool: identity.pool,
+            generation,
+            generation_id: identity.generation_id,
+            is_active: identity.goes_on,
+        })
+    };
+    tokio::time::timeout(Duration::from_millis(QUERY_TIMEOUT_MS), queried)
+        .await
+        .ok()?
 }
 
 /// Shared generation status of one Raft instance, and the peers found in other generations.

@@ -1,5 +1,5 @@
 //! An idle mount costs a host one connection and no thread, yet keeps its session and stays coherent.
-//! A peer that shares no replica set with it costs no thread either.
+//! A peer that shares no replica set with it costs neither.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -33,6 +33,21 @@ fn a_host_watches_only_the_peers_that_share_a_replica_set() {
         watches("gfs01", "gfs02") && watches("gfs02", "gfs01")
     });
     assert!(!watches("gfs01", "gfs03") && !watches("gfs03", ""));
+}
+
+#[test]
+fn an_idle_host_of_a_large_pool_is_connected_to_few_peers() {
+    let names = Vec::from_iter((1..=12).map(|it| format!("gfs{it:02}")));
+    let names = Vec::from_iter(names.iter().map(String::as_str));
+    let cluster = Cluster::new(&names);
+    cluster.form_pool(&names);
+    // The last ones have no vote.
+    let (last, others) = (cluster.host(names[11]), &names[5..11]);
+    last.mortar("status").ok();
+    wait_until(IDLE_TIMEOUT, "most connections are closed", || {
+        let is_connected = |it: &&&str| last.connections_with(cluster.host(it)) > 0;
+        others.iter().filter(is_connected).count() <= 1
+    });
 }
 
 #[test(guarantee, long)]

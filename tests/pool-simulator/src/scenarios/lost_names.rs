@@ -455,7 +455,11 @@ fn a_lost_name_does_not_return_with_old_content(world: &World, _: &mut Random) {
     let replicas = populate(world, &directories, &files);
     for (directory, file) in directories.iter().zip(&files) {
         let path = format!("/top/{file}");
-        lose_after_missed_changes(world, (directory, &["lost"]), || {
+        let lost: &[&str] = match directory.as_str() {
+            "inside" => &["lost/file", "lost"],
+            _ => &["lost"],
+        };
+        lose_after_missed_changes(world, (directory, lost), || {
             if directory == "replaced" {
                 app.remove(&path).unwrap();
             }

@@ -53,6 +53,7 @@ set -- "$tree/usr/bin/mortar" "$tree/usr/sbin/brickd" "$tree/usr/sbin/mount.mort
 strip --remove-section=.comment "$@"
 gzip -9n "$tree"/usr/share/man/man[18]/*
 ln -s mount.mortar.8.gz "$tree/usr/share/man/man8/mount.fuse.mortar.8.gz"
+ln -s mount.mortar.8.gz "$tree/usr/share/man/man8/umount.mortar.8.gz"
 install -D -m 644 -t "$tree/usr/share/doc/mortar" "$here"/monitoring/*
 gzip -9n <"$here/../CHANGELOG.md" >"$tree/usr/share/doc/mortar/NEWS.gz"
 install -D -m 755 -t "$tree/DEBIAN" "$here/debian/postinst" "$here/debian/prerm" "$here/debian/postrm"

@@ -41,7 +41,8 @@ remove() {
         systemctl disable --now brickd.service 2>/dev/null || :
     fi
     rm -f "$root/usr/sbin/brickd" "$root/usr/bin/mortar" "$root/sbin/mount.mortar" \
-        "$root/sbin/mount.fuse.mortar" "$bash_dir/mortar" "$zsh_dir/_mortar" "$fish_dir/mortar.fish" \
+        "$root/sbin/mount.fuse.mortar" "$root/sbin/umount.mortar" \
+        "$bash_dir/mortar" "$zsh_dir/_mortar" "$fish_dir/mortar.fish" \
         "$unit_dir/brickd.service" "$root/etc/logrotate.d/mortar" "$man_dir/man1/mortar.1" \
         "$man_dir"/man1/mortar-*.1 "$man_dir/man8/brickd.8" "$man_dir/man8/mount.mortar.8" \
         "$unit_dir/autofs.service.d/mortar.conf" "$root/etc/needrestart/conf.d/mortar.conf"
@@ -70,6 +71,7 @@ install -D -m 755 "$build/mortar" "$root/usr/bin/mortar"
 install -D -m 755 "$build/mount-mortar" "$root/sbin/mount.mortar"
 # mount(8) looks for the type in /proc/mounts when it remounts.
 ln -sf mount.mortar "$root/sbin/mount.fuse.mortar"
+ln -sf mount.mortar "$root/sbin/umount.mortar"
 install -D -m 644 "$here/brickd.service" "$unit_dir/brickd.service"
 install -D -m 644 "$here/logrotate" "$root/etc/logrotate.d/mortar"
 install -D -m 755 "$here/mortar-fstab-generator" "$generator"

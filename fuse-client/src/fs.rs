@@ -17,6 +17,7 @@ pub(crate) mod credentials;
 mod distribution;
 mod file_io;
 mod locking;
+mod losses;
 mod metadata;
 mod page_cache;
 mod restart;
@@ -53,6 +54,7 @@ pub use file_io::read_write::{
 pub use file_io::write_behind::BufferFlusher;
 pub use locking::lock::{Interrupt, LockCallback, LockRange, LockRequest, LockWait};
 pub use locking::pending_releases::PendingReleases;
+pub use losses::LOSS_XATTR;
 pub use metadata::attr::{AttrChange, TimeChange};
 pub use metadata::create::NewNode;
 pub use metadata::dir::{AddOutcome, DirSink, ListedEntry, ListingDetail};
@@ -60,15 +62,15 @@ pub use metadata::unlink_rename::RenameHow;
 pub use metadata::xattr::XattrReply;
 pub use page_cache::CachedPages;
 pub(crate) use page_cache::reader_progress::is_runnable;
-pub use restart::Succession;
 pub use restart::replay::{InFlight, Progress};
+pub use restart::{Succession, blame};
 
 /// Maximum number of times that one request is resent to follow a file that migrates between
 /// replica sets.
 const MIGRATIONS_FOLLOWED_MAX: u32 = 8;
 
-/// How long an unmount waits for buffered writes.
-const UNMOUNT_FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long an unmount waits for buffered and logged changes.
+pub(crate) const UNMOUNT_FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The result of a file system operation.
 pub type FsResult<T> = Result<T, FsError>;
@@ -125,6 +127,8 @@ pub struct Fs {
     write_buffers: file_io::write_behind::WriteBuffers,
     listings: ListingCache,
     change_logs: change_log::ChangeLogs,
+    unsent: restart::unsent::UnsentChanges,
+    losses: losses::Losses,
     small_files: file_io::small_files::SmallFiles,
     invalidations: Arc<InvalidationQueue>,
     /// Dentries have their own queue, because a lookup that holds a directory's lock may wait for
@@ -201,10 +205,14 @@ impl Fs {
     ) -> Arc<Fs> {
         let store = router.open_table().store();
         let inodes = Inodes::new(root, settings.attribute_timeout, store);
+        let mut names = KernelNames::new(settings.entry_timeout, store);
+        if settings.write_behind == crate::options::WriteBehind::Full {
+            names.track_all_files();
+        }
         Arc::new(Fs {
             predecessor: Default::default(),
             router,
-            names: mortar_sys::Mutex::new(KernelNames::new(settings.entry_timeout, store)),
+            names: mortar_sys::Mutex::new(names),
             settings,
             inodes,
             xattrs: XattrCache::default(),
@@ -213,6 +221,8 @@ impl Fs {
             write_buffers: Default::default(),
             listings: ListingCache::default(),
             change_logs: Default::default(),
+            unsent: restart::unsent::UnsentChanges::new(store),
+            losses: Default::default(),
             small_files: Default::default(),
             invalidations: InvalidationQueue::new(store),
             dentry_invalidations: InvalidationQueue::new(store),

@@ -104,7 +104,7 @@ pub(crate) fn init_loop(
     let start = || match options.fuse_loop {
         FuseLoop::Own => {
             let inbox = memory
-                .map(|it| Inbox::open(it, &device))
+                .map(|it| Inbox::open(it, &device, mortar_client::session::Exit::Imposed))
                 .transpose()?
                 .unwrap_or_default();
             let flags = own::handshake(&device, options.listing, idmap)?;

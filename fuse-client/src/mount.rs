@@ -2,6 +2,7 @@
 
 mod connect;
 mod daemon;
+mod losses;
 mod remount;
 mod restart;
 pub(crate) mod succession;
@@ -49,7 +50,10 @@ pub fn main() -> ExitCode {
 pub fn main_from(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     nss::disable_modules_if_static();
     let arguments = Vec::from_iter(arguments);
-    if let Some(status) = keeper::run_role().or_else(|| restart::run_if_asked(&arguments)) {
+    if let Some(status) = keeper::run_role()
+        .or_else(|| restart::run_if_asked(&arguments))
+        .or_else(|| losses::run_if_asked(&arguments))
+    {
         return status;
     }
     let is_gluster = arguments
@@ -104,6 +108,7 @@ pub fn main_from(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         run(&options, &arguments, || Ok(()))
     } else {
         daemon::start(|mounted| run(&options, &arguments, mounted))
+            .inspect(|()| losses::register_unmount_helper(&options))
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,

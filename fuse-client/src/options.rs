@@ -61,7 +61,8 @@ Mount options (-o), in addition to the generic ones (ro, noatime, nosuid, …):
   remount                       change ro, noatime, nosuid, nodev, noexec of a mount
 GlusterFS's other mount options are accepted and have no effect; a warning names those that matter.
 
-'mount.mortar --restart DIR|--all' moves live mounts to this release. Their programs see a pause.";
+'mount.mortar --restart DIR|--all' moves live mounts to this release. Their programs see a pause.
+'mount.mortar --acknowledge-loss DIR' shows what a mount with write-behind=full has lost, and lets it continue.";
 
 /// The command line that mount(8) passes to a helper: `mount.mortar SPEC DIR [-fnsv] [-o OPTIONS]`.
 #[derive(Parser, Debug)]
@@ -69,7 +70,7 @@ GlusterFS's other mount options are accepted and have no effect; a warning names
     name = "mount.mortar",
     version,
     about = "Mounts a Mortar volume",
-    override_usage = "mount.mortar [OPTIONS] <SPEC> <MOUNT_POINT>\n       mount.mortar --restart <DIR|--all>",
+    override_usage = "mount.mortar [OPTIONS] <SPEC> <MOUNT_POINT>\n       mount.mortar --restart <DIR|--all>\n       mount.mortar --acknowledge-loss <DIR>",
     after_help = OPTIONS_HELP
 )]
 pub struct CommandLine {

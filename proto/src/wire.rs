@@ -26,7 +26,7 @@ pub const NEWEST: u32 = 1;
 pub const OLDEST: u32 = 1;
 /// The highest pool level that this release supports. Level 0 is release 0.1.0, and level 1 adds
 /// reporting the level. The later ones follow.
-pub const LEVEL: u32 = LEVEL_DISKS;
+pub const LEVEL: u32 = LEVEL_LOGGED_LINKS;
 /// New directories inherit their parent's placement policy: `CreateStep.placement`.
 pub const LEVEL_PLACEMENT: u32 = 2;
 /// A volume's replica count can change: the registry command `ChangeCopies`.
@@ -103,6 +103,8 @@ pub const LEVEL_DIGESTS: u32 = 32;
 pub const LEVEL_HOLDS: u32 = 33;
 /// The pool has disks, zones and maintenance, and a replica set can have outgoing bricks.
 pub const LEVEL_DISKS: u32 = 34;
+/// A batch of a change log may contain a `Link`.
+pub const LEVEL_LOGGED_LINKS: u32 = 35;
 /// The release that sends no [`Program`].
 const FIRST_RELEASE: &str = "0.1.0";
 

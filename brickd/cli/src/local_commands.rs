@@ -18,11 +18,12 @@ const HELPER: &str = "mount.mortar";
 const REMOUNT_HELPER: &str = "mount.fuse.mortar";
 
 /// Returns whether this program was invoked as a mount(8) helper, through a link named
-/// `mount.mortar` or `mount.fuse.mortar`, or GlusterFS's names for them.
+/// `mount.mortar` or `mount.fuse.mortar`, or GlusterFS's names for them, or as that of umount(8).
 pub fn is_mount_helper() -> bool {
     [
         HELPER,
         REMOUNT_HELPER,
+        "umount.mortar",
         "mount.glusterfs",
         "mount.fuse.glusterfs",
     ]

@@ -44,6 +44,7 @@ impl Distributor {
                 Op::Create(_)
                     | Op::Write(_)
                     | Op::Setattr(_)
+                    | Op::Link(_)
                     | Op::Unlink(_)
                     | Op::Rmdir(_)
                     | Op::Rename(_)

@@ -24,7 +24,7 @@ use mortar_common::placement::policy::{
 };
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, Object, Op, Presence};
-use mortar_proto::wire::LEVEL_SPILL;
+use mortar_proto::wire::{LEVEL_LOGGED_LINKS, LEVEL_SPILL};
 use mortar_sys::{Mutex, now_ms};
 
 use self::directory_stats::DirectoryTable;
@@ -91,12 +91,17 @@ impl Distributor {
 
     /// Returns whether all peers can create an unnamed file in another set than its directory.
     fn places_unnamed_files(&self) -> bool {
+        self.recent_pool_level() >= LEVEL_SPILL
+    }
+
+    /// Returns the level that all peers support. It may be too low for [`LEVEL_TTL_MS`].
+    fn recent_pool_level(&self) -> u32 {
         let ((mut level, until_ms), now_ms) = (*self.placement_hints.level.lock(), now_ms());
         if now_ms >= until_ms {
             level = self.pool_level();
             *self.placement_hints.level.lock() = (level, now_ms + LEVEL_TTL_MS);
         }
-        level >= LEVEL_SPILL
+        level
     }
 
     /// If `ops` is a single granted directory delegation, adds the placement policy and the limits
@@ -131,6 +136,8 @@ impl Distributor {
                 // The counts for clients are corrected later.
                 links: directory.nlink,
                 target_bytes_max: self.replica.target_bytes_max(),
+                logs_links: self.recent_pool_level() >= LEVEL_LOGGED_LINKS,
+                default_acl: brickd_namespace::plan::default_acl_of(directory, self.store()),
             }));
         }
     }

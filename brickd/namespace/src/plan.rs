@@ -66,7 +66,7 @@ pub use cross_set::remote::{
 pub use cross_set::remote_request::{RemoteObject, RemoteRequest, RemoteResult};
 pub use cross_set::rename_decision::Decision;
 pub use cross_set::unnamed::LinkIntent;
-pub use delegation::{describe_batch, plan_logged};
+pub use delegation::{default_acl_of, describe_batch, plan_logged};
 pub use project::growth_of;
 pub use read::{READ_BYTES_MAX, keys_to_repeat_under, read};
 pub use reply::{build_reply, error_reply, rebuild_reply, returned_gfid};

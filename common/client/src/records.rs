@@ -24,7 +24,9 @@ const RAW: u8 = 1;
 const LEN_SHIFT: u32 = 8;
 const REPLACES_SHIFT: u32 = 32;
 /// A message up to this size is encoded on the stack.
-const STACK_BYTES: usize = 256;
+const STACK_BYTES: usize = 512;
+/// Maximum size of the data that follows a message.
+pub const DATA_BYTES_MAX: usize = CHUNK_WORDS * 8 / 2;
 
 /// A message that can be stored.
 pub trait Stored: prost::Message + Default {
@@ -42,7 +44,7 @@ kinds! {
     Identity = 2, View = 3, Session = 4, ServedEpoch = 5, PageCaches = 6, Call = 7, Open = 8,
     Migration = 9, Lock = 10, Holder = 11, LostLocks = 12, Unlock = 13, Handle = 14, Unsynced = 15,
     Buffered = 16, Padding = 17, Dentry = 18, Invalidation = 19, SnapshotInode = 20,
-    MountedSnapshot = 21, Backlog = 22, Takeover = 23,
+    MountedSnapshot = 21, Backlog = 22, Takeover = 23, Unsent = 24, Overflow = 25, LockLoss = 26,
 }
 
 /// The records of one mount. The default store keeps nothing.
@@ -166,6 +168,21 @@ impl Store {
         }
     }
 
+    /// Like [`Store::keep`], and stores `data` in the same record. An update of the value drops the
+    /// data. It must not exceed [`DATA_BYTES_MAX`].
+    pub fn keep_with_data<T: Stored>(self, value: T, data: &[u8]) -> Kept<T> {
+        let slot = self
+            .0
+            .and_then(|it| it.begin_update(Slot::default(), &value, data));
+        Kept {
+            record: Record {
+                store: self,
+                slot: slot.unwrap_or_default(),
+            },
+            value,
+        }
+    }
+
     /// Returns the values of type `T` that the previous client process has saved in shared memory.
     /// Each is returned only once.
     ///
@@ -173,13 +190,7 @@ impl Store {
     /// If a bug has corrupted one. The mount cannot continue without it.
     pub fn inherit<T: Stored>(self) -> impl Iterator<Item = Kept<T>> {
         self.take_inherited(T::KIND).map(move |(slot, words)| {
-            let len = (words[0].load(Acquire) as u32 >> LEN_SHIFT) as usize;
-            let bytes = Vec::from_iter(
-                words[1..]
-                    .iter()
-                    .flat_map(|it| it.load(Relaxed).to_le_bytes())
-                    .take(len),
-            );
+            let bytes = load_bytes(&words[1..], message_len(words));
             Kept {
                 value: T::decode(&bytes[..]).expect("a record of the mount is corrupt"),
                 record: Record { store: self, slot },
@@ -241,6 +252,29 @@ impl Slot {
     }
 }
 
+/// Returns the length of the message in the slot that begins with `words`.
+fn message_len(words: &[AtomicU64]) -> usize {
+    (words[0].load(Acquire) as u32 >> LEN_SHIFT) as usize
+}
+
+fn load_bytes(words: &[AtomicU64], len: usize) -> Vec<u8> {
+    let bytes = words.iter().flat_map(|it| it.load(Relaxed).to_le_bytes());
+    bytes.take(len).collect()
+}
+
+/// Copies `bytes` to the start of `words`, and pads the last word with zeros.
+fn store_bytes(words: &[AtomicU64], bytes: &[u8]) {
+    let (whole, rest) = bytes.as_chunks();
+    for (word, bytes) in words.iter().zip(whole) {
+        word.store(u64::from_le_bytes(*bytes), Relaxed);
+    }
+    if !rest.is_empty() {
+        let mut last = [0; 8];
+        last[..rest.len()].copy_from_slice(rest);
+        words[whole.len()].store(u64::from_le_bytes(last), Relaxed);
+    }
+}
+
 fn slot_at(chunk: usize, class: usize, at: usize) -> Slot {
     Slot((chunk * CHUNK_WORDS / UNIT_WORDS + (at << class)) as u32)
 }
@@ -294,20 +328,20 @@ impl Arena {
         Some(slot_at(chunk, class, used))
     }
 
-    /// Writes `value` to a new slot, marked as superseding the record in `old`. Returns the new
-    /// slot, or `None` if the shared memory is full.
-    fn begin_update<T: Stored>(&self, old: Slot, value: &T) -> Option<Slot> {
+    /// Writes `value` and `data` to a new slot, marked as superseding the record in `old`. Returns
+    /// the new slot, or `None` if the shared memory is full.
+    fn begin_update<T: Stored>(&self, old: Slot, value: &T, data: &[u8]) -> Option<Slot> {
         let len = value.encoded_len();
         let mut stack = [0; STACK_BYTES];
         let heap = std::cell::OnceCell::new();
         let bytes = match value.encode(&mut &mut stack[..]) {
             Ok(()) => &stack[..len.next_multiple_of(8)],
-            Err(_too_long) => heap.get_or_init(|| [&value.encode_to_vec()[..], &[0; 7]].concat()),
+            Err(_too_long) => heap.get_or_init(|| value.encode_to_vec()),
         };
-        let slot = self.allocate(1 + len.div_ceil(8))?;
-        for (word, bytes) in self.at(slot)[1..].iter().zip(bytes.as_chunks().0) {
-            word.store(u64::from_le_bytes(*bytes), Relaxed);
-        }
+        let data_at = 1 + len.div_ceil(8);
+        let slot = self.allocate(data_at + data.len().div_ceil(8))?;
+        store_bytes(&self.at(slot)[1..], bytes);
+        store_bytes(&self.at(slot)[data_at..], data);
         self.at(slot)[0].store(
             u64::from(T::KIND) | (len as u64) << LEN_SHIFT | u64::from(old.0) << REPLACES_SHIFT,
             Release,
@@ -330,11 +364,16 @@ impl Record {
     /// Atomically replaces the content of this shared-memory record with `value`.
     pub fn set(&mut self, value: &impl Stored) {
         if let Some(arena) = self.store.0
-            && let Some(slot) = arena.begin_update(self.slot, value)
+            && let Some(slot) = arena.begin_update(self.slot, value, &[])
         {
             arena.finish_update(slot);
             self.store.erase(std::mem::replace(&mut self.slot, slot));
         }
+    }
+
+    /// Returns whether this record holds nothing.
+    pub fn is_empty(&self) -> bool {
+        self.slot.existing().is_none()
     }
 
     /// Erases the content of this shared-memory record.
@@ -358,6 +397,15 @@ impl<T: Stored> Kept<T> {
         let result = change(&mut self.value);
         self.record.set(&self.value);
         result
+    }
+
+    /// Returns the `len` bytes that [`Store::keep_with_data`] has stored.
+    pub fn data(&self, len: usize) -> Vec<u8> {
+        let Some((arena, slot)) = self.record.store.0.zip(self.record.slot.existing()) else {
+            return Vec::new();
+        };
+        let words = arena.at(slot);
+        load_bytes(&words[1 + message_len(words).div_ceil(8)..], len)
     }
 
     /// Detaches and returns the shared-memory record of this value. Later updates of the value are
@@ -410,8 +458,21 @@ mod tests {
             store
                 .0
                 .unwrap()
-                .begin_update(only.record.slot, &named(len + 2));
+                .begin_update(only.record.slot, &named(len + 2), &[]);
             std::mem::forget(only);
+        }
+    }
+
+    #[test]
+    fn a_successor_finds_the_data_of_a_record() {
+        let words = memory(12);
+        for len in (0..40).chain([DATA_BYTES_MAX]) {
+            let data = Vec::from_iter((0..len).map(|it| it as u8));
+            let store = Store::open(words).unwrap();
+            std::mem::forget(store.keep_with_data(named(len % 11), &data));
+            let found = Store::open(words).unwrap().inherit::<mount::Dentry>();
+            let found = Vec::from_iter(found.map(|it| (it.name.len(), it.data(len))));
+            assert!(found == [(len % 11, data)], "{len} bytes");
         }
     }
 

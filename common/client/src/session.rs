@@ -49,7 +49,7 @@ pub use journal::Journal;
 pub use leases::{Caching, LocalOpen};
 pub use mortar_proto::Requester;
 pub use request::{Call, CallReply, Idempotency, Precondition, RECHECK_AFTER_MS};
-pub use restart::Lineage;
+pub use restart::{Exit, Lineage};
 pub use wait_policy::{WaitPolicy, caller_is_dying, has_pending_signal, is_unmounting};
 
 /// No shorter outage is reported. This is the default timeout of a session, and exceeds the

@@ -3,7 +3,7 @@
 //! | record | its use |
 //! |---|---|
 //! | the gfid last seen under a name | An unlink or rename names the expected object without a lookup. |
-//! | the names of each file | With a long `entry-timeout`, they are looked up again before the file is used. |
+//! | the names of each file | With a long `entry-timeout`, they are looked up again before the file is used. With `write-behind=full`, they tell where a write was lost. |
 //! | the location of each directory | Paths are rebuilt from them, and moves by other mounts are detected. |
 //!
 //! Which dentries a lease covers is recorded with that lease, because a recall must see both at once.
@@ -62,6 +62,7 @@ pub type Renamed<'a> = (Place<'a>, Option<(Gfid, NodeId)>);
 pub struct KernelNames {
     store: Store,
     entry_timeout: Duration,
+    tracks_all_files: bool,
     gfids: HashMap<u64, Gfid>,
     gfid_order: VecDeque<u64>,
     files: HashMap<Name, (NodeId, Record)>,
@@ -86,6 +87,11 @@ impl KernelNames {
             store,
             ..Default::default()
         }
+    }
+
+    /// Keeps the names of files whatever the timeout, for [`KernelNames::parents_of`].
+    pub fn track_all_files(&mut self) {
+        self.tracks_all_files = true;
     }
 
     /// Restores the records of the kernel's dentries that the previous client process has stored.
@@ -214,11 +220,18 @@ impl KernelNames {
         self.displaced.remove(&directory).as_ref().map(location_of)
     }
 
+    /// Returns the directories in which the kernel has cached a name of `file`.
+    pub fn parents_of(&self, file: NodeId) -> impl Iterator<Item = Gfid> {
+        let names = self.names_of_files.get(&file).into_iter().flatten();
+        names.map(|it| it.0.0)
+    }
+
     /// Returns the names of `file` that the kernel may still have cached, and that were verified so
     /// long ago that the bricks would no longer detect their removal by another mount.
     pub fn unverified_names(&self, file: NodeId, now: Instant) -> impl Iterator<Item = &Name> {
         let names = self.names_of_files.get(&file).into_iter().flatten();
         names
+            .filter(|_| self.entry_timeout > BRICK_DETECTION_WINDOW)
             .filter(move |(_, it)| now > it.verified + BRICK_DETECTION_WINDOW)
             .filter(move |(_, it)| now - it.returned < self.entry_timeout + BRICK_DETECTION_WINDOW)
             .map(|it| it.0)
@@ -236,7 +249,7 @@ impl KernelNames {
     }
 
     fn put_file(&mut self, place: Place<'_>, node: NodeId, now: Instant) {
-        if self.entry_timeout > BRICK_DETECTION_WINDOW {
+        if self.tracks_all_files || self.entry_timeout > BRICK_DETECTION_WINDOW {
             let name: Name = (place.parent, place.name.into());
             let times = Times {
                 returned: now,

@@ -14,20 +14,21 @@
 //! | A write is buffered only if nothing else of its set is unsent. | A progress file lists files that never come. |
 //! | A read waits for the entries on its objects. | A listing lacks a file that has been created. |
 //! | fsync, unlock, rename, link and removal wait for all sets. | A manifest is published, and its files never come. |
-//! | After the loss of an entry or a buffer, every change fails until the next mount. | Some files are missing, and tar exits with 0. |
+//! | A successor sends the logs that it inherits before it serves a request, or returns a delegation. | A closed file is missing, or another mount takes its name. |
+//! | A loss discards the rest of its log, and makes [further changes](super::losses) fail. | Some files are missing, and tar exits with 0. |
 
 mod delegations;
 mod entries;
+mod inheritance;
 mod ordering;
 mod prediction;
 mod sender;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Once, OnceLock};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
-use mortar_client::records::Record;
 use mortar_client::session::{Call, CallReply, Idempotency, Session, WaitPolicy};
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid};
@@ -38,6 +39,7 @@ use mortar_sys::{Mutex, Signal, now_ms};
 
 use self::delegations::{Delegations, Standing};
 use self::entries::Entries;
+pub(super) use self::ordering::objects_of;
 use self::prediction::Predictor;
 use crate::fs::{Fs, FsResult, InFlight};
 use crate::options::WriteBehind;
@@ -51,9 +53,10 @@ const ATTEMPTS_MAX: usize = 6;
 #[derive(Debug, Default)]
 pub(super) struct ChangeLogs {
     by_set: Mutex<BTreeMap<SetIndex, Arc<ChangeLog>>>,
-    /// Set when an entry or a buffered write is lost. Its record passes that on to the successors
-    /// of this process.
-    loss: OnceLock<Record>,
+    /// The entries of a previous client process, until their logs are started.
+    inherited: Mutex<BTreeMap<SetIndex, Entries>>,
+    /// Set until all those entries have arrived or are lost.
+    has_inherited: AtomicBool,
     /// Nothing is logged before this time.
     suspended_until_ms: AtomicU64,
 }
@@ -87,11 +90,6 @@ enum Obstacle {
 }
 
 impl ChangeLogs {
-    /// Fails with EIO if logged or buffered changes have been lost.
-    pub fn check(&self) -> FsResult<()> {
-        self.loss.get().map_or(Ok(()), |_| Err(FsError::Io))
-    }
-
     /// Wakes the sender thread of each write-behind log, so that it checks whether the primary has
     /// recalled the right to change a directory locally (a delegation).
     pub fn wake(&self) {
@@ -234,6 +232,7 @@ impl ChangeLogger<'_> {
             // A primary may refuse the change of a service, which would lose the log of all
             // programs.
             && call.precondition.is_none_or(|it| it.service_locks().is_empty())
+            && InFlight::may_defer()
         {
             for _ in 0..ATTEMPTS_MAX {
                 call.precondition.map_or(Ok(()), |it| it.check())?;
@@ -253,9 +252,11 @@ impl ChangeLogger<'_> {
                 }
             }
         }
-        // What it has waited for may have been lost.
-        log.send_in_order(call, |it| {
-            self.fs.change_logs.check().and_then(|()| send(it))
+        log.send_in_order(call, |call| {
+            // What it has waited for may have been lost.
+            let mut ops = call.ops.iter().flat_map(|it| &it.op);
+            ops.try_for_each(|it| self.fs.losses.check_op(call.caller, it))?;
+            send(call)
         })
     }
 
@@ -265,12 +266,13 @@ impl ChangeLogger<'_> {
         let session = &log.session;
         let is_elsewhere = |gfid| self.fs.homes().home_of(gfid) != session.set();
         let is_remote = matches!(op, Op::Create(it) if it.gfid.is_none_or(is_elsewhere));
-        let writer = self.fs.callers.origin_of(call.caller).process;
+        let author = self.fs.callers.author_of(call.caller);
         let State {
             entries,
             delegations,
             busy,
         } = &mut *log.state.lock();
+        let is_forbidden = self.fs.losses.check_op(call.caller, op).is_err();
         let mut cache = session.leased().ok_or(Obstacle::Final)?;
         let now_ms = now_ms();
         let is_suspended = now_ms
@@ -278,9 +280,8 @@ impl ChangeLogger<'_> {
                 .fs
                 .change_logs
                 .suspended_until_ms
-                .load(Ordering::SeqCst)
-            || self.fs.change_logs.check().is_err();
-        if is_remote || is_suspended || entries.is_overdue(now_ms) {
+                .load(Ordering::SeqCst);
+        if is_remote || is_suspended || is_forbidden || entries.is_overdue(now_ms) {
             return Err(Obstacle::Final);
         }
         let time = entries.next_time(
@@ -314,11 +315,18 @@ impl ChangeLogger<'_> {
         delegations
             .admit(&mut prediction, &mut cache.overlay)
             .ok_or(Obstacle::Final)?;
-        // If this process dies now, its successor cannot tell whether the change has been applied.
-        call.journal.inspect(|it| it.record_error(FsError::Io));
         let due_before = entries.due_ms();
-        let number = entries.add(&prediction, call.payload, session.open_state(), now_ms);
-        entries.writers.add(writer, now_ms);
+        let store = || {
+            let change = prediction.to_record(session.set(), author, now_ms);
+            self.fs.unsent.add(change, call.payload)
+        };
+        let number = entries.add(
+            (&prediction, call.payload),
+            store,
+            session.open_state(),
+            now_ms,
+        );
+        entries.writers.add(author.process, now_ms);
         if entries.due_ms() != due_before {
             log.due.notify_one();
         }

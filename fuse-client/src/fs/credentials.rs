@@ -5,7 +5,7 @@ use mortar_proto::data::Caller;
 /// The uid and gid of `nobody`.
 pub const NOBODY: u32 = 65_534;
 /// With idmapped mounts allowed, the kernel sends this in every request that creates no object.
-const UNKNOWN_ID: u32 = u32::MAX;
+pub(super) const UNKNOWN_ID: u32 = u32::MAX;
 
 fn numbers<'a>(status: &'a str, field: &str) -> impl Iterator<Item = u32> + use<'a> {
     let line = status.lines().find_map(|it| it.strip_prefix(field));
@@ -59,6 +59,11 @@ pub fn with_ids(caller: Caller) -> Caller {
         file_system
     };
     Caller { uid, gid, ..caller }
+}
+
+/// Returns the real uid of `caller`, or `None` if `/proc` does not show it.
+pub(super) fn real_user(caller: Caller) -> Option<u32> {
+    numbers(&mortar_sys::status_of_thread(caller.pid).ok()?, "Uid:").next()
 }
 
 /// Returns whether `thread` waits in access(2), which acts with the real ids.

@@ -1,6 +1,8 @@
 //! Rebuilds the state of a mount from the records of a dead client process. Caches start empty.
 
+pub mod blame;
 pub(super) mod replay;
+pub(super) mod unsent;
 
 use std::collections::BTreeMap;
 use std::mem::ManuallyDrop;
@@ -10,8 +12,8 @@ use std::time::Duration;
 
 use mortar_client::records::Store;
 use mortar_client::router::Router;
-use mortar_client::session::Session;
-use mortar_common::{FsError, Gfid};
+use mortar_client::session::{Exit, Session};
+use mortar_common::Gfid;
 use mortar_proto::data::{Caller, op};
 use mortar_proto::lease::TERM_MS;
 use mortar_proto::mount;
@@ -62,6 +64,7 @@ impl Succession {
         ));
         self.sessions.iter().for_each(|it| it.take_over());
         self.fs.serve_sessions()?;
+        self.fs.buffer_writer().send_inherited()?;
         self.fs.inherit_snapshot_readers();
         Ok(ManuallyDrop::into_inner(self.requests))
     }
@@ -70,12 +73,12 @@ impl Succession {
 impl Fs {
     /// Restores the file system state that the previous client process has stored for the mount of
     /// the directory `root`. `unanswered` has the ids of the FUSE requests whose replies the kernel
-    /// awaits.
+    /// awaits, and `exit` says how that process has ended.
     pub(crate) fn inherit(
         router: Arc<Router>,
         settings: Settings,
         root: Gfid,
-        unanswered: &[u64],
+        (unanswered, exit): (&[u64], Exit),
     ) -> Succession {
         let sessions = router.sessions();
         let fs = Fs::with_root(router, settings, root, Default::default());
@@ -84,9 +87,15 @@ impl Fs {
         fs.names
             .lock()
             .inherit(|node| fs.inodes.gfid(node).ok(), mortar_sys::now());
-        // The log names a path, which says more than the inode of a lost buffer.
-        fs.change_logger().inherit_losses();
         fs.inherit_handles(unanswered);
+        let calls = fs.store().inherit::<mount::Call>();
+        let (batches, calls) = calls.partition(|it| it.batch.is_some());
+        let mut unsent = fs
+            .unsent
+            .inherit(batches, |it| fs.router.existing_session(it));
+        // The log names a path, which says more than the inode of a lost buffer.
+        fs.change_logger().inherit(&mut unsent, exit);
+        fs.buffer_flusher().inherit(&mut unsent, exit);
         for queued in fs.store().inherit::<mount::Invalidation>() {
             let node = NodeId(queued.node);
             match &queued.name {
@@ -96,7 +105,7 @@ impl Fs {
                     .push(Invalidation::Pages { node, then: None }),
             }
         }
-        let requests = ManuallyDrop::new(fs.inherit_requests(unanswered));
+        let requests = ManuallyDrop::new(fs.inherit_requests(unanswered, calls, unsent.requests));
         Succession {
             fs,
             sessions,
@@ -129,10 +138,6 @@ impl Fs {
             {
                 file.eof_zeros.inherit(padding);
             }
-        }
-        for buffered in store.inherit::<mount::Buffered>() {
-            self.buffer_flusher()
-                .report_lost_writes(buffered.file.unwrap_or_default(), FsError::Io);
         }
         files
             .iter()

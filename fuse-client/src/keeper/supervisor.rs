@@ -106,7 +106,8 @@ pub fn run(estate: Estate) -> io::Result<()> {
         return Ok(());
     }
     let unmounter = Unmounter::inherit(&launch.device, &options);
-    Inbox::open(memory, &device)?.refuse_all(device, || memory.holder(Seat::Workers).is_some())?;
+    Inbox::open(memory, &device, mortar_client::session::Exit::Imposed)?
+        .refuse_all(device, || memory.holder(Seat::Workers).is_some())?;
     if is_terminated.load(SeqCst) {
         unmounter.unmount();
     }

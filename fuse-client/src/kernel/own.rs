@@ -229,7 +229,7 @@ impl<S: RequestHandler> Shared<S> {
                 }
             }
         }
-        let is_condemned = ticket.0.blame() > replay::BLAME_MAX;
+        let is_condemned = ticket.0.blame() > crate::fs::blame::BLAME_MAX;
         let response = || {
             PendingReply::new(message.unique, channel, &self.interrupts)
                 .with_append_guard(turn)

@@ -13,7 +13,9 @@ use super::request::{Operation, Request};
 use super::user_namespace::IdMap;
 use crate::cache::{Attrs, NodeId};
 use crate::fs::credentials::{NOBODY, supplementary_groups, with_ids};
-use crate::fs::{AttrChange, Fs, FsResult, KillSetId, OpenArgs, TimeChange, XattrReply};
+use crate::fs::{
+    AttrChange, Fs, FsResult, KillSetId, LOSS_XATTR, OpenArgs, TimeChange, XattrReply,
+};
 
 /// Open flag that the kernel sets when it opens a file for execution.
 const FMODE_EXEC: i32 = 0x20;
@@ -36,6 +38,12 @@ const SEARCH: u32 = 1;
 pub fn check_permissions(fs: &Fs, ids: Option<&IdMap>, request: &mut Request<'_>) -> FsResult<()> {
     let squashes = fs.squashes_root();
     if !squashes && ids.is_none() {
+        return Ok(());
+    }
+    // That attribute belongs to this host's mount, and not to the volume.
+    if let Operation::GetXattr { name, .. } | Operation::SetXattr { name, .. } = request.op
+        && name == LOSS_XATTR.as_bytes()
+    {
         return Ok(());
     }
     let (caller, groups) = match with_ids(request.caller) {

@@ -173,7 +173,7 @@ pub fn inherit(
         Arc::new(Router::new(view, info)),
         settings,
         identity.root.unwrap_or_default(),
-        unanswered,
+        (unanswered, restarts.last_exit),
     );
     snapshot.iter().for_each(|it| {
         succession

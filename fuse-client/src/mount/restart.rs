@@ -32,7 +32,7 @@ pub fn run_if_asked(arguments: &[OsString]) -> Option<ExitCode> {
         [all] if all == "--all" => {
             mounts::all().map(|it| it.into_iter().filter(Mount::is_mortar).collect())
         }
-        [directory] => mount_on(directory.as_ref()).map(|it| vec![it]),
+        [directory] => own_mount_on(directory.as_ref()).map(|it| vec![it]),
         _ => Err(io::Error::other(
             "--restart takes one mount point, or --all",
         )),
@@ -60,23 +60,29 @@ pub fn run_if_asked(arguments: &[OsString]) -> Option<ExitCode> {
     })
 }
 
-fn mount_on(directory: &Path) -> io::Result<Mount> {
+/// Returns the Mortar mount on `directory`.
+pub(super) fn find_mount(directory: &Path) -> io::Result<Mount> {
     let at = |point: std::path::PathBuf| mounts::at(&point).ok()?.filter(Mount::is_mortar);
     // Resolving the last component would block while the volume is down.
     let found = mounts::canonical_mount_point(directory)
         .and_then(at)
         .or_else(|| at(directory.canonicalize().ok()?));
-    let (shown, own) = (
-        directory.display(),
-        format!("user_id={}", rustix::process::geteuid().as_raw()),
-    );
-    match found {
-        Some(mount) if mount.options.contains(&own) => Ok(mount),
-        Some(_) => Err(io::Error::other(format!(
-            "another user has mounted {shown}: run this as that user"
-        ))),
-        None => Err(io::Error::other(format!(
-            "no Mortar volume is mounted on {shown}: see 'findmnt -t fuse.mortar'"
+    found.ok_or_else(|| {
+        io::Error::other(format!(
+            "no Mortar volume is mounted on {}: see 'findmnt -t fuse.mortar'",
+            directory.display()
+        ))
+    })
+}
+
+fn own_mount_on(directory: &Path) -> io::Result<Mount> {
+    let mount = find_mount(directory)?;
+    let own = format!("user_id={}", rustix::process::geteuid().as_raw());
+    match mount.options.contains(&own) {
+        true => Ok(mount),
+        false => Err(io::Error::other(format!(
+            "another user has mounted {}: run this as that user",
+            directory.display()
         ))),
     }
 }

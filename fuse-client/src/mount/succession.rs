@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::atomic::Ordering::SeqCst;
 
 use clap::Parser;
-use mortar_client::session::Lineage;
+use mortar_client::session::{Exit, Lineage};
 use mortar_common::cpu_latency;
 use mortar_proto::mount::Launch;
 
@@ -96,9 +96,13 @@ pub fn serve(estate: &Estate, options: &MountOptions) -> io::Result<()> {
         planned_restarts: header.planned_restarts.load(SeqCst) as u32,
         crashes: header.crashes.load(SeqCst) as u32,
         crashed_ms: header.crashed_ms.load(SeqCst),
+        last_exit: match header.has_crashed.swap(0, SeqCst) {
+            0 => Exit::Imposed,
+            _ => Exit::Crash,
+        },
         ..Lineage::default()
     };
-    let mut inbox = Inbox::open(memory, &estate.device)?;
+    let mut inbox = Inbox::open(memory, &estate.device, restarts.last_exit)?;
     let (store, unanswered) = (
         memory.store().map_err(io::Error::other)?,
         inbox.unanswered(),

@@ -119,6 +119,7 @@ fn facts_of_batch<'a>(batch: &'a Request, results: &'a [data::Result]) -> Option
                 (op.from_parent?, &op.from_name, None),
                 (op.to_parent?, &op.to_name, op.gfid),
             ]),
+            OpKind::Link(op) => names.push((op.parent?, &op.name, op.gfid)),
             OpKind::Unlink(op) => names.push((op.parent?, &op.name, None)),
             OpKind::Rmdir(op) => names.push((op.parent?, &op.name, None)),
             OpKind::Write(_) | OpKind::Setattr(_) => {}

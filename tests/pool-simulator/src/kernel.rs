@@ -72,6 +72,7 @@ pub struct App {
     pub resume_delay: Duration,
     /// Whether a notification overtakes each of its replies, so that the kernel discards the attributes.
     pub is_overtaken: bool,
+    pub user: u32,
     pid: u32,
 }
 
@@ -146,6 +147,7 @@ impl App {
             read_delay: Duration::ZERO,
             resume_delay: Duration::ZERO,
             is_overtaken: false,
+            user: 0,
             pid: applications::start(application),
         }
     }
@@ -162,6 +164,14 @@ impl App {
             ..Application::default()
         };
         App::start(&self.mount, supervisor).fork_child()
+    }
+
+    /// Starts an application of `user` on the same mount.
+    pub fn fork_as(&self, user: u32) -> App {
+        App {
+            user,
+            ..self.fork()
+        }
     }
 
     /// Starts a container on the same mount.
@@ -229,6 +239,7 @@ impl App {
         }
         let caller = Caller {
             pid: self.pid,
+            uid: self.user,
             ..Caller::default()
         };
         self.mount

@@ -14,6 +14,8 @@ pub const OF_KILL: Duration = Duration::from_secs(2);
 pub const OF_SILENCE: Duration = Duration::from_secs(10);
 /// The promised delay that a silent client causes to the others.
 pub const OF_LEASE: Duration = Duration::from_millis(550);
+/// The same with write-behind, if it may have buffered writes.
+pub const OF_WRITE_LEASE: Duration = Duration::from_millis(2_500);
 /// Changes of names wait for those in flight, and then all changes wait for the snapshot.
 pub const OF_SNAPSHOT: Duration = Duration::from_millis(2_500);
 /// How long TCP may take to notice the end of a short partition.

@@ -9,6 +9,7 @@ mod caches;
 mod change_logs;
 mod checksums;
 mod client_restarts;
+mod contained_losses;
 mod crashes;
 mod damaged_snapshots;
 mod disasters;
@@ -52,6 +53,7 @@ mod synced_mounts;
 mod syncs_between_sets;
 mod two_hosts;
 mod unattended;
+mod unsent_changes;
 mod write_behind;
 
 use std::collections::BTreeSet;
@@ -146,6 +148,8 @@ pub fn all() -> impl Iterator<Item = &'static Scenario> {
         caches::ALL,
         change_logs::ALL,
         client_restarts::ALL,
+        unsent_changes::ALL,
+        contained_losses::ALL,
         crashes::ALL,
         disasters::ALL,
         disks::ALL,

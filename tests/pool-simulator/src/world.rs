@@ -329,6 +329,14 @@ impl World {
         })
     }
 
+    /// Returns how long a silent client may delay a call of another.
+    pub fn pause_of_silent_client(&self) -> Duration {
+        match self.has_write_behind() {
+            true => crate::pauses::OF_WRITE_LEASE,
+            false => crate::pauses::OF_LEASE,
+        }
+    }
+
     /// Returns whether an entry may have lacked its object in another replica set: after a power loss, or
     /// while a host failed in the middle of a removal.
     pub fn may_have_had_dangling_entry(&self) -> bool {

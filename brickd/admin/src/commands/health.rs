@@ -333,8 +333,8 @@ pub fn mount_problems(status: &VolumeStatusReply) -> Vec<String> {
         .filter_map(|it| {
             let problem = match it.log_status() {
                 LogStatus::LogLost => {
-                    "has lost logged changes, and refuses further ones: unmount it, mount it again, \
-                     and repeat the work since the last fsync"
+                    "has lost logged changes, and refuses further ones of the affected users: run \
+                     'mount.mortar --acknowledge-loss' on it, and repeat the work since the last fsync"
                 }
                 LogStatus::LogNone | LogStatus::LogIntact => it.stalled_secs.map(|_| {
                     "has not sent the changes that it has buffered, although it responds, and so \

@@ -15,9 +15,9 @@ use super::{Author, LEASE_WAIT_MS, LeaseTable, RecallStage, Stamp};
 pub const FLUSH_WAIT_MAX_MS: u64 = 30_000;
 /// A session that has been awaited for this long is reported, and gets no further write lease.
 pub const STALLED_AFTER_MS: u64 = 3_000;
-/// How long a healthy client may need to reach the primary after an outage: it waits for a heartbeat,
-/// a probe or a TCP retransmission. With the default ping timeout, a failover stays below 10 s even if
-/// the writer has failed too.
+/// How long the holder of a write lease may be silent. A crashed client is replaced in this time.
+/// After an outage, a healthy one may wait as long for a heartbeat, a probe or a TCP retransmission.
+/// With the default ping timeout, a failover stays below 10 s even if the writer has failed too.
 pub const WRITER_GRACE_MS: u64 = 2_500;
 
 #[derive(Clone, Copy, Debug)]
@@ -195,9 +195,14 @@ impl LeaseTable {
             .last_change_ms(LeaseKey::object(file), now_ms)
             .max(holder.heard_ms)
             .max(recall.since_ms);
+        let grace_ms = match mortar_sys::is_planted("pass-over-writers-at-once") {
+            true => 0,
+            false => oldest.since_ms.max(holder.heard_ms) + WRITER_GRACE_MS,
+        };
         let until_ms = holder
             .lease_ms
             .max(active_ms + LEASE_WAIT_MS)
+            .max(grace_ms)
             .min(oldest.since_ms + FLUSH_WAIT_MAX_MS)
             .max(self.writers_until_ms)
             .min(recall.since_ms + FLUSH_WAIT_MAX_MS);

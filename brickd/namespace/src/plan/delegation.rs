@@ -6,18 +6,25 @@ use mortar_proto::UPDATE_BYTES_MAX;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{
-    self, Create, Delegate, DelegateStep, Logged, Op, RenameStep, SetAttrStep, SetTime, Time,
+    self, Create, DefaultAcl, Delegate, DelegateStep, Logged, Op, Presence, RenameStep,
+    SetAttrStep, SetTime, Time,
 };
 use mortar_proto::delegation::DELEGATIONS_MAX;
 use mortar_sys::HashSet;
 
-use super::context::{DIRECTORY_OBJECTS, PERMISSIONS, S_IFDIR, S_IFMT, S_IFREG, object_of};
+use super::acl::{self, Acl};
+use super::context::{
+    DIRECTORY_OBJECTS, PERMISSIONS, S_IFDIR, S_IFMT, S_IFREG, has_xattr_kind, object_of,
+};
 use super::update::write_steps;
 use super::{Context, Plan, PlanError, Planned, check_keys, is_internal, plan_acknowledged};
 use crate::session_state::SessionTable;
 
 /// The most disk space that one entry needs.
 const ENTRY_BYTES_MAX: u64 = 2 * UPDATE_BYTES_MAX as u64;
+/// No create is logged under a larger default ACL. A new directory stores it twice, in a block of
+/// 1 KiB at worst.
+const LOGGED_ACL_BYTES_MAX: usize = 256;
 
 pub(super) fn delegate(op: &Delegate, context: &Context<'_>) -> Result<Box<Planned>, PlanError> {
     context.check_session()?;
@@ -44,6 +51,21 @@ pub(super) fn delegate(op: &Delegate, context: &Context<'_>) -> Result<Box<Plann
         Step::Delegate(step),
         Vec::from_iter(op.directory),
     ))
+}
+
+/// Returns what the new objects in `directory` inherit from its default ACL. Returns `None` if it
+/// has none, or one for which a brick may lack the room.
+pub fn default_acl_of(directory: &data::Object, store: &dyn Store) -> Option<DefaultAcl> {
+    let gfid = directory
+        .gfid
+        .filter(|_| has_xattr_kind(directory, Presence::AclDefault))?;
+    let value = store.get_xattr(gfid, acl::DEFAULT).ok()?;
+    let acl = Acl::parse(&value).ok()??;
+    let inherited = acl.inherit(0o777, false);
+    (value.len() <= LOGGED_ACL_BYTES_MAX).then_some(DefaultAcl {
+        permissions: inherited.mode,
+        is_extended: !inherited.access.is_empty(),
+    })
 }
 
 fn holds_more_than(limit: usize, context: &Context<'_>) -> bool {
@@ -108,6 +130,13 @@ pub fn plan_logged(op: &Op, logged: &Logged, context: &Context<'_>) -> Result<Pl
             }
         }
         Some(OpKind::Write(write)) if write.len as usize <= UPDATE_BYTES_MAX && !write.sync => {
+            plan_acknowledged(op, &context)
+        }
+        Some(OpKind::Link(link))
+            if link
+                .gfid
+                .is_some_and(|it| context.has_home_here(it, link.home)) =>
+        {
             plan_acknowledged(op, &context)
         }
         Some(OpKind::Setattr(_) | OpKind::Unlink(_) | OpKind::Rmdir(_) | OpKind::Rename(_)) => {
@@ -205,14 +234,16 @@ pub fn describe_batch(ops: &[Op], results: &mut [data::Result], store: &dyn Stor
         } else {
             None
         };
-        let renamed = if let OpKind::Rename(it) = op {
+        let named = if let OpKind::Rename(it) = op {
             [it.gfid, it.to_parent]
+        } else if let OpKind::Link(it) = op {
+            [it.gfid, it.parent]
         } else {
             [None; 2]
         };
         let concerned = [created, mortar_proto::routing_target(op)]
             .into_iter()
-            .chain(renamed)
+            .chain(named)
             .flatten();
         result.objects = concerned
             .filter(|it| described.insert(*it))

@@ -514,6 +514,12 @@ impl LeaseCache {
         is_writable && self.dirty.entry(file).or_default().is_none()
     }
 
+    /// Marks `file` as having changes that the previous client process has buffered. No recall is
+    /// acknowledged, and nothing more is buffered for the file, until [`LeaseCache::mark_clean`].
+    pub fn inherit_dirty(&mut self, file: Gfid) {
+        self.dirty.insert(file, Some(0));
+    }
+
     /// Records that all buffered changes to `file` have been applied or have failed.
     pub fn mark_clean(&mut self, file: Gfid) {
         self.dirty.remove(&file);

@@ -168,7 +168,9 @@ impl Session {
                 }
                 Ok(SendOutcome::Replied(answer)) => {
                     match call.journal {
-                        Some(journal) if answer.is_refusal() => journal.clear(),
+                        Some(journal) if answer.is_refusal() && !journal.outlasts_refusal() => {
+                            journal.clear()
+                        }
                         Some(journal) => slot = slot.and_then(|it| journal.hold(it)),
                         None => {}
                     }

@@ -2,6 +2,7 @@
 //!
 //! The request is stored before it is sent. After a success, its slot stays reserved until the kernel
 //! has the reply. So a successor's retransmission finds the outcome in the primary's reply cache.
+//! A batch of changes that the mount has already acknowledged has a journal too.
 
 use mortar_common::FsError;
 use mortar_common::placement::SetIndex;
@@ -22,6 +23,8 @@ pub struct Journal {
     fuse_request: u64,
     /// Whether a predecessor has begun the request.
     is_inherited: bool,
+    /// Set if the request sends a batch, and belongs to no FUSE request.
+    batch: Option<Box<mount::Batch>>,
     state: Mutex<State>,
 }
 
@@ -40,11 +43,20 @@ impl Journal {
         Journal {
             fuse_request,
             is_inherited: false,
+            batch: None,
             state: Mutex::new(State {
                 record: store.empty(),
                 answered: None,
                 inherited: None,
             }),
+        }
+    }
+
+    /// Creates the journal of the request that sends `batch`.
+    pub fn of_batch(batch: mount::Batch, store: Store) -> Self {
+        Journal {
+            batch: Some(Box::new(batch)),
+            ..Journal::new(0, store)
         }
     }
 
@@ -57,6 +69,7 @@ impl Journal {
         Journal {
             fuse_request: call.fuse_request,
             is_inherited: true,
+            batch: call.batch.map(Box::new),
             state: Mutex::new(State {
                 record: call.take_record(),
                 answered: None,
@@ -73,6 +86,35 @@ impl Journal {
     /// Returns whether the inherited call still has its session and its slot.
     pub fn can_retransmit(&self) -> bool {
         self.state.lock().inherited.is_some()
+    }
+
+    /// Returns whether the inherited call has a slot of `session`.
+    pub fn belongs_to(&self, session: &Session) -> bool {
+        let id = session.incarnation().id();
+        let state = self.state.lock();
+        state
+            .inherited
+            .as_ref()
+            .is_some_and(|it| it.incarnation().id() == id)
+    }
+
+    /// Returns whether a successor would find nothing about the request here.
+    pub fn is_empty(&self) -> bool {
+        self.state.lock().record.is_empty()
+    }
+
+    /// Records that the batch has arrived in `set`. Its changes may then be erased in any order.
+    pub fn record_arrival(&self, set: SetIndex) {
+        self.state.lock().record.set(&mount::Call {
+            set: set.0,
+            batch: self.batch.as_deref().copied(),
+            ..Default::default()
+        });
+    }
+
+    /// Returns whether the record must outlast a refusal. A part of a batch may have been applied.
+    pub(super) fn outlasts_refusal(&self) -> bool {
+        self.batch.is_some()
     }
 
     /// Saves `error`, so that a restarted client process fails this FUSE request with it. Used for
@@ -97,6 +139,7 @@ impl Journal {
             request: Some(std::mem::take(request)),
             overwrites: effect == Idempotency::Overwrites,
             errno: 0,
+            batch: self.batch.as_deref().copied(),
         };
         self.state.lock().record.set(&call);
         *request = call.request.unwrap_or_default();
@@ -112,7 +155,7 @@ impl Journal {
     /// get its cached reply. Returns a slot for the caller to free: the one kept before, if any, or
     /// `slot` itself if too many are in use.
     pub(super) fn hold(&self, slot: SlotGuard) -> Option<SlotGuard> {
-        match slot.in_use < HELD_SLOTS_MAX {
+        match slot.in_use < HELD_SLOTS_MAX || self.batch.is_some() {
             true => self.state.lock().answered.replace(slot),
             false => Some(slot),
         }

@@ -27,6 +27,17 @@ pub struct Lineage {
     pub crashes: u32,
     /// When the last of those died.
     pub crashed_ms: u64,
+    /// How the predecessor of this process has ended.
+    pub last_exit: Exit,
+}
+
+/// Why a client process has ended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Exit {
+    /// By SIGKILL or a planned restart, which rarely have to do with its work.
+    Imposed,
+    /// By itself.
+    Crash,
 }
 
 impl Default for Lineage {
@@ -37,6 +48,7 @@ impl Default for Lineage {
             planned_restarts: 0,
             crashes: 0,
             crashed_ms: 0,
+            last_exit: Exit::Imposed,
         }
     }
 }
@@ -72,6 +84,8 @@ impl Session {
                         .with_served_epoch(epochs.remove(&set.0).unwrap_or_default()),
                     caches: PageCaches::new(caches.remove(&set.0).unwrap_or_default()),
                     incarnation: Arc::new(SessionIncarnation::inherit(kept)).into(),
+                    // The predecessor may have resumed it, after it had buffered a change.
+                    resumed_ms: mortar_sys::now_ms().into(),
                     ..Session::new(view.clone(), set, mount.clone(), Store::default())
                 };
                 // The opens are unconfirmed in any epoch. The set may have been removed.

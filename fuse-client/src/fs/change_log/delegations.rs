@@ -8,7 +8,7 @@ use mortar_common::placement::policy::{
 };
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::op::Op;
-use mortar_proto::data::{Begins, Delegate, DelegationTerms, Object, Presence};
+use mortar_proto::data::{Begins, DefaultAcl, Delegate, DelegationTerms, Object, Presence};
 use mortar_proto::delegation::DELEGATIONS_MAX;
 use mortar_proto::lease::LeaseKey;
 use mortar_sys::HashMap;
@@ -108,6 +108,17 @@ fn fits_subdirectory(terms: &DelegationTerms, parent: &Object) -> bool {
     }
 }
 
+/// Gives the new `object` what it inherits from the default `acl` of its directory.
+fn inherit_acl(object: &mut Object, acl: DefaultAcl) {
+    object.mode &= !0o777 | acl.permissions;
+    if acl.is_extended {
+        object.presence |= Presence::AclAccess as u32;
+    }
+    if object.is_dir() {
+        object.presence |= Presence::AclDefault as u32;
+    }
+}
+
 impl Delegations {
     /// Schedules all directory delegations (rights to change a directory without waiting for the
     /// primary) to be given back to the primary, including those that a previous client process of
@@ -199,15 +210,25 @@ impl Delegations {
     /// Checks a create that is about to be logged against the limits of its parent directory's
     /// delegation (the right to change it without waiting for the primary), and completes its
     /// predicted attributes. A new directory is delegated too. Returns `None` if the parent is not
-    /// delegated or a limit is reached. Accepts any other kind of change as it is.
+    /// delegated or a limit is reached. Accepts a link if the peers can log it, and any other kind of
+    /// change as it is.
     pub fn admit(&mut self, change: &mut Prediction, overlay: &mut Overlay) -> Option<()> {
-        let (Op::Create(_), [object, parent]) = (&change.op, &mut change.objects[..]) else {
+        if let Op::Link(link) = &change.op {
+            let terms = self.held.get(&link.parent?)?.terms.as_ref()?;
+            return terms.logs_links.then_some(());
+        }
+        let (Op::Create(create), [object, parent]) = (&mut change.op, &mut change.objects[..])
+        else {
             return Some(());
         };
         let (gfid, directory) = object.gfid.zip(parent.gfid)?;
         let terms = self.held.get(&directory)?.terms.as_ref()?;
         if object.is_symlink() && object.size > target_bytes_max(terms).into() {
             return None;
+        }
+        if parent.presence & Presence::AclDefault as u32 != 0 && !object.is_symlink() {
+            inherit_acl(object, terms.default_acl?);
+            create.mode = object.mode;
         }
         if object.is_dir() {
             if !fits_subdirectory(terms, parent) || self.held.len() >= DELEGATIONS_MAX {
@@ -220,7 +241,7 @@ impl Delegations {
             self.record_subdirectory(directory);
             self.record_request(gfid, overlay)
                 .record_grant(gfid, &terms, 0);
-            object.presence = if terms.is_inherited {
+            object.presence |= if terms.is_inherited {
                 Presence::User as u32
             } else {
                 0
@@ -265,6 +286,9 @@ impl Delegations {
         overlay: &mut Overlay,
         now_ms: u64,
     ) -> Option<Delegate> {
+        if entries.has_inherited() && !mortar_sys::is_planted("return-inherited-delegations") {
+            return None;
+        }
         if now_ms >= self.swept_ms + SWEEP_INTERVAL_MS {
             self.swept_ms = now_ms;
             let idle_ms = if self.held.len() > DELEGATIONS_MAX / 2 {

@@ -3,17 +3,21 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use mortar_client::records::Record;
+use mortar_client::records::{Kept, Record};
 use mortar_client::session::open_state::OpenState;
 use mortar_common::Gfid;
+use mortar_common::placement::SetIndex;
 use mortar_proto::UPDATE_BYTES_MAX;
 use mortar_proto::data::op::Op;
-use mortar_proto::data::{self, Logged, SetAttr, SetTime, Time};
+use mortar_proto::data::{self, Link, Logged, Presence, SetAttr, SetTime, Time};
 use mortar_proto::delegation::BATCH_ENTRIES_MAX;
-use mortar_proto::mount::Backlog;
+use mortar_proto::mount::{Backlog, Resumable};
 
+use super::objects_of;
 use super::prediction::Prediction;
 use crate::fs::locking::buffer_writers::Writers;
+use crate::fs::losses::LostChanges;
+use crate::fs::restart::unsent::{InheritedChange, SentBatch, StoredChange, Stream};
 
 /// Callers block while the log has more than this.
 const ENTRIES_MAX: usize = 2 * BATCH_ENTRIES_MAX;
@@ -29,10 +33,14 @@ const STEP_BACK_NS: i128 = 2_000_000_000;
 struct Entry {
     op: Op,
     logged: Logged,
+    /// The second name of a new file. It is sent as an operation of its own, unless the removal of
+    /// the first name makes it a rename.
+    link: Option<Box<(Link, Logged)>>,
     data: Vec<u8>,
-    place: Backlog,
     since_ms: u64,
     open: Option<Handle>,
+    /// The records of the changes that it stands for.
+    stored: Vec<StoredChange>,
 }
 
 /// Keeps the release of a new file from overtaking its create.
@@ -53,6 +61,9 @@ pub struct Batch {
     pub data: Vec<Vec<u8>>,
     pub since_ms: u64,
     pub writers: Writers,
+    pub stored: Vec<StoredChange>,
+    /// Set if a previous client process has sent these entries. Its request replaces the operations.
+    pub sent: Option<SentBatch>,
 }
 
 /// Entries are numbered from 1.
@@ -69,13 +80,55 @@ pub struct Entries {
     awaited: u64,
     changes: u64,
     last_time_ns: i128,
-    /// Makes a successor of this process report the loss.
+    /// Makes a successor of this process send the stored changes.
     backlog: Record,
+    resumable: Resumable,
+    /// The number of the last entry of a previous client process.
+    inherited: u64,
+    /// That process may have sent the first entries in this batch.
+    inherited_batch: Option<SentBatch>,
     /// The processes that have logged a change since the queue was last empty.
     pub writers: Writers,
 }
 
 impl Entry {
+    fn new(op: Op, logged: Logged, data: Vec<u8>, since_ms: u64) -> Self {
+        Entry {
+            op,
+            logged,
+            link: None,
+            data,
+            since_ms,
+            open: None,
+            stored: Vec::new(),
+        }
+    }
+
+    /// Returns the directory and the name that this entry changes.
+    fn place(&self) -> Backlog {
+        let name = match &self.op {
+            Op::Create(it) => it.name.to_vec(),
+            Op::Link(it) => it.name.to_vec(),
+            Op::Unlink(it) => it.name.to_vec(),
+            Op::Rmdir(it) => it.name.to_vec(),
+            Op::Rename(it) => it.to_name.to_vec(),
+            _ => Vec::new(),
+        };
+        Backlog {
+            directory: self.logged.directory,
+            name,
+            ..Backlog::default()
+        }
+    }
+
+    /// Returns the file that this entry creates and opens.
+    fn opened_file(&self) -> Option<Gfid> {
+        let Op::Create(create) = &self.op else {
+            return None;
+        };
+        create.gfid.filter(|_| create.open)
+    }
+
     /// Tries to merge `change` into this log entry, such as a write that continues the entry's
     /// write. Returns whether the change was merged.
     fn absorb(&mut self, change: &Prediction) -> bool {
@@ -99,6 +152,15 @@ impl Entry {
             ..SetAttr::default()
         };
         match &change.op {
+            Op::Unlink(unlink) if self.link.is_some() && unlink.name == create.name => {
+                logged.renamed_to = self.link.take().map(|it| it.0.name).unwrap_or_default();
+                logged.attributes.get_or_insert(attributes);
+            }
+            _ if self.link.is_some() => return false,
+            Op::Link(link) => {
+                self.link = Some(Box::new((link.clone(), change.logged())));
+                return true;
+            }
             // A write outdates the attributes, if they have only repeated those of the create.
             Op::Write(write)
                 if write.offset == u64::from(logged.len)
@@ -108,7 +170,11 @@ impl Entry {
             {
                 (logged.len, logged.attributes) = (logged.len + write.len, None);
             }
-            Op::Setattr(_) => {
+            // The primary derives the access ACL from the mode of the create.
+            Op::Setattr(_)
+                if object.mode == create.mode
+                    || object.presence & Presence::AclAccess as u32 == 0 =>
+            {
                 if logged.len == 0 {
                     (create.mode, logged.uid, logged.gid) = (object.mode, object.uid, object.gid);
                 }
@@ -136,10 +202,62 @@ impl Entry {
 }
 
 impl Entries {
-    pub fn new(backlog: Record) -> Self {
+    pub fn new(set: SetIndex, backlog: Record) -> Self {
         Entries {
             backlog,
+            resumable: Resumable {
+                set: set.0,
+                blame: 0,
+            },
             ..Entries::default()
+        }
+    }
+
+    /// Restores the log of a previous client process, with one entry for each change.
+    pub fn inherit(mut backlog: Kept<Backlog>, stream: Stream, opens: &Arc<OpenState>) -> Self {
+        let mut entries = Entries {
+            resumable: backlog.resumable.unwrap_or_default(),
+            backlog: backlog.take_record(),
+            inherited_batch: stream.batches.into_iter().next(),
+            ..Entries::default()
+        };
+        for InheritedChange {
+            unsent,
+            data,
+            stored,
+        } in stream.changes
+        {
+            let op = unsent.op.and_then(|it| it.op);
+            let (op, logged) = op
+                .zip(unsent.logged)
+                .expect("a logged change is stored whole");
+            entries.bytes += data.len();
+            entries.writers.add(unsent.process, unsent.since_ms);
+            entries.last_time_ns = logged.time.map_or(0, Time::as_ns);
+            let mut entry = Entry::new(op, logged, data, unsent.since_ms);
+            entry.stored.push(stored);
+            entry.open = entry.opened_file().map(|file| {
+                opens.open_created(file);
+                Handle(opens.clone(), Some(file))
+            });
+            entries.queue.push_back(entry);
+        }
+        (entries.inherited, entries.awaited) = (entries.last(), entries.last());
+        entries
+    }
+
+    /// Returns whether an entry of a previous client process is still pending.
+    pub fn has_inherited(&self) -> bool {
+        !self.is_past(self.inherited)
+    }
+
+    fn save_backlog(&mut self) {
+        match self.oldest() {
+            Some(oldest) => self.backlog.set(&Backlog {
+                resumable: Some(self.resumable),
+                ..oldest
+            }),
+            None => self.backlog.clear(),
         }
     }
 
@@ -163,12 +281,12 @@ impl Entries {
         )
     }
 
-    /// Appends `change` and the `data` that it writes to the write-behind log. Returns the sequence
-    /// number of its log entry.
+    /// Appends `change` and the `data` that it writes to the write-behind log. `store` makes its
+    /// record. Returns the sequence number of its log entry.
     pub fn add(
         &mut self,
-        change: &Prediction,
-        data: &[u8],
+        (change, data): (&Prediction, &[u8]),
+        store: impl FnOnce() -> StoredChange,
         opens: &Arc<OpenState>,
         now_ms: u64,
     ) -> u64 {
@@ -181,38 +299,23 @@ impl Entries {
             && last.absorb(change)
         {
             last.data.extend_from_slice(data);
+            last.stored.push(store());
             return self.last();
         }
-        let (directory, object) = (Some(change.directories[0]), &change.objects[0]);
-        let place = Backlog {
-            directory,
-            name: change
-                .names
-                .last()
-                .map_or_else(Vec::new, |it| it.1.to_vec()),
-        };
-        if self.queue.is_empty() {
-            self.backlog.set(&place);
-        }
+        let mut entry = Entry::new(change.op.clone(), change.logged(), data.to_vec(), now_ms);
         // No release of a new file can be in flight, so this never blocks.
-        let opened = object.gfid.filter(|file| {
-            matches!(&change.op, Op::Create(it) if it.open)
-                && opens.begin_open(*file, &|| Ok(())).is_ok()
-        });
-        self.queue.push_back(Entry {
-            op: change.op.clone(),
-            logged: Logged {
-                directory,
-                time: Some(change.time),
-                uid: object.uid,
-                gid: object.gid,
-                ..Logged::default()
-            },
-            data: data.to_vec(),
-            place,
-            since_ms: now_ms,
-            open: opened.map(|_| Handle(opens.clone(), opened)),
-        });
+        let opened = entry
+            .opened_file()
+            .filter(|file| opens.begin_open(*file, &|| Ok(())).is_ok());
+        entry.open = opened.map(|_| Handle(opens.clone(), opened));
+        if self.queue.is_empty() {
+            self.backlog.set(&Backlog {
+                resumable: Some(self.resumable),
+                ..entry.place()
+            });
+        }
+        entry.stored.push(store());
+        self.queue.push_back(entry);
         self.last()
     }
 
@@ -263,34 +366,78 @@ impl Entries {
         // The application is probably still writing the last file.
         let keeps_last =
             self.awaited < self.last() && now_ms < self.queue.back()?.since_ms + BATCH_AGE_MS;
-        let count = (self.queue.len() - usize::from(keeps_last)).clamp(1, BATCH_ENTRIES_MAX);
+        let sent = self.inherited_batch.take();
+        let count = match &sent {
+            Some(sent) => self
+                .queue
+                .partition_point(|it| it.stored.iter().all(|it| it.number <= sent.changes.last)),
+            None => (self.queue.len() - usize::from(keeps_last)).max(1),
+        };
+        if self.has_inherited() {
+            self.resumable.blame += 1;
+            self.save_backlog();
+        }
         let mut batch = Batch {
             since_ms: self.queue.front()?.since_ms,
             writers: self.writers,
+            sent,
             ..Batch::default()
         };
         for entry in self.queue.range_mut(..count) {
-            if self.sent_bytes + entry.data.len() > UPDATE_BYTES_MAX {
+            let is_full = self.sent_bytes + entry.data.len() > UPDATE_BYTES_MAX
+                || batch.ops.len() + usize::from(entry.link.is_some()) >= BATCH_ENTRIES_MAX;
+            if is_full && batch.sent.is_none() {
                 break;
             }
             // A file that has been closed needs neither an open nor a release.
-            if let (Op::Create(create), Some(Handle(opens, file))) =
-                (&mut entry.op, &mut entry.open)
+            if let (Op::Create(create), Some(Handle(opens, file)), None) =
+                (&mut entry.op, &mut entry.open, &batch.sent)
             {
                 create.open = file.take_if(|it| opens.forget_unsent(*it)).is_none();
             }
             (self.sent, self.sent_bytes) = (self.sent + 1, self.sent_bytes + entry.data.len());
             batch.ops.push(entry.op.clone().into());
             batch.logged.push(entry.logged.clone());
+            if let Some((link, logged)) = entry.link.as_deref().cloned() {
+                batch.ops.push(Op::Link(link).into());
+                batch.logged.push(logged);
+            }
             batch.data.push(std::mem::take(&mut entry.data));
+            batch.stored.append(&mut entry.stored);
         }
         Some(batch)
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.queue.is_empty()
+    }
+
     /// Returns the directory and name that the oldest log entry changes, or `None` if the log is
     /// empty.
-    pub fn oldest(&self) -> Option<&Backlog> {
-        self.queue.front().map(|it| &it.place)
+    pub fn oldest(&self) -> Option<Backlog> {
+        self.queue.front().map(Entry::place)
+    }
+
+    /// Returns what the loss of this log affects. `in_flight` are the records of the batch in flight.
+    pub fn as_lost(&self, in_flight: &[StoredChange]) -> LostChanges {
+        let stored = self.queue.iter().flat_map(|it| &it.stored).chain(in_flight);
+        let mut lost = LostChanges {
+            users: stored.map(|it| it.user).collect(),
+            ..LostChanges::default()
+        };
+        for entry in &self.queue {
+            lost.objects.extend(objects_of(&entry.op));
+            lost.parents.extend(entry.logged.directory);
+            if let Op::Create(create) = &entry.op {
+                lost.objects.extend(create.gfid);
+            } else if let Op::Rename(rename) = &entry.op {
+                lost.parents.extend(rename.from_parent);
+            } else if let Op::Rmdir(rmdir) = &entry.op {
+                // The kernel has forgotten where it was. Its parent is among the others.
+                lost.parents.retain(|it| Some(*it) != rmdir.gfid);
+            }
+        }
+        lost
     }
 
     /// Removes the in-flight batch from the write-behind log after the primary has acknowledged it.
@@ -298,12 +445,10 @@ impl Entries {
     pub fn acknowledge(&mut self, now_ms: u64) -> u64 {
         self.retired += self.queue.drain(..std::mem::take(&mut self.sent)).count() as u64;
         (self.bytes, self.retired_ms) = (self.bytes - std::mem::take(&mut self.sent_bytes), now_ms);
-        match self.queue.front() {
-            Some(oldest) => self.backlog.set(&oldest.place),
-            None => {
-                self.backlog.clear();
-                self.writers = Writers::default();
-            }
+        self.resumable.blame = 0;
+        self.save_backlog();
+        if self.queue.is_empty() {
+            self.writers = Writers::default();
         }
         self.retired
     }
@@ -311,6 +456,9 @@ impl Entries {
     /// Discards all entries of the write-behind log, and returns the sequence number of the last
     /// one.
     pub fn discard(&mut self, now_ms: u64) -> u64 {
+        self.backlog.clear();
+        self.inherited_batch = None;
+        crate::fs::restart::unsent::retire(self.queue.iter().flat_map(|it| &it.stored));
         (self.sent, self.sent_bytes) = (self.queue.len(), self.bytes);
         self.acknowledge(now_ms)
     }

@@ -1,7 +1,7 @@
 //! Makes the requests that are not logged wait for the entries that must precede them.
 
 use mortar_client::lease::Overlay;
-use mortar_client::session::{Call, CallReply, Idempotency, Session};
+use mortar_client::session::{Call, CallReply, Idempotency, Session, WaitPolicy};
 use mortar_common::Gfid;
 use mortar_proto::data::op::Op;
 use mortar_proto::data::{Caller, LockType, RenameMode};
@@ -17,7 +17,7 @@ use crate::options::WriteBehind;
 const ALL: u64 = u64::MAX;
 
 /// Returns the objects that `op` names.
-fn objects_of(op: &Op) -> impl Iterator<Item = Gfid> {
+pub(in crate::fs) fn objects_of(op: &Op) -> impl Iterator<Item = Gfid> {
     let others = match op {
         Op::Link(it) => [it.gfid, None, None],
         Op::Unlink(it) => [it.gfid, None, None],
@@ -162,7 +162,8 @@ impl ChangeLogger<'_> {
             return Ok(());
         }
         if let Op::Link(link) = op {
-            link.gfid.inspect(|it| self.stop_logging_to(*it));
+            link.gfid
+                .inspect(|it| self.stop_logging_unless_in(*it, link.parent));
         }
         let is_unlock = matches!(op, Op::Setlock(set) if set.lock.is_some_and(|it| it.r#type() == LockType::LockUnlock));
         if is_unlock || matches!(op, Op::ReleaseOwner(_)) {
@@ -174,7 +175,7 @@ impl ChangeLogger<'_> {
                 .fs
                 .change_logs
                 .flush(caller)
-                .and_then(|()| self.fs.change_logs.check());
+                .and_then(|()| self.fs.losses.check_op(caller, op));
         }
         if matches!(
             op,
@@ -194,7 +195,7 @@ impl ChangeLogger<'_> {
     /// Returns whether the write-behind log of `session` has entries that the primary may lack.
     pub(in crate::fs) fn has_unsent_entries(self, session: &Session) -> bool {
         self.log_of(session)
-            .is_some_and(|it| it.state.lock().entries.oldest().is_some())
+            .is_some_and(|it| !it.state.lock().entries.is_empty())
     }
 
     /// Blocks until the primary of `session` has the logged changes of `objects`.
@@ -217,6 +218,11 @@ impl ChangeLogger<'_> {
     /// Makes further changes of the newly created `file` synchronous, so that they bypass the
     /// change log.
     pub(in crate::fs) fn stop_logging_to(self, file: Gfid) {
+        self.stop_logging_unless_in(file, None);
+    }
+
+    /// Like [`ChangeLogger::stop_logging_to`], unless `directory` has all names of `file`.
+    fn stop_logging_unless_in(self, file: Gfid, directory: Option<Gfid>) {
         if self.fs.settings.write_behind == WriteBehind::Full
             && let Ok(session) = self.fs.session_of(file)
         {
@@ -225,7 +231,7 @@ impl ChangeLogger<'_> {
                 .overlay
                 .objects
                 .entry(file)
-                .and_modify(|it| it.private_to = None);
+                .and_modify(|it| _ = it.private_to.take_if(|it| Some(*it) != directory));
         }
     }
 }
@@ -234,14 +240,22 @@ impl ChangeLogs {
     /// Blocks until every change that is now in a write-behind log has been acknowledged by its
     /// primary or lost.
     pub(in crate::fs) fn flush(&self, caller: Caller) -> FsResult<()> {
+        self.flush_within(|it| it.wait_policy(&caller))
+    }
+
+    /// Like [`ChangeLogs::flush`]. `waiting` limits the wait for each session.
+    pub(in crate::fs) fn flush_within(
+        &self,
+        waiting: impl Fn(&Session) -> WaitPolicy,
+    ) -> FsResult<()> {
         let logs = self.all();
         let awaited = Vec::from_iter(
             logs.iter()
                 .filter_map(|it| Some((it, it.state.lock().entries.hurry(ALL)?))),
         );
         awaited.iter().for_each(|it| it.0.due.notify_one());
-        awaited
-            .into_iter()
-            .try_for_each(|(log, number)| log.flush(caller, number))
+        awaited.into_iter().try_for_each(|(log, number)| {
+            log.wait_until(&waiting(&log.session), |it| it.entries.is_past(number))
+        })
     }
 }

@@ -5,12 +5,17 @@ use bytes::Bytes;
 use mortar_client::lease::{DirTimes, LeaseCache, Overlay};
 use mortar_client::session::open_state::OpenState;
 use mortar_common::Gfid;
+use mortar_common::placement::SetIndex;
 use mortar_proto::UPDATE_BYTES_MAX;
 use mortar_proto::data::op::Op;
 use mortar_proto::data::{
-    self, Caller, Create, Object, Presence, Rename, RenameMode, SetAttr, SetTime, Time, Write,
+    self, Caller, Create, Link, Logged, Object, Presence, Rename, RenameMode, SetAttr, SetTime,
+    Time, Write,
 };
 use mortar_proto::lease::facts::Target;
+use mortar_proto::mount::Unsent;
+
+use crate::fs::restart::unsent::Author;
 
 const BLOCK_BYTES: u64 = 4096;
 const SECTOR_BYTES: u64 = 512;
@@ -18,7 +23,6 @@ const SECTOR_BYTES: u64 = 512;
 const NEW_DATA_COUNTER: u64 = 1;
 /// Predicted attributes have counters from here on, so that no reply in flight replaces them.
 const FIRST_ATTR_COUNTER: u64 = 1 << 63;
-const ACLS: u32 = Presence::AclAccess as u32 | Presence::AclDefault as u32;
 
 /// A change and its effects.
 pub struct Prediction {
@@ -63,7 +67,14 @@ impl Predictor<'_> {
             Op::Create(create) => self.create(create),
             Op::Write(write) => self.write(write),
             Op::Setattr(set) => self.set_attributes(set),
-            Op::Unlink(it) => self.remove(op, (it.parent?, &it.name), self.sole_link(it.gfid?)?),
+            Op::Link(link) => self.link(link),
+            Op::Unlink(it) => {
+                let (file, directory) = it.gfid.zip(it.parent)?;
+                let object = self
+                    .sole_link(file)
+                    .or_else(|| self.private_in(file, directory))?;
+                self.remove(op, (directory, &it.name), object)
+            }
             Op::Rmdir(it) if self.cache.is_empty_directory(it.gfid?, self.now_ms) => {
                 self.remove(op, (it.parent?, &it.name), self.changed(it.gfid?)?)
             }
@@ -115,6 +126,12 @@ impl Predictor<'_> {
             .filter(|it| !self.busy.contains(it))
     }
 
+    /// Returns the predicted attributes of the new `file` if `directory` has all its names.
+    fn private_in(&self, file: Gfid, directory: Gfid) -> Option<Object> {
+        self.changed(file)
+            .filter(|it| it.is_file() && self.private_to(file) == Some(directory))
+    }
+
     /// Returns the predicted attributes of the file `gfid` if the removal of its name may be
     /// logged, and otherwise `None`. The file must have one link. It must also be closed, unless
     /// this mount has just created it, because the primary may not know that an older file is open.
@@ -138,9 +155,12 @@ impl Predictor<'_> {
 
     fn create(&self, op: &Create) -> Option<Prediction> {
         let (directory, time) = (op.parent?, Some(self.time));
-        let mut parent = self
-            .parent(directory)
-            .filter(|it| it.presence & Presence::AclDefault as u32 == 0)?;
+        let mut parent = self.parent(directory)?;
+        // A default ACL replaces the umask. It comes with the delegation.
+        let umask = match parent.presence & Presence::AclDefault as u32 {
+            0 => self.caller.umask,
+            _ => 0,
+        };
         let (nlink, size, data_counter) = match op.mode & libc::S_IFMT {
             libc::S_IFREG => (1, 0, NEW_DATA_COUNTER),
             libc::S_IFDIR => (2, BLOCK_BYTES, 0),
@@ -149,7 +169,7 @@ impl Predictor<'_> {
         };
         let object = Object {
             gfid: op.gfid,
-            mode: parent.mode_of_child(op.mode, self.caller.umask),
+            mode: parent.mode_of_child(op.mode, umask),
             nlink,
             uid: self.caller.uid,
             gid: parent.group_of_child(&self.caller),
@@ -183,6 +203,32 @@ impl Predictor<'_> {
         })
     }
 
+    /// Another mount could remove any file but a new one before its link arrives.
+    fn link(&self, op: &Link) -> Option<Prediction> {
+        let directory = op.parent?;
+        let file = Object {
+            nlink: 2,
+            ..self
+                .private_in(op.gfid?, directory)
+                .filter(|it| it.nlink == 1)?
+        };
+        if op.unnamed || self.entry(directory, &op.name)?.is_some() {
+            return None;
+        }
+        let link = Link {
+            by_name: false,
+            ..op.clone()
+        };
+        Some(Prediction {
+            names: vec![(directory, op.name.clone(), target_of(&file))],
+            ..self.within(
+                directory,
+                Op::Link(link),
+                vec![file, self.parent(directory)?],
+            )
+        })
+    }
+
     fn write(&self, op: &Write) -> Option<Prediction> {
         let (mut file, end) = (
             self.changed(op.gfid?)?,
@@ -202,9 +248,7 @@ impl Predictor<'_> {
     }
 
     fn set_attributes(&self, op: &SetAttr) -> Option<Prediction> {
-        let old = self
-            .changed(op.gfid?)
-            .filter(|it| it.presence & ACLS == 0)?;
+        let old = self.changed(op.gfid?)?;
         let [atime, mtime] =
             [op.atime, op.mtime].map(|it| it.map(|it| it.explicit().unwrap_or(self.time)));
         let new = Object {
@@ -253,13 +297,14 @@ impl Predictor<'_> {
                 .filter(|it| object.gfid == Some(*it))?,
         );
         parent.nlink -= u32::from(object.is_dir() && parent.nlink > 2);
+        let nlink = if object.is_dir() { 0 } else { object.nlink - 1 };
         Some(Prediction {
             directories: [directory, if object.is_dir() { gfid } else { directory }],
             names: vec![(directory, name.clone(), None)],
             ..self.within(
                 directory,
                 op.clone(),
-                vec![Object { nlink: 0, ..object }, parent],
+                vec![Object { nlink, ..object }, parent],
             )
         })
     }
@@ -291,6 +336,34 @@ impl Predictor<'_> {
 }
 
 impl Prediction {
+    /// Returns the details with which this change is sent as an entry of its own.
+    pub fn logged(&self) -> Logged {
+        Logged {
+            directory: Some(self.directories[0]),
+            time: Some(self.time),
+            uid: self.objects[0].uid,
+            gid: self.objects[0].gid,
+            ..Logged::default()
+        }
+    }
+
+    /// Returns the record from which a successor sends this change to `set`, and repeats its reply.
+    pub fn to_record(&self, set: SetIndex, author: Author, since_ms: u64) -> Unsent {
+        Unsent {
+            set: set.0,
+            op: Some(self.op.clone().into()),
+            logged: Some(self.logged()),
+            objects: match self.op {
+                Op::Write(_) => Vec::new(),
+                _ => self.objects.clone(),
+            },
+            since_ms,
+            process: author.process,
+            user: author.user,
+            ..Unsent::default()
+        }
+    }
+
     /// Adds this predicted change, the log entry `number`, to `overlay`, the cache of changes that
     /// the primary has not yet acknowledged. Returns the predicted reply. `version` determines the
     /// attribute version of the changed objects.

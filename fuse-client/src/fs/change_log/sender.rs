@@ -5,11 +5,10 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Once, Weak};
 use std::time::{Duration, Instant};
 
-use mortar_client::session::{Call, Idempotency, Session, WaitPolicy};
+use mortar_client::session::{Call, Idempotency, Journal, Session, WaitPolicy};
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::op::Op;
 use mortar_proto::data::{Caller, Delegate, LogStatus};
-use mortar_proto::mount::Backlog;
 use mortar_sys::{Mutex, Signal, now_ms};
 
 use super::delegations::Delegations;
@@ -17,6 +16,7 @@ use super::entries::{Batch, Entries};
 use super::{ChangeLog, State};
 use super::{ChangeLogger, ChangeLogs};
 use crate::fs::locking::lock_fence::{LockFence, NeededLocks};
+use crate::fs::restart::unsent::{StoredChange, record_arrival};
 use crate::fs::{Fs, FsResult};
 use crate::options::WriteBehind;
 
@@ -36,7 +36,7 @@ fn patiently() -> WaitPolicy {
 impl ChangeLog {
     fn run(&self, fs: &Weak<Fs>) {
         while !self.session.is_closing()
-            && let Some(loss) = fs.upgrade().map(|it| it.change_logs.check())
+            && let Some(has_loss) = fs.upgrade().map(|it| it.losses.has_any())
         {
             let mut state = self.state.lock();
             let mut cache = self.session.lease_cache();
@@ -46,7 +46,10 @@ impl ChangeLog {
                 delegations,
                 ..
             } = &mut *state;
-            cache.overlay.status = loss.map_or(LogStatus::LogLost, |()| LogStatus::LogIntact);
+            cache.overlay.status = match has_loss {
+                true => LogStatus::LogLost,
+                false => LogStatus::LogIntact,
+            };
             let returned = delegations.next_return(entries, &mut cache.overlay, now_ms);
             let tick_ms = match (
                 delegations.has_recalled(&cache.overlay),
@@ -107,8 +110,9 @@ impl ChangeLogger<'_> {
         if fs.settings.write_behind != WriteBehind::Full {
             return Ok(());
         }
+        let inherited = fs.change_logs.inherited.lock().remove(&session.set());
         let state = State {
-            entries: Entries::new(fs.store().empty()),
+            entries: inherited.unwrap_or_else(|| Entries::new(session.set(), fs.store().empty())),
             delegations: Delegations::default(),
             busy: Vec::new(),
         };
@@ -122,39 +126,36 @@ impl ChangeLogger<'_> {
         if fs.predecessor.exists() {
             log.surrender();
         }
+        // If the spawn fails, inherited entries must stay.
+        fs.change_logs
+            .by_set
+            .lock()
+            .insert(session.set(), log.clone());
         let weak = Arc::downgrade(fs);
-        let own = log.clone();
-        mortar_sys::spawn("change log", move || own.run(&weak))?;
-        fs.change_logs.by_set.lock().insert(session.set(), log);
-        Ok(())
+        mortar_sys::spawn("change log", move || log.run(&weak)).map(drop)
     }
 
     /// Sends `batch` to the primary and removes it from the write-behind `log`. If that fails,
     /// discards the whole log and records the loss.
-    fn send_entries(self, log: &ChangeLog, batch: Batch) {
+    fn send_entries(self, log: &ChangeLog, mut batch: Batch) {
         let session = &log.session;
-        let caller = Caller::default();
-        let last = batch.ops.len() - 1;
-        let fence = LockFence {
-            fs: self.fs,
-            caller,
-            needs: NeededLocks::ForBuffer(
-                batch.logged[0].directory.unwrap_or_default(),
-                batch.since_ms,
-                &batch.writers,
-            ),
+        let (journal, may_send) = match batch.sent.take() {
+            Some(sent) => {
+                (batch.ops, batch.logged) = (sent.request.ops, sent.request.logged);
+                let may_send = sent.journal.can_retransmit();
+                (sent.journal, may_send)
+            }
+            None => (self.fs.unsent.journal_of(None, &batch.stored), true),
         };
-        let payload = batch.data.concat();
-        let call = Call {
-            logged: batch.logged,
-            payload: &payload,
-            precondition: Some(&fence),
-            ..Call::new(caller, batch.ops, Idempotency::NonIdempotent)
+        let outcome = match may_send {
+            true => self.transmit(session, &mut batch, &journal),
+            false => Err(FsError::Io),
         };
-        let outcome = session
-            .call_with_policy(call, &patiently())
-            .and_then(|mut reply| (0..=last).try_for_each(|at| reply.take(at).map(drop)));
+        if outcome.is_ok() {
+            record_arrival(&journal, session.set(), &batch.stored);
+        }
         let mut state = log.state.lock();
+        let was_inherited = state.entries.has_inherited();
         let (number, damaged) = match outcome {
             Ok(()) => (state.entries.acknowledge(now_ms()), Vec::new()),
             Err(error) => {
@@ -164,19 +165,20 @@ impl ChangeLogger<'_> {
                     }
                     error => format!("the bricks have refused one ({error})"),
                 };
-                state
-                    .entries
-                    .oldest()
-                    .inspect(|it| self.record_lost_changes(it, &cause));
-                let mut cache = session.lease_cache();
-                cache.reset(now_ms());
-                (
-                    state.entries.discard(now_ms()),
-                    Vec::from_iter(cache.overlay.objects.keys().copied()),
-                )
+                let damaged = self.record_loss(&state.entries, &batch.stored, &cause);
+                let number = state.entries.discard(now_ms());
+                crate::fs::restart::unsent::retire(&batch.stored);
+                (number, damaged)
             }
         };
-        let uncovered_until_ms = session.lease_cache().retire(number);
+        drop((batch, journal));
+        let mut cache = session.lease_cache();
+        // No overlay has hidden what other replies have said about the objects of inherited entries.
+        if outcome.is_err() || was_inherited {
+            cache.reset(now_ms());
+        }
+        let uncovered_until_ms = cache.retire(number);
+        drop(cache);
         state.delegations.uncovered_until_ms =
             state.delegations.uncovered_until_ms.max(uncovered_until_ms);
         drop(state);
@@ -184,54 +186,49 @@ impl ChangeLogger<'_> {
         log.progress.notify_all();
     }
 
-    /// Makes all further changes on the mount fail, because buffered writes to `file` are lost.
-    /// Applies only with `write-behind=full`, where applications rely on one fsync for all files.
-    /// If later changes succeeded, the stored state would no longer be a prefix of the changes
-    /// made.
-    pub(in crate::fs) fn fail_after_lost_writes(self, file: Gfid) {
-        if self.fs.settings.write_behind == WriteBehind::Full && self.fs.change_logs.check().is_ok()
-        {
-            let name = format!("<inode {}>", file.ino()).into_bytes();
-            let first = Backlog {
-                directory: None,
-                name,
-            };
-            self.record_lost_changes(&first, "buffered writes to that file are lost");
-        }
+    fn transmit(self, session: &Session, batch: &mut Batch, journal: &Journal) -> FsResult<()> {
+        let (caller, count) = (Caller::default(), batch.ops.len());
+        let directory = batch.logged.first().and_then(|it| it.directory);
+        let fence = LockFence {
+            fs: self.fs,
+            caller,
+            needs: NeededLocks::ForBuffer(
+                directory.unwrap_or_default(),
+                batch.since_ms,
+                &batch.writers,
+            ),
+        };
+        let payload = batch.data.concat();
+        let ops = std::mem::take(&mut batch.ops);
+        let call = Call {
+            logged: std::mem::take(&mut batch.logged),
+            payload: &payload,
+            precondition: Some(&fence),
+            journal: Some(journal),
+            ..Call::new(caller, ops, Idempotency::NonIdempotent)
+        };
+        let mut reply = session.call_with_policy(call, &patiently())?;
+        (0..count).try_for_each(|at| reply.take(at).map(drop))
     }
 
-    /// Makes all further changes fail, and logs the path of `first`, the oldest change that may be
-    /// lost.
-    fn record_lost_changes(self, first: &Backlog, cause: &str) {
-        self.fs
-            .change_logs
-            .loss
-            .get_or_init(|| self.fs.store().insert(first));
-        let ancestors = first
-            .directory
-            .and_then(|it| self.fs.cached_ancestors(self.fs.inodes.node(it)).ok())
-            .unwrap_or_default();
-        let names = Vec::from_iter(
-            ancestors
-                .iter()
-                .rev()
-                .map(|it| &it.name[..])
-                .chain([&first.name[..]]),
-        );
-        tracing::error!(
-            "write-behind=full: the changes from '{}' on (the path of the oldest affected change) \
-             may be lost, because {cause}. All further changes fail with EIO: unmount, mount \
-             again, and repeat the work since the last fsync",
-            String::from_utf8_lossy(&names.join(&b'/')).escape_debug()
-        );
-    }
-
-    /// Records as lost the write-behind log entries that a previous client process of this mount
-    /// has left unsent.
-    pub(in crate::fs) fn inherit_losses(self) {
-        self.fs.store().inherit::<Backlog>().for_each(|it| {
-            self.record_lost_changes(&it, "an earlier client process has not sent them")
-        });
+    /// Records that `entries` are lost, and returns the objects that they would have changed.
+    /// `in_flight` are the records of their batch in flight.
+    pub(super) fn record_loss(
+        self,
+        entries: &Entries,
+        in_flight: &[StoredChange],
+        cause: &str,
+    ) -> Vec<Gfid> {
+        let Some(first) = entries.oldest() else {
+            return Vec::new();
+        };
+        let lost = entries.as_lost(in_flight);
+        let objects = Vec::from_iter(lost.objects.iter().copied());
+        self.fs.loss_reporter().record(&first, Some(lost), cause);
+        // These descriptors must still fail after the loss is acknowledged.
+        let handles = objects.iter().flat_map(|it| self.fs.handles.files_of(*it));
+        handles.for_each(|it| it.record.record_lost_writes(FsError::Io));
+        objects
     }
 
     /// Flushes the write-behind logs before the mount's sessions close. Changes that are still
@@ -244,9 +241,9 @@ impl ChangeLogger<'_> {
             .is_err()
         {
             for log in self.fs.change_logs.all() {
-                log.state.lock().entries.oldest().inspect(|it| {
-                    self.record_lost_changes(it, "the bricks were unreachable at the unmount")
-                });
+                let oldest = log.state.lock().entries.oldest();
+                let cause = "the bricks were unreachable at the unmount";
+                oldest.inspect(|it| self.fs.loss_reporter().record(it, None, cause));
             }
         }
     }
@@ -260,10 +257,10 @@ impl ChangeLogs {
         self.suspended_until_ms
             .store(now_ms() + pause.as_millis() as u64, Ordering::SeqCst);
         let mut logs = self.all();
-        logs.retain(|it| !it.state.lock().delegations.is_empty());
+        let is_drained = |it: &State| it.delegations.is_empty() && it.entries.is_empty();
+        logs.retain(|it| !is_drained(&it.state.lock()));
         logs.iter().for_each(|it| it.surrender());
-        logs.iter().try_for_each(|it| {
-            it.wait_until(&WaitPolicy::until(deadline), |it| it.delegations.is_empty())
-        })
+        logs.iter()
+            .try_for_each(|it| it.wait_until(&WaitPolicy::until(deadline), is_drained))
     }
 }

@@ -170,6 +170,23 @@ impl Homes<'_> {
         }
     }
 
+    /// Sends a request to the replica set that stores the open file `gfid`, wherever it has migrated,
+    /// and returns whether there is one. Waits for no buffered or logged change.
+    pub(in crate::fs) fn reach(self, caller: Caller, gfid: Gfid) -> FsResult<bool> {
+        let is_in = |set| match self.find_in(caller, gfid, set) {
+            Err(FsError::Stale) => Ok(false),
+            found => found.map(|it| it.is_some()),
+        };
+        let expected = self.home_of(gfid);
+        if is_in(expected)? {
+            return Ok(true);
+        }
+        if !mortar_sys::is_planted("probe-locks-in-their-old-set") {
+            self.locate(caller, gfid, expected, None, Search::AllSets)?;
+        }
+        is_in(self.home_of(gfid))
+    }
+
     /// Returns whether a file that this mount holds open is now stored in a replica set other than
     /// `set`.
     fn has_migrated_from(self, file: Gfid, set: SetIndex) -> bool {

@@ -377,7 +377,7 @@ impl Fs {
         self.write_buffers.flush_file(caller, file.gfid)?;
         if file.is_writable {
             file.check_writes()?;
-            self.change_logs.check()?;
+            self.losses.check(caller, [file.gfid])?;
         }
         file.check_locks()
     }

@@ -14,14 +14,17 @@
 
 mod buffer;
 mod flusher;
+mod inheritance;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use mortar_client::records::Kept;
 use mortar_client::session::{Precondition, Session, WaitPolicy};
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, Fsync, Link, LockType, Rename, SetAttr, SetTime, op};
+use mortar_proto::mount::{Buffered, Resumable, Unsent};
 use mortar_proto::routing_target;
 use mortar_sys::{HashMap, Mutex, MutexGuard, Signal, now_ms};
 
@@ -68,8 +71,8 @@ struct DirtyFile {
     gfid: Gfid,
     session: Arc<Session>,
     buffer: FileBuffer,
-    /// Makes a successor of this process report the loss.
-    _record: mortar_client::records::Record,
+    /// Makes a successor of this process send the stored changes.
+    record: Kept<Buffered>,
 }
 
 impl Drop for DirtyFile {
@@ -174,11 +177,11 @@ impl BufferWriter<'_> {
         if self.fs.change_logger().has_unsent_entries(&session) {
             return Ok(false);
         }
-        let writer = self.fs.callers.origin_of(caller).process;
+        let author = self.fs.callers.author_of(caller);
         let mut state = buffers.lock();
         loop {
             // A loss is recorded before its log or buffer becomes empty.
-            self.fs.change_logs.check()?;
+            self.fs.losses.check(caller, [gfid])?;
             let now_ms = now_ms();
             state.last_number += 1;
             let number = state.last_number;
@@ -195,7 +198,19 @@ impl BufferWriter<'_> {
                 buffers.due.notify_one();
             }
             if is_added {
-                buffer.record_writer(writer, now_ms);
+                let (op, data) = change.to_op(gfid);
+                buffer.record_change(author.process, now_ms, |batch| {
+                    let change = Unsent {
+                        set: session.set().0,
+                        op: Some(op.into()),
+                        batch,
+                        since_ms: now_ms,
+                        process: author.process,
+                        user: author.user,
+                        ..Unsent::default()
+                    };
+                    self.fs.unsent.add(change, data)
+                });
                 return Ok(true);
             }
             // This ends when the batch is taken or overdue.
@@ -244,6 +259,12 @@ impl BufferWriter<'_> {
         {
             return None;
         }
+        if !InFlight::may_defer() {
+            if !state.files.contains_key(&gfid) {
+                session.lease_cache().mark_clean(gfid);
+            }
+            return None;
+        }
         if !state.files.contains_key(&gfid) {
             if !self.ensure_flusher(state)
                 || session
@@ -260,10 +281,13 @@ impl BufferWriter<'_> {
                     gfid,
                     session: session.clone(),
                     buffer: FileBuffer::new(order),
-                    _record: self
-                        .fs
-                        .store()
-                        .insert(&mortar_proto::mount::Buffered { file: Some(gfid) }),
+                    record: self.fs.store().keep(Buffered {
+                        file: Some(gfid),
+                        resumable: Some(Resumable {
+                            set: session.set().0,
+                            blame: 0,
+                        }),
+                    }),
                 },
             );
         }
@@ -387,7 +411,7 @@ impl BufferFlusher<'_> {
             .get_mut(&file)
             .and_then(|it| it.buffer.add_sync(op));
         self.fs.write_buffers.flush_file(caller, file)?;
-        self.fs.change_logs.check()?;
+        self.fs.losses.check(caller, [file])?;
         Ok(sync.is_some_and(|it| it.succeeded.get().is_some()))
     }
 

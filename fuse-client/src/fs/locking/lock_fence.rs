@@ -94,7 +94,7 @@ impl Precondition for LockFence<'_> {
             NeededLocks::ForPages(files) => mappable(files)
                 .try_for_each(|it| self.fs.lock_checker().check_mapping(self.caller, it)),
             NeededLocks::OfProcess(_) => {
-                self.fs.change_logs.check()?;
+                self.fs.losses.check(self.caller, [])?;
                 self.fs
                     .lock_checker()
                     .check_process_locks(self.caller, self.caller.pid)
@@ -160,22 +160,25 @@ impl LockChecker<'_> {
         if has_resumed {
             holders.extend(suspects.all().into_iter().map(|it| it.holder));
         }
-        let locked = holders
-            .iter()
-            .flat_map(|it| self.fs.handles.file(it.handle));
-        for file in locked.filter(|it| it.check_locks().is_ok()) {
+        for holder in &holders {
+            let file = self.fs.handles.file(holder.handle).ok();
+            let Some(file) = file.filter(|it| it.check_locks().is_ok()) else {
+                continue;
+            };
             // `confirm_locks` could wait for this very buffer.
-            let probe = crate::fs::distribution::homes::probe(Caller::default(), file.gfid);
-            let mut reply = self.fs.session_of(file.gfid)?.call(probe)?;
-            // Any reply ends a doubt. But during a silence, the file may have left without its
-            // locks.
-            if has_resumed {
-                reply.take(0).map_err(|_| FsError::Io)?;
+            match self.fs.homes().reach(Caller::default(), file.gfid) {
+                Ok(true) => {}
+                // Any reply ends a doubt. But during a silence, the file may have left without its
+                // locks.
+                Ok(false) if !has_resumed => {}
+                _ if !self.may_have_relied_on(writers, holder) => {}
+                Ok(false) => return Err(FsError::Io),
+                Err(error) => return Err(error),
             }
         }
-        (!suspects.has_loss_since(since_ms, |it| self.may_have_relied_on(writers, it)))
-            .then_some(())
-            .ok_or(FsError::Io)
+        let is_lost = self.fs.takeovers.has_any_since(since_ms)
+            || suspects.has_loss_since(since_ms, |it| self.may_have_relied_on(writers, it));
+        (!is_lost).then_some(()).ok_or(FsError::Io)
     }
 
     /// Fails if the process of `thread` has lost a file lock. A lock whose session may have expired

@@ -13,6 +13,8 @@ pub(super) struct Status {
     /// 0 at the top of the PID namespace.
     pub parent: u32,
     pub name: String,
+    /// The real uid, which seteuid(2) does not change.
+    pub user: Option<u32>,
     /// Whether it has given up its descriptors.
     pub is_exiting: bool,
     /// Whether it is in a nested PID namespace.
@@ -29,6 +31,7 @@ impl Status {
             process: field("Tgid:")?.parse().ok()?,
             parent: field("PPid:")?.parse().ok()?,
             name: field("Name:")?.to_owned(),
+            user: field("Uid:").and_then(|it| it.split_whitespace().next()?.parse().ok()),
             is_exiting: field("FDSize:") == Some("0"),
             is_in_container: is_nested(&text),
         })

@@ -10,7 +10,9 @@ use mortar_proto::service_locks::{SUPERVISOR_NAME, ServiceLockFencing};
 use mortar_sys::{HashMap, Mutex, now_ms};
 
 use super::processes::{DEPTH_MAX, Status, is_proc_ours};
+use crate::fs::credentials::{UNKNOWN_ID, with_ids};
 use crate::fs::file_io::handles::{File, Handles, OpenPurpose};
+use crate::fs::restart::unsent::Author;
 
 /// How long a thread id is taken for the same thread. The kernel reuses one only after all others.
 const CACHE_MS: u64 = 1_000;
@@ -24,6 +26,8 @@ const SEARCHES_MAX: usize = 4;
 #[derive(Clone, Debug, Default)]
 pub(in crate::fs) struct Origin {
     pub process: u32,
+    /// The real uid of the thread.
+    pub user: Option<u32>,
     pub service_locks: Vec<ServiceLockRef>,
     /// If the process is in a container: its first ancestor there, or else itself.
     pub container: Option<u32>,
@@ -95,7 +99,7 @@ impl Callers {
                     &mortar_sys::title_of_process(id).ok()?,
                 ));
             }
-            origin.process = status.process;
+            (origin.process, origin.user) = (status.process, status.user);
             origin.container =
                 (origin.container).or(status.is_in_container.then_some(status.process));
             self.store(id, origin.clone());
@@ -118,6 +122,17 @@ impl Callers {
                 unknown()
             })
         })
+    }
+
+    /// Returns the process of `caller`, and its file system uid or else its real uid.
+    pub(in crate::fs) fn author_of(&self, caller: Caller) -> Author {
+        let origin = self.origin_of(caller);
+        // The kernel may send no uid, and `with_ids` is too slow for every write.
+        let user = origin.user.filter(|_| caller.uid == UNKNOWN_ID);
+        Author {
+            process: origin.process,
+            user: user.unwrap_or_else(|| with_ids(caller).uid),
+        }
     }
 
     /// Returns whether a primary may refuse a change of `caller` because a service lock (that of

@@ -51,6 +51,11 @@ impl Takeovers {
         }
     }
 
+    /// Returns whether a takeover has been assumed at or after `time_ms`.
+    pub fn has_any_since(&self, time_ms: u64) -> bool {
+        self.last_ms.load(Ordering::SeqCst) >= time_ms.max(1)
+    }
+
     fn count(&self) -> u64 {
         self.count.load(Ordering::SeqCst)
     }

@@ -15,7 +15,7 @@ use crate::cache::{Attrs, NodeId};
 use crate::fs::coherence::syscall_retries::Cause;
 use crate::fs::compat::v0_1;
 use crate::fs::credentials::{in_group, may_list_trusted};
-use crate::fs::{Fs, FsResult, KillSetId, is_unprivileged};
+use crate::fs::{Fs, FsResult, KillSetId, LOSS_XATTR, is_unprivileged};
 use mortar_client::session::Idempotency;
 
 /// The kernel's limits on the length of an xattr name and value.
@@ -64,6 +64,9 @@ impl Fs {
         let gfid = self.inodes.gfid(node)?;
         if name == PATHINFO_XATTR {
             return fit_to_buffer(self.path_info(caller, gfid)?, buffer_size);
+        }
+        if name == LOSS_XATTR.as_bytes() {
+            return fit_to_buffer(self.loss_reporter().describe(caller)?, buffer_size);
         }
         if let Some(service_lock) = ServiceLockRef::from_xattr(name) {
             let value = self
@@ -193,6 +196,9 @@ impl Fs {
         kill_sgid: KillSetId,
     ) -> FsResult<()> {
         let gfid = self.inodes.gfid(node)?;
+        if name == LOSS_XATTR.as_bytes() {
+            return self.loss_reporter().acknowledge(caller, value);
+        }
         presence_of(name)?;
         if value.len() > VALUE_BYTES_MAX {
             return Err(FsError::TooBig);

@@ -2,21 +2,23 @@
 //!
 //! If its journal has a change, that is retransmitted first. The request's handler then runs again,
 //! and gets that reply in place of sending a change. If the change was refused or never sent, it
-//! starts over.
+//! starts over. A change that was logged or buffered gets its stored reply.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use mortar_client::records::{Kept, Store};
 use mortar_client::session::{Call, CallReply, Idempotency, Journal};
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::op::Op;
-use mortar_proto::data::{Caller, Request};
+use mortar_proto::data::{self, Caller, Request};
 use mortar_proto::mount;
 use mortar_sys::Mutex;
 
+use super::unsent::StoredChange;
 use crate::fs::locking::lock_fence::{LockFence, NeededLocks};
 use crate::fs::locking::takeovers::UntilTakeover;
 use crate::fs::page_cache::range_changes::RangeChangeGuard;
@@ -33,6 +35,8 @@ pub struct InFlight {
     replay: Option<Box<Replay>>,
     /// Set if the change is logged. The delegation is not returned before the kernel has the reply.
     pub(in crate::fs) delegation: OnceLock<Arc<()>>,
+    /// Set if the change is logged or buffered.
+    pub(super) unsent: OnceLock<StoredChange>,
 }
 
 /// A predecessor's call, with the guards that its thread held.
@@ -61,15 +65,30 @@ impl InFlight {
     /// Creates the state of the FUSE request `id`, from which a restarted client process can
     /// continue it. The state is saved in `store`.
     pub fn new(id: u64, store: Store) -> Arc<Self> {
+        InFlight::with_journal(Journal::new(id, store))
+    }
+
+    /// Creates the state of a request that `journal` records.
+    pub(in crate::fs) fn with_journal(journal: Journal) -> Arc<Self> {
         Arc::new(InFlight {
-            journal: Journal::new(id, store),
+            journal,
             replay: None,
             delegation: OnceLock::new(),
+            unsent: OnceLock::new(),
+        })
+    }
+
+    /// Returns whether the next change of this thread's FUSE request may be logged or buffered.
+    /// Only the first may, because a successor takes a record in the journal for the later one.
+    pub(in crate::fs) fn may_defer() -> bool {
+        CURRENT.with_borrow(|request| {
+            let is_first = |it: &Arc<InFlight>| it.unsent.get().is_none() && it.journal.is_empty();
+            request.as_ref().is_none_or(is_first)
         })
     }
 
     /// Runs `handler` with `request` set as the calling thread's current FUSE request.
-    pub fn serve(request: Option<Arc<Self>>, handler: impl FnOnce()) {
+    pub fn serve<T>(request: Option<Arc<Self>>, handler: impl FnOnce() -> T) -> T {
         struct Leave;
         impl Drop for Leave {
             fn drop(&mut self) {
@@ -78,7 +97,7 @@ impl InFlight {
         }
         let _leave = Leave;
         CURRENT.set(request);
-        handler();
+        handler()
     }
 
     pub(in crate::fs) fn current() -> Option<Arc<Self>> {
@@ -116,6 +135,10 @@ impl InFlight {
         data: (u64, &[u8]),
     ) -> FsResult<Progress> {
         let fs = &replay.fs;
+        if let Some(stored) = self.unsent.get() {
+            *replay.outcome.lock() = Some(Ok(fs.reply_to_unsent(stored.load())?));
+            return Ok(Progress::Sent);
+        }
         let request = replay
             .call
             .request
@@ -283,26 +306,75 @@ impl Fs {
     pub(super) fn inherit_requests(
         self: &Arc<Self>,
         unanswered: &[u64],
+        calls: Vec<Kept<mount::Call>>,
+        mut unsent: BTreeMap<u64, StoredChange>,
     ) -> BTreeMap<u64, Arc<InFlight>> {
         let store = self.store();
         let mut requests =
             BTreeMap::from_iter(unanswered.iter().map(|id| (*id, InFlight::new(*id, store))));
         let mut unlocks = Vec::from_iter(store.inherit());
-        for call in store.inherit::<mount::Call>() {
+        for call in calls {
             if let Some(request) = requests.get_mut(&call.fuse_request) {
+                unsent.remove(&call.fuse_request);
                 let session = self.router.existing_session(SetIndex(call.set));
                 let replay = Some(Box::new(Replay::new(self, call.clone(), &mut unlocks)));
                 *request = Arc::new(InFlight {
                     journal: Journal::inherit(call, session.as_deref()),
                     delegation: OnceLock::new(),
+                    unsent: OnceLock::new(),
                     replay,
                 });
             }
+        }
+        for (id, stored) in unsent.into_iter().filter(|it| unanswered.contains(&it.0)) {
+            let call = mount::Call {
+                request: Some(Request {
+                    ops: Vec::from_iter(stored.load().op),
+                    ..Request::default()
+                }),
+                ..mount::Call::default()
+            };
+            let request = InFlight {
+                journal: Journal::new(id, store),
+                delegation: OnceLock::new(),
+                unsent: stored.into(),
+                replay: Some(Box::new(Replay::new(self, call, &mut Vec::new()))),
+            };
+            requests.insert(id, Arc::new(request));
         }
         unlocks
             .into_iter()
             .for_each(|it| self.lock_requests.queue_unlock(it));
         requests
+    }
+
+    /// Returns the reply to a `change` that the previous client process has logged or buffered. The
+    /// inherited logs must have been sent. Fails with EIO if the change was lost with one of them.
+    fn reply_to_unsent(&self, change: mount::Unsent) -> FsResult<CallReply> {
+        if change.logged.is_some() && !change.has_arrived {
+            return Err(FsError::Io);
+        }
+        let op = change.op.and_then(|it| it.op).ok_or(FsError::Io)?;
+        let mut objects = change.objects;
+        // Predicted attributes must not replace any that the bricks have reported since.
+        objects.iter_mut().for_each(|it| it.attr_counter = 0);
+        if let (Op::Setattr(set), None) = (&op, change.logged) {
+            let get = Op::getattr(set.gfid.unwrap_or_default());
+            objects = self.read_op(Caller::default(), get)?.0.objects;
+        }
+        let result = data::Result {
+            objects,
+            created: matches!(op, Op::Create(_)),
+            ..data::Result::default()
+        };
+        let age = Duration::from_millis(mortar_sys::now_ms().saturating_sub(change.since_ms));
+        let reply = CallReply::from_cache(vec![result]);
+        Ok(CallReply {
+            set: SetIndex(change.set),
+            ops: vec![op.into()],
+            sent_at: reply.sent_at.checked_sub(age).unwrap_or(reply.sent_at),
+            ..reply
+        })
     }
 
     /// Takes the outcome of the change that the previous client process has sent for this thread's

@@ -1,10 +1,25 @@
 //! What precedes the handler of a request: its checks, unless a predecessor has sent its change already.
 
+use mortar_client::session::is_unmounting;
+
 use super::Handler;
-use crate::fs::{FsResult, InFlight, Progress};
+use crate::cache::NodeId;
+use crate::fs::{FsResult, InFlight, LOSS_XATTR, Progress};
 use crate::kernel::permissions::check_permissions;
 use crate::kernel::request::{Operation, Request};
 use crate::kernel::write_protection::check_write;
+
+/// Returns whether the reply to `request` may depend on logged changes. An unmount must not block.
+fn sees_volume(request: &Request<'_>) -> bool {
+    match request.op {
+        Operation::Release { .. } | Operation::ReleaseDir { .. } | Operation::StatFs => false,
+        Operation::GetAttr { .. } if request.node == NodeId::ROOT => {
+            !is_unmounting(request.caller.pid)
+        }
+        Operation::GetXattr { name, .. } => name != LOSS_XATTR.as_bytes(),
+        _ => true,
+    }
+}
 
 impl Handler {
     #[inline]
@@ -15,6 +30,9 @@ impl Handler {
     ) -> FsResult<()> {
         if request.is_for_snapshots() {
             return check_permissions(&self.fs, self.ids, request);
+        }
+        if self.fs.has_inherited_logs() && sees_volume(request) {
+            self.fs.await_inherited_logs(request.caller)?;
         }
         let (mut handles, mut data, mut modified) =
             ([None; 2], (0, &[][..]), request.modified_file());

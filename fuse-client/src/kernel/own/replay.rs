@@ -9,20 +9,18 @@ use std::sync::{Arc, OnceLock};
 use std::thread::{Scope, ScopedJoinHandle};
 use std::time::{Duration, Instant};
 
+use mortar_client::session::Exit;
 use mortar_common::FsError;
 
 use super::cells::{Cell, Cells};
 use super::device::{Channel, Received, receive_buffer};
 use super::responder::Ticket;
 use super::{Shared, decode};
+use crate::fs::blame::{self, BLAME_MAX, CRASH_BLAME};
 use crate::fs::{Succession, is_runnable};
 use crate::keeper::memory::Memory;
 use crate::kernel::RequestHandler;
 
-/// A crash during a replay weighs this much more than SIGKILL, which rarely has to do with a request.
-const CRASH_BLAME: u64 = 10;
-/// At this weight, a request fails with EIO. From one crash below, it runs alone.
-pub(super) const BLAME_MAX: u64 = 3 * CRASH_BLAME;
 /// A replay that sleeps after this time waits for a lock or for a replica set.
 const BLOCKED_AFTER: Duration = Duration::from_millis(100);
 /// One that runs for longer no longer holds up the others.
@@ -40,18 +38,11 @@ pub struct Inbox {
 
 impl Inbox {
     /// Takes over the receive buffers (cells) in the shared `memory`, and collects the requests in
-    /// them whose replies the kernel still awaits on `device`.
-    pub(crate) fn open(memory: &'static Memory, device: &OwnedFd) -> io::Result<Inbox> {
+    /// them whose replies the kernel still awaits on `device`. Their reader has ended by `exit`.
+    pub(crate) fn open(memory: &'static Memory, device: &OwnedFd, exit: Exit) -> io::Result<Inbox> {
         let (cells, unanswered) = Cells::open(memory, &Channel::new(device.try_clone()?));
-        if memory
-            .header()
-            .has_crashed
-            .swap(0, std::sync::atomic::Ordering::SeqCst)
-            != 0
-        {
-            unanswered
-                .iter()
-                .for_each(|it| it.set_blame(it.blame().next_multiple_of(CRASH_BLAME)));
+        for cell in &unanswered {
+            cell.set_blame(blame::after(exit, cell.blame()));
         }
         Ok(Inbox {
             cells,
@@ -173,6 +164,7 @@ impl<S: RequestHandler> Shared<S> {
                 task,
                 thread,
             };
+            // From one crash below the limit, a request runs alone.
             if blame <= BLAME_MAX - CRASH_BLAME {
                 return Some(running);
             }

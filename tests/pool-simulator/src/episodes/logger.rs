@@ -1,5 +1,5 @@
 //! A further mount with `write-behind=full` logs changes in a directory of its own, beside any activity. Its link may be
-//! slow, so that the activity meets changes that have not arrived.
+//! slow, so that the activity meets changes that have not arrived. Its client may be killed meanwhile.
 
 use std::time::Duration;
 
@@ -98,12 +98,21 @@ impl<'a> Logger<'a> {
             self.random.millis(1_000..3_000),
         );
         let mut will_fail = self.work != Work::Mixed && self.random.percent(85);
+        let may_die = !will_fail && self.random.percent(40);
+        if may_die {
+            self.app.mount.allow_kills();
+        }
         let mut counts = (0..CHANGES_MAX).take_while(|it| *it < CHANGES_MIN || !has_ended());
         self.outcome = std::thread::scope(|scope| {
             counts.try_for_each(|_| {
                 sleep(self.random.millis(0..gap_max));
                 let began = now();
                 self.change()?;
+                if may_die && self.random.percent(5) {
+                    excuses.pauses.allow(&CLIENTS, pauses::OF_WRITE_LEASE);
+                    self.app.mount.kill_client();
+                    self.app.mount.restart_client();
+                }
                 if now() < began + LOGGING_TIME_MAX && std::mem::take(&mut will_fail) {
                     excuses
                         .pauses

@@ -155,7 +155,7 @@ impl Strike {
             Strike::BlackoutOfOthers | Strike::KillThenBlackout => {
                 !has_logs(world) && world.plan.peers > 2
             }
-            Strike::KillClient => !has_logs(world) && world.mounts[0].is_killable(),
+            Strike::KillClient => world.mounts[0].is_killable(),
             Strike::KillWithCaller => {
                 !has_logs(world) && [Kind::Calls, Kind::Restart].contains(&kind)
             }
@@ -315,7 +315,7 @@ impl Strike {
             }
             Strike::Exhaustion => exhaust(world, excuses),
             Strike::KillClient => {
-                excuse_silence(world, client, excuses);
+                excuse_pause(world, client, excuses);
                 if world.mount_on(client).kill_client() {
                     excuses.allow_interruption(&[client]);
                 }
@@ -367,9 +367,15 @@ fn exhaust(world: &World, excuses: &Excuses) {
     disks.for_each(Disk::free);
 }
 
-fn excuse_silence(world: &World, client: Host, excuses: &Excuses) {
+fn excuse_pause(world: &World, client: Host, excuses: &Excuses) {
     excuses.pauses.allow(&[client], UNBOUNDED);
-    excuses.pauses.allow(&CLIENTS, pauses::OF_LEASE);
+    excuses
+        .pauses
+        .allow(&CLIENTS, world.pause_of_silent_client());
+}
+
+fn excuse_silence(world: &World, client: Host, excuses: &Excuses) {
+    excuse_pause(world, client, excuses);
     if world.has_write_behind() {
         excuses.allow_interruption(&[client]);
     }

@@ -11,13 +11,13 @@ use fuse_client::fs::{Fs, InFlight};
 use fuse_client::kernel::{Handler, Operation, Request, RequestHandler};
 use fuse_client::options::MountOptions;
 use mortar_client::records::Store;
-use mortar_client::session::Lineage;
+use mortar_client::session::{Exit, Lineage};
 
 use super::{Connection, Mount, ReplySender, Response};
 use crate::os::scheduler::{self, Process, sleep};
 use crate::os::{costs, network};
 
-const MEMORY_WORDS: usize = 8 << 20;
+const MEMORY_WORDS: usize = 32 << 20;
 
 pub struct Client {
     options: MountOptions,
@@ -275,6 +275,11 @@ impl Mount {
 
     /// Starts the next client, and waits until it serves.
     pub fn restart_client(&self) {
+        self.restart_client_after(Exit::Imposed);
+    }
+
+    /// Like [`Mount::restart_client`], and tells the client how its predecessor has ended.
+    pub fn restart_client_after(&self, last_exit: Exit) {
         let (client, process) = (self.client(), Process::new(self.process.host()));
         client.state().process = process;
         process.set_trap(true);
@@ -283,6 +288,7 @@ impl Mount {
             let restarts = Lineage {
                 crashes: client.state().crashes,
                 crashed_ms: mortar_sys::now_ms(),
+                last_exit,
                 ..Lineage::default()
             };
             let succession = fuse_client::mount::inherit(

@@ -60,6 +60,8 @@ struct ThreadState {
 
 struct ProcessState {
     has_trap: bool,
+    /// It stops when its threads have together taken this many locks.
+    locks_left: Option<u64>,
     host: Host,
     /// While the process is stopped, its threads that could otherwise run.
     stopped: Option<Vec<Thread>>,
@@ -269,9 +271,10 @@ pub fn preempt() {
         return;
     }
     yield_if_stopped();
-    if LOCKS_LEFT.replace(LOCKS_LEFT.get().and_then(|it| it.checked_sub(1))) == Some(0)
-        && lock().process_of(me()).has_trap
-    {
+    let is_thread_trapped = LOCKS_LEFT.replace(LOCKS_LEFT.get().and_then(|it| it.checked_sub(1)))
+        == Some(0)
+        && lock().process_of(me()).has_trap;
+    if is_thread_trapped || Process::current().count_lock() {
         Process::current().stop();
         yield_now();
     }
@@ -418,6 +421,7 @@ impl Process {
             host,
             stopped: None,
             has_trap: false,
+            locks_left: None,
         });
         Process(scheduler.processes.len() - 1)
     }
@@ -445,6 +449,17 @@ impl Process {
     /// Enables or disables [`stop_after_locks`].
     pub fn set_trap(self, is_set: bool) {
         lock().processes[self.0].has_trap = is_set;
+    }
+
+    /// Stops this process when its threads have together taken `count` more locks.
+    pub fn stop_after_locks(self, count: Option<u64>) {
+        lock().processes[self.0].locks_left = count;
+    }
+
+    /// Returns whether this lock is the last that [`Process::stop_after_locks`] allows.
+    fn count_lock(self) -> bool {
+        let left = &mut lock().processes[self.0].locks_left;
+        std::mem::replace(left, left.and_then(|it| it.checked_sub(1))) == Some(0)
     }
 
     pub fn is_stopped(self) -> bool {

@@ -28,7 +28,6 @@ scenarios! {
     a_delegation_survives_its_primary { parts: BUFFERING, mount_options: FULL }
     batches_survive_failovers { parts: BUFFERING, mount_options: FULL, seeds: 2 }
     a_silent_holder_keeps_its_log_until_it_is_needed { parts: BUFFERING, mount_options: FULL }
-    a_killed_client_leaves_a_prefix_and_fails { parts: BUFFERING, mount_options: FULL, seeds: 2 }
     killed_bricks_keep_a_prefix { parts: BUFFERING, mount_options: FULL, seeds: 2 }
     a_restart_without_a_backlog_returns_the_delegations { parts: BUFFERING, mount_options: FULL }
     a_rename_waits_for_the_logs_of_other_sets { sets: 2, replicas: 1, parts: BUFFERING, mount_options: FULL }
@@ -45,6 +44,8 @@ scenarios! {
     no_change_overtakes_an_earlier_one { parts: BUFFERING, mount_options: FULL }
     a_mount_with_timeouts_opens_no_replaced_name { parts: BUFFERING, mount_options: FULL }
     a_new_primary_expects_cached_names { parts: BUFFERING, mount_options: FULL }
+    a_new_file_gets_its_second_name_in_the_log { parts: BUFFERING, mount_options: FULL }
+    creates_are_logged_under_a_default_acl { parts: BUFFERING, mount_options: FULL }
     bursts_survive_their_own_crashes { parts: BUFFERING, seeds: 3 }
     a_merge_does_not_wait_for_a_holder { peers: 2, parts: BUFFERING, mount_options: FULL }
 }
@@ -78,7 +79,7 @@ fn an_open_file_loses_its_link_when_the_log_arrives(world: &World, _: &mut Rando
 }
 
 /// Replaces `old` by `new` in the log, which cannot leave until the result is dropped.
-fn log_in(app: &App, directory: &str) -> Cut {
+pub(super) fn log_in(app: &App, directory: &str) -> Cut {
     take(app, directory);
     let cut = isolate(app.host());
     app.store(&format!("{directory}/new"), b"new")
@@ -216,26 +217,6 @@ fn a_silent_holder_keeps_its_log_until_it_is_needed(world: &World, _: &mut Rando
     assert_has_failed(&writer);
     assert_eq!(writer.list("/top/lost").unwrap(), ["old"]);
     assert_eq!(writer.load("/top/lost/old").unwrap(), b"lost/old");
-}
-
-fn a_killed_client_leaves_a_prefix_and_fails(world: &World, random: &mut Random) {
-    let [other, writer, _] = world.apps();
-    writer.mount.allow_kills();
-    sleep(SECOND);
-    let mut bursts = Bursts::new(world, &writer, "/top/d").unwrap();
-    for _ in 0..2 {
-        bursts.sync(&writer).unwrap();
-        (0..150).for_each(|_| bursts.change(&writer, random).unwrap());
-    }
-    writer.store("/top/last", b"").unwrap();
-    for _ in 0..2 {
-        writer.mount.kill_client();
-        writer.mount.restart_client();
-        assert_has_failed(&writer);
-    }
-    [&other, &writer]
-        .iter()
-        .for_each(|it| bursts.verify_loss(it).unwrap());
 }
 
 fn killed_bricks_keep_a_prefix(world: &World, random: &mut Random) {
@@ -565,14 +546,14 @@ pub(super) fn open_leased(app: &App, path: &str) -> File {
 
 fn a_sync_of_a_directory_reports_a_lost_buffer(world: &World, _: &mut Random) {
     let [other, writer, _] = world.apps();
-    writer.mount.allow_kills();
     let file = open_leased(&writer, "/top/file");
     file.write(0, b"new").unwrap();
-    writer.mount.kill_client();
-    writer.mount.restart_client();
+    writer.mount.freeze();
+    other.store("/top/file", b"other").unwrap();
+    writer.mount.thaw();
     // A shell ignores the result of close(2).
     drop(file);
-    assert_eq!(other.load("/top/file").unwrap(), b"0");
+    assert_eq!(other.load("/top/file").unwrap(), b"other");
     assert_has_failed(&writer);
 }
 
@@ -664,4 +645,92 @@ fn a_new_primary_expects_cached_names(world: &World, _: &mut Random) {
 
 fn bursts_survive_their_own_crashes(world: &World, random: &mut Random) {
     world.run_flat_out(Workload::Bursts, 4 * SECOND, random);
+}
+
+fn a_new_file_gets_its_second_name_in_the_log(world: &World, _: &mut Random) {
+    let [other, writer, _] = world.apps();
+    writer.mkdir("/top/d").unwrap();
+    let cut = log_in(&writer, "/top/d");
+    let files = [("moved", Some("a")), ("kept", Some("b")), ("both", None)];
+    for (name, removed) in files {
+        let [first, second] = ["a", "b"].map(|it| format!("/top/d/{name}-{it}"));
+        writer.store(&first, name.as_bytes()).unwrap();
+        writer.link(&first, &second).unwrap();
+        removed.inspect(|it| writer.remove(&format!("/top/d/{name}-{it}")).unwrap());
+    }
+    let names = ["both-a", "both-b", "kept-a", "moved-b"];
+    let look = |app: &App| {
+        names.map(|it| {
+            app.stat(&format!("/top/d/{it}"))
+                .map(|it| (it.nlink, it.size, it.mtime, it.ctime))
+                .unwrap()
+        })
+    };
+    let predicted = look(&writer);
+    drop(cut);
+    assert_eq!(predicted.map(|it| it.0), [2, 2, 1, 1]);
+    assert_eq!(look(&other), predicted);
+    assert_eq!(other.list("/top/d").unwrap().len(), names.len() + 1);
+    assert_eq!(other.load("/top/d/moved-b").unwrap(), b"moved");
+}
+
+fn creates_are_logged_under_a_default_acl(world: &World, _: &mut Random) {
+    const ACCESS: &str = "system.posix_acl_access";
+    const DEFAULT: &str = "system.posix_acl_default";
+    // Each entry is a tag, its permissions and an id.
+    let encode = |entries: &[(u16, u16, u32)]| {
+        let entries = entries.iter().flat_map(|(tag, permissions, id)| {
+            [
+                &tag.to_le_bytes()[..],
+                &permissions.to_le_bytes(),
+                &id.to_le_bytes(),
+            ]
+            .concat()
+        });
+        Vec::from_iter(2u32.to_le_bytes().into_iter().chain(entries))
+    };
+    let minimal = encode(&[(1, 7, !0), (4, 1, !0), (32, 0, !0)]);
+    let extended = encode(&[
+        (1, 7, !0),
+        (2, 7, 500),
+        (4, 5, !0),
+        (16, 6, !0),
+        (32, 1, !0),
+    ]);
+    let [other, writer, _] = world.apps();
+    let work = |app: &App, top: &str| {
+        app.mkdir(&format!("{top}/d")).unwrap();
+        for name in ["plain", "d/plain", "d/wide"] {
+            app.store(&format!("{top}/{name}"), b"").unwrap();
+        }
+        app.chmod(&format!("{top}/d/wide"), 0o775).unwrap();
+        app.make_symlink(&format!("{top}/link"), b"plain").unwrap();
+    };
+    let names = ["plain", "link", "d", "d/plain", "d/wide"];
+    let modes = |app: &App, top: &str| {
+        names.map(|it| {
+            app.stat(&format!("{top}/{it}"))
+                .map(|it| (it.mode, it.presence))
+                .unwrap()
+        })
+    };
+    let acls = |top: &str| {
+        names.map(|name| [ACCESS, DEFAULT].map(|it| other.xattr(&format!("{top}/{name}"), it).ok()))
+    };
+    for (number, acl) in [minimal, extended].iter().enumerate() {
+        let [logged, sent] = ["logged", "sent"].map(|it| format!("/top/{it}{number}"));
+        for (app, top) in [(&writer, &logged), (&other, &sent)] {
+            app.mkdir(top)
+                .and_then(|()| app.set_xattr(top, DEFAULT, acl))
+                .unwrap();
+        }
+        let cut = log_in(&writer, &logged);
+        work(&writer, &logged);
+        let predicted = modes(&writer, &logged);
+        drop(cut);
+        work(&App::new(&world.mount_other("")), &sent);
+        assert_eq!(predicted, modes(&other, &sent));
+        assert_eq!(predicted, modes(&other, &logged));
+        assert_eq!(acls(&logged), acls(&sent));
+    }
 }

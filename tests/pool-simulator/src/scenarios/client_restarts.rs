@@ -7,7 +7,7 @@ use mortar_common::FsError;
 use mortar_proto::data::LockType;
 
 use super::sessions::during;
-use super::{BUFFERING, NO_LEASES, SPREAD, assert_fails, scenarios};
+use super::{NO_LEASES, SPREAD, assert_fails, scenarios};
 use crate::faults::{Fault, ServerFault};
 use crate::kernel::App;
 use crate::os::scheduler::sleep;
@@ -27,7 +27,6 @@ scenarios! {
     moves_during_a_restart_make_no_cycle { sets: 2 }
     a_delayed_release_frees_no_file_that_is_open_again { mount_options: NO_LEASES }
     a_lock_that_was_lost_stays_lost { sets: 2, parts: &[SPREAD] }
-    buffered_writes_arrive_or_fail { parts: BUFFERING }
     a_loss_is_reported_wherever_the_client_dies { replicas: 1 }
 }
 
@@ -39,7 +38,7 @@ fn apps(world: &World) -> [App; 3] {
     world.apps()
 }
 
-fn restart(app: &App) {
+pub(super) fn restart(app: &App) {
     app.mount.kill_client();
     app.mount.restart_client();
 }
@@ -318,28 +317,6 @@ fn a_lock_that_was_lost_stays_lost(world: &World, _: &mut Random) {
         .iter()
         .for_each(|it| assert_fails(it.write(0, b"old"), FsError::Io));
     assert_eq!(app.load(&paths[1]).unwrap(), b"new");
-}
-
-fn buffered_writes_arrive_or_fail(world: &World, _: &mut Random) {
-    let [app, other, _] = &apps(world);
-    sleep(Duration::from_secs(3));
-    let write = |path| {
-        app.open(path, O_CREAT | O_WRONLY)
-            .inspect(|it| it.write(0, b"data").unwrap())
-            .unwrap()
-    };
-    let lost = write("/top/lost");
-    (0..2).for_each(|_| restart(app));
-    assert_eq!(other.load("/top/lost").unwrap(), b"");
-    [lost.write(4, b"more"), lost.fsync(), lost.close()]
-        .into_iter()
-        .for_each(|it| assert_fails(it, FsError::Io));
-    let kept = write("/top/kept");
-    assert!(app.mount.drain_buffers());
-    kept.write(4, b"more").unwrap();
-    restart(app);
-    kept.close().unwrap();
-    assert_eq!(other.load("/top/kept").unwrap(), b"datamore");
 }
 
 fn a_loss_is_reported_wherever_the_client_dies(world: &World, random: &mut Random) {

@@ -41,8 +41,6 @@ pub struct Bursts<'a> {
     unsynced: Vec<Tree>,
     /// By path, the files that the writer keeps open across its other changes. Their writes are buffered.
     journals: BTreeMap<String, File>,
-    /// Whether this workload has killed the writer's client.
-    has_crashed: bool,
 }
 
 pub fn run(world: &World, root: &str, random: &mut Random) -> Result<(), Anomaly> {
@@ -87,18 +85,18 @@ fn run_mount(
     if may_crash {
         writer.mount.allow_kills();
     }
-    let has_failed = |has_crashed: bool| {
+    let has_failed = || {
         let excuses = [
             Excuse::Eviction(writer.host()),
             Excuse::Outage(writer.host()),
             Excuse::NoSpace,
         ];
         let is_excused = |it: &Excuse| world.checker.applied_since(*it, began);
-        (has_crashed || excuses.iter().any(is_excused)) && writer.fsync_dir("").is_err()
+        excuses.iter().any(is_excused) && writer.fsync_dir("").is_err()
     };
     for root in (0..).map(|it| format!("{root}-{it}")) {
         let mut bursts = match Bursts::new(world, writer, &root) {
-            Err(_) if has_failed(false) => return Ok(Ending::Failed),
+            Err(_) if has_failed() => return Ok(Ending::Failed),
             created => created?,
         };
         let outcome =
@@ -109,7 +107,7 @@ fn run_mount(
                     false => Ok(()),
                 });
         match outcome {
-            Err(anomaly) if has_failed(bursts.has_crashed) => {
+            Err(anomaly) if has_failed() => {
                 tracing::info!("the mount has lost changes: {anomaly:?}");
                 bursts.journals.clear();
                 bursts.verify_loss(&world.any_app(random))?;
@@ -174,7 +172,6 @@ impl<'a> Bursts<'a> {
             unsynced: vec![tree.clone()],
             tree,
             journals: BTreeMap::new(),
-            has_crashed: false,
         })
     }
 
@@ -234,7 +231,7 @@ impl<'a> Bursts<'a> {
         Ok(())
     }
 
-    /// Kills the client in the middle of a burst. Unless the next sync fails, nothing may be missing.
+    /// Kills the client in the middle of a burst. Nothing may be missing.
     fn crash(&mut self, random: &mut Random) -> Result<(), Anomaly> {
         let writer = &self.writer.clone();
         // A delayed request of the dead client would change the tree while it is read.
@@ -244,7 +241,6 @@ impl<'a> Bursts<'a> {
         (0..random.within(1..30)).try_for_each(|_| self.change(writer, random))?;
         (0..random.below(4)).try_for_each(|_| self.append(random))?;
         sleep(random.millis(0..15));
-        self.has_crashed = true;
         writer.mount.kill_client();
         writer.mount.restart_client();
         // Like a shell, this ignores the results of close(2).
@@ -362,7 +358,10 @@ impl<'a> Bursts<'a> {
             8.. if !is_directory => {
                 let temporary = format!("{new}.part");
                 self.create(app, &temporary, random)?;
-                self.rename(app, &temporary, &new)?;
+                match is_free && random.percent(50) {
+                    true => self.link_and_unlink(app, &temporary, &new, random)?,
+                    false => self.rename(app, &temporary, &new)?,
+                }
             }
             _ => {}
         }
@@ -372,6 +371,23 @@ impl<'a> Bursts<'a> {
     fn rename(&mut self, app: &App, from: &str, to: &str) -> Result<(), Failed> {
         self.expect(Some(from), Some((to, self.tree[from].clone())));
         app.rename(from, to)
+    }
+
+    /// Gives a file its final name, as git does.
+    fn link_and_unlink(
+        &mut self,
+        app: &App,
+        from: &str,
+        to: &str,
+        random: &mut Random,
+    ) -> Result<(), Failed> {
+        self.expect(None, Some((to, self.tree[from].clone())));
+        app.link(from, to)?;
+        if random.percent(25) {
+            sleep(random.millis(0..15));
+        }
+        self.expect(Some(from), None);
+        app.remove(from)
     }
 
     fn create(&mut self, app: &App, path: &str, random: &mut Random) -> Result<(), Failed> {

@@ -152,7 +152,9 @@ impl Tree<'_> {
             limit += round_trips * network::round_trip();
         }
         // A step has several calls, and each may wait for a lease.
-        limit += u32::from(has_applied(Excuse::SilentClient)) * CALLS_PER_STEP * pauses::OF_LEASE;
+        limit += u32::from(has_applied(Excuse::SilentClient))
+            * CALLS_PER_STEP
+            * self.world.pause_of_silent_client();
         ensure!(
             took <= limit || unbounded.into_iter().any(has_applied),
             "a step on {host:?} took {took:?}, but may take only {limit:?}"

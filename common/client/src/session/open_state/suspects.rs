@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use mortar_sys::Mutex;
 
 use super::{HeldLock, LostLocks};
-use crate::records::{Record, Store};
+use crate::records::{Kept, Record, Store};
 use mortar_proto::mount;
 
 /// Maximum number of losses that are remembered with their holder. An older one counts as everybody's.
@@ -41,6 +41,8 @@ struct State {
     by_handle_and_owner: HashMap<(u64, u64), (Suspect, Record)>,
     /// The holders of lost locks, each with the time of the loss, oldest first.
     losses: VecDeque<(mount::Holder, u64)>,
+    /// Has the time of the last loss. For a successor, it counts as everybody's.
+    last_loss: Record,
 }
 
 impl Suspects {
@@ -49,6 +51,12 @@ impl Suspects {
             store,
             ..Suspects::default()
         };
+        let mut last = store.inherit::<mount::LockLoss>().next();
+        let last_ms = last.as_ref().map_or(0, |it| it.time_ms);
+        if !mortar_sys::is_planted("inherit-no-lock-loss") {
+            this.last_loss_ms.store(last_ms, Ordering::Release);
+        }
+        this.state.lock().last_loss = last.as_mut().map_or(store.empty(), Kept::take_record);
         store
             .inherit::<mount::Holder>()
             .for_each(|mut it| this.insert(*it, it.take_record()));
@@ -68,7 +76,9 @@ impl Suspects {
         {
             self.last_loss_ms.fetch_max(lost_ms, Ordering::AcqRel);
         }
-        state.losses.push_back((lock.holder, mortar_sys::now_ms()));
+        let time_ms = mortar_sys::now_ms();
+        state.last_loss.set(&mount::LockLoss { time_ms });
+        state.losses.push_back((lock.holder, time_ms));
         drop(state);
         self.fence_handle(lock.holder.handle, &lock.lost);
     }
@@ -82,8 +92,10 @@ impl Suspects {
 
     /// Records the current time as that of a lock loss which affects every process on the mount.
     pub fn record_loss(&self) {
-        self.last_loss_ms
-            .fetch_max(mortar_sys::now_ms(), Ordering::AcqRel);
+        let mut state = self.state.lock();
+        let time_ms = mortar_sys::now_ms();
+        state.last_loss.set(&mount::LockLoss { time_ms });
+        self.last_loss_ms.fetch_max(time_ms, Ordering::AcqRel);
     }
 
     /// Returns whether a lock loss has been recorded since `since_ms` that affects either all

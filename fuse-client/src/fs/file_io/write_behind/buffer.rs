@@ -3,13 +3,16 @@
 //! Batches that are in flight together never overlap. So their order does not matter, even if one is
 //! resent after a failover.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, OnceLock};
 
-use mortar_proto::data::{Extent, Fsync, SetAttr};
+use mortar_common::Gfid;
+use mortar_proto::data::op::Op;
+use mortar_proto::data::{Extent, Fsync, SetAttr, Write};
 use mortar_proto::{UPDATE_BYTES_MAX, UPDATE_EXTENTS_MAX};
 
 use crate::fs::locking::buffer_writers::Writers;
+use crate::fs::restart::unsent::{InheritedChange, SentBatch, StoredChange, Stream};
 
 /// The age at which a batch is sent although it is not full.
 const BATCH_AGE_MS: u64 = 10;
@@ -26,6 +29,25 @@ pub(in crate::fs) enum Change<'a> {
     Attributes(SetAttr),
 }
 
+impl<'a> Change<'a> {
+    /// Returns the operation that would make this change to `file`, and its data.
+    pub(super) fn to_op(self, file: Gfid) -> (Op, &'a [u8]) {
+        let gfid = Some(file);
+        match self {
+            Change::Write(offset, bytes) => {
+                let write = Write {
+                    gfid,
+                    offset,
+                    len: bytes.len() as u32,
+                    ..Write::default()
+                };
+                (Op::Write(write), bytes)
+            }
+            Change::Attributes(set) => (Op::Setattr(SetAttr { gfid, ..set }), &[]),
+        }
+    }
+}
+
 /// An fsync that shares the request of a batch.
 #[derive(Debug)]
 pub(super) struct BatchSync {
@@ -34,7 +56,7 @@ pub(super) struct BatchSync {
 }
 
 /// The changes of one request.
-#[derive(Clone, Debug, Default)]
+#[derive(Debug, Default)]
 pub(super) struct Batch {
     pub number: u64,
     pub extents: Vec<Extent>,
@@ -43,6 +65,9 @@ pub(super) struct Batch {
     pub sync: Option<Arc<BatchSync>>,
     pub began_ms: u64,
     pub writers: Writers,
+    pub stored: Vec<StoredChange>,
+    /// Set if a previous client process may have sent it.
+    pub sent: Option<SentBatch>,
     due_ms: u64,
 }
 
@@ -107,6 +132,8 @@ pub(super) enum BatchOrder {
 pub(super) struct FileBuffer {
     order: BatchOrder,
     open: Option<Batch>,
+    /// The batches of a previous client process. They are sent first, and one at a time.
+    inherited: VecDeque<Batch>,
     /// By number, without their data.
     in_flight: BTreeMap<u64, Batch>,
 }
@@ -116,6 +143,38 @@ impl FileBuffer {
         FileBuffer {
             order,
             ..FileBuffer::default()
+        }
+    }
+
+    /// Restores the buffer of a previous client process.
+    pub fn inherit(mut stream: Stream) -> Self {
+        let mut batches = BTreeMap::new();
+        for InheritedChange {
+            unsent,
+            data,
+            stored,
+        } in stream.changes
+        {
+            let batch = batches.entry(unsent.batch).or_insert_with(|| Batch {
+                number: unsent.batch,
+                began_ms: unsent.since_ms,
+                sent: (stream.batches)
+                    .extract_if(.., |it| it.changes.first == unsent.number)
+                    .next(),
+                ..Batch::default()
+            });
+            let is_added = match unsent.op.and_then(|it| it.op) {
+                Some(Op::Write(write)) => batch.add(Change::Write(write.offset, &data)),
+                Some(Op::Setattr(set)) => batch.add(Change::Attributes(set)),
+                _ => false,
+            };
+            assert!(is_added, "a buffered change fits into its batch");
+            batch.writers.add(unsent.process, unsent.since_ms);
+            batch.stored.push(stored);
+        }
+        FileBuffer {
+            inherited: batches.into_values().collect(),
+            ..FileBuffer::new(BatchOrder::Strict)
         }
     }
 
@@ -137,10 +196,17 @@ impl FileBuffer {
         is_added
     }
 
-    /// Records that `process` has just added a change to the batch that is being filled.
-    pub fn record_writer(&mut self, process: u32, now_ms: u64) {
+    /// Records that `process` has just added a change to the batch that is being filled. `store`
+    /// gets the number of that batch, and makes the record of the change.
+    pub fn record_change(
+        &mut self,
+        process: u32,
+        now_ms: u64,
+        store: impl FnOnce(u64) -> StoredChange,
+    ) {
         if let Some(batch) = &mut self.open {
             batch.writers.add(process, now_ms);
+            batch.stored.push(store(batch.number));
         }
     }
 
@@ -175,6 +241,9 @@ impl FileBuffer {
     /// Returns when the batch that is being filled is to be sent. Returns `None` if there is no
     /// such batch, or it must wait for a batch in flight.
     pub fn due_ms(&self) -> Option<u64> {
+        if !self.inherited.is_empty() {
+            return self.in_flight.is_empty().then_some(0);
+        }
         let open = self
             .open
             .as_ref()
@@ -189,12 +258,14 @@ impl FileBuffer {
     /// `now_ms`. The batch counts as in flight until [`FileBuffer::finish`].
     pub fn take_due(&mut self, now_ms: u64) -> Option<Batch> {
         self.due_ms().filter(|it| *it <= now_ms)?;
-        let batch = self.open.take()?;
+        let batch = self.inherited.pop_front().or_else(|| self.open.take())?;
         self.in_flight.insert(
             batch.number,
             Batch {
                 data: Vec::new(),
                 sync: None,
+                stored: Vec::new(),
+                sent: None,
                 extents: batch.extents.clone(),
                 ..batch
             },
@@ -206,14 +277,23 @@ impl FileBuffer {
         self.in_flight.remove(&number);
     }
 
-    /// Discards the batch that is being filled, because an earlier batch has failed.
-    pub fn discard_open(&mut self) {
+    /// Discards the batches that are not in flight, because an earlier batch has failed.
+    pub fn discard_waiting(&mut self) {
         self.open = None;
+        self.inherited.clear();
+    }
+
+    /// Returns the users whose changes are not in flight yet.
+    pub fn waiting_users(&self) -> impl Iterator<Item = u32> {
+        self.batches().flat_map(|it| &it.stored).map(|it| it.user)
     }
 
     /// Returns the unfinished batches, oldest first.
     pub fn batches(&self) -> impl Iterator<Item = &Batch> {
-        self.in_flight.values().chain(&self.open)
+        self.in_flight
+            .values()
+            .chain(&self.inherited)
+            .chain(&self.open)
     }
 
     pub fn is_overdue(&self, now_ms: u64) -> bool {

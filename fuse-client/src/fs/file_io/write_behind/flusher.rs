@@ -1,19 +1,23 @@
 //! The threads that send buffered changes. They do not depend on the writing process, which may be
 //! killed after its write(2) has returned.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use mortar_client::session::Idempotency;
+use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid};
-use mortar_proto::data::{Caller, Update, op};
+use mortar_proto::data::{Caller, Request, Update, op};
 use mortar_sys::{MutexGuard, now_ms};
 
 use super::buffer::{Batch, IN_FLIGHT_MAX};
 use super::{BufferFlusher, BufferWriter};
 use super::{DIRTY_FILES_MAX, State};
-use crate::fs::FsResult;
 use crate::fs::coherence::invalidations::Invalidation;
 use crate::fs::locking::lock_fence::NeededLocks;
+use crate::fs::restart::unsent::record_arrival;
+use crate::fs::{FsResult, InFlight};
 
 /// Enough for all batches, so that an unavailable replica set does not delay the others.
 const THREADS_MAX: usize = DIRTY_FILES_MAX * IN_FLIGHT_MAX;
@@ -69,67 +73,100 @@ impl<'a> BufferWriter<'a> {
         self,
         mut state: MutexGuard<'a, State>,
         file: Gfid,
-        batch: Batch,
+        mut batch: Batch,
     ) -> MutexGuard<'a, State> {
         state.idle_threads -= 1;
         self.ensure_flusher(&mut state);
         drop(state);
-        self.fs.write_buffers.taken.notify_all();
-        let number = batch.number;
-        let outcome = self
-            .send_update(file, batch)
-            .inspect_err(|error| self.fs.buffer_flusher().report_lost_writes(file, *error));
-        let mut state = self.fs.write_buffers.lock();
+        let buffers = &self.fs.write_buffers;
+        buffers.taken.notify_all();
+        let (sent, journal) = match batch.sent.take() {
+            Some(sent) => (Some(sent.request), sent.journal),
+            None => (None, self.fs.unsent.journal_of(Some(file), &batch.stored)),
+        };
+        let request = InFlight::with_journal(journal);
+        let outcome = self.send_update(file, &batch, sent, &request);
+        match outcome {
+            Ok(set) => record_arrival(&request.journal, set, &batch.stored),
+            Err(error) => {
+                let mut users = BTreeSet::from_iter(batch.stored.iter().map(|it| it.user));
+                let state = buffers.lock();
+                users.extend(
+                    state
+                        .files
+                        .get(&file)
+                        .into_iter()
+                        .flat_map(|it| it.buffer.waiting_users()),
+                );
+                drop(state);
+                self.fs
+                    .buffer_flusher()
+                    .report_lost_writes(file, error, users);
+            }
+        }
+        let mut state = buffers.lock();
         state.idle_threads += 1;
         if let Some(dirty) = state.files.get_mut(&file) {
-            dirty.buffer.finish(number);
+            dirty.buffer.finish(batch.number);
             if outcome.is_err() {
-                dirty.buffer.discard_open();
-                self.fs.write_buffers.taken.notify_all();
+                dirty.record.update(|it| it.resumable = None);
+                dirty.buffer.discard_waiting();
+                buffers.taken.notify_all();
             }
             if dirty.buffer.batches().next().is_none() {
                 state.files.remove(&file);
-                self.fs.write_buffers.record_if_empty(&state);
+                buffers.record_if_empty(&state);
             }
         }
-        self.fs.write_buffers.finished.notify_all();
+        buffers.finished.notify_all();
         state
     }
 
-    fn send_update(self, file: Gfid, batch: Batch) -> FsResult<()> {
+    /// Sends `batch` as `request`, and returns the replica set that has applied it. `sent` is what a
+    /// previous client process has sent for it.
+    fn send_update(
+        self,
+        file: Gfid,
+        batch: &Batch,
+        sent: Option<Request>,
+        request: &Arc<InFlight>,
+    ) -> FsResult<SetIndex> {
+        let needs = NeededLocks::ForBuffer(file, batch.began_ms, &batch.writers);
+        if let Some(sent) = sent
+            && let Some(set) =
+                self.retransmit(file, (sent, &batch.data), needs, &request.journal)?
+        {
+            return Ok(set);
+        }
         let update = op::Op::Update(Update {
             gfid: Some(file),
-            extents: batch.extents,
+            extents: batch.extents.clone(),
             attributes: batch.attributes,
         });
-        let needs = NeededLocks::ForBuffer(file, batch.began_ms, &batch.writers);
-        let caller = Caller::default();
         let mut ops = vec![update];
         ops.extend(batch.sync.as_ref().map(|it| op::Op::Fsync(it.op)));
-        let mut reply = self.fs.send_ops_under_locks(
-            needs,
-            caller,
-            ops,
-            &batch.data,
-            Idempotency::Overwrites,
-        )?;
-        if let Some(sync) = batch.sync.filter(|_| reply.take(1).is_ok()) {
+        let mut reply = InFlight::serve(Some(request.clone()), || {
+            let (caller, effect) = (Caller::default(), Idempotency::Overwrites);
+            self.fs
+                .send_ops_under_locks(needs, caller, ops, &batch.data, effect)
+        })?;
+        if let Some(sync) = batch.sync.as_ref().filter(|_| reply.take(1).is_ok()) {
             sync.succeeded.get_or_init(|| ());
         }
-        reply.take(0).map(drop)
+        reply.take(0).map(|_| reply.set)
     }
 }
 
 impl BufferFlusher<'_> {
-    /// Makes the handles of `file` report that its buffered writes are lost, and drops its cached
-    /// pages.
-    pub(in crate::fs) fn report_lost_writes(self, file: Gfid, error: FsError) {
+    /// Makes the handles of `file` report that the writes which `users` have buffered are lost, and
+    /// drops its cached pages.
+    pub(super) fn report_lost_writes(self, file: Gfid, error: FsError, users: BTreeSet<u32>) {
         tracing::warn!(
             inode = file.ino(), %error,
             "buffered writes are lost, and the file's descriptors now fail: the disk is full, or this \
-             client has crashed, was unresponsive or lost its session"
+             client was unresponsive or has lost its session"
         );
-        self.fs.change_logger().fail_after_lost_writes(file);
+        self.fs.loss_reporter().record_lost_writes(file, users);
         self.fs
             .unsynced
             .record_dropped(file, self.fs.homes().home_of(file));

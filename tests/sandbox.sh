@@ -29,8 +29,10 @@ check() {
 
 # Runs as PID 1 of the new namespaces.
 init() {
-    mkdir -p /run/netns /run/mortar-test
+    mkdir -p /run/netns /run/mount /run/mortar-test
     mount -t tmpfs tmpfs /run/netns
+    # There, umount(8) keeps a table by mount point, and all sandboxes use the same mount points.
+    mount -t tmpfs tmpfs /run/mount
     ip link set lo up
 
     # One disk per test: a test's syncfs and journal commits do not delay the others, and the file

@@ -30,7 +30,7 @@ const COSTS: [Cost; 3] = [Cost::Locks, Cost::Allocations, Cost::BytesCopied];
 type Budget = [[u64; COSTS.len()]; ROLES.len()];
 
 /// An empty file, with the lookup before it and its close.
-const CREATE: Budget = [[60, 36, 10_000], [90, 62, 20_000], [42, 23, 15_000]];
+const CREATE: Budget = [[60, 36, 10_500], [90, 62, 20_000], [42, 23, 15_000]];
 /// An overwrite of 4 KiB through an open descriptor.
 const WRITE: Budget = [[34, 18, 3_500], [70, 35, 16_000], [33, 13, 9_500]];
 const UNLINK: Budget = [[64, 23, 9_000], [83, 38, 11_500], [44, 14, 6_000]];

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use clap::Parser;
 use mortar_common::{cpu_latency, nss};
+use signal_hook::iterator::Signals;
 
 use crate::fs::Fs;
 use crate::keeper::{self, memory::Memory};
@@ -182,6 +183,8 @@ fn run(
     if router.is_read_only() && !options.flags.contains(&KernelFlag::ReadOnly) {
         print_notice("the volume is read-only for this host: changes fail with EROFS");
     }
+    // A script may send a signal as soon as it sees the mount.
+    let signals = catch_signals().inspect_err(|_| router.close())?;
     let serving = kernel::mount(options)
         .and_then(|mount| kernel::init_loop(mount, fs.clone(), options, memory))
         .map_err(|error| error.to_string())
@@ -192,7 +195,8 @@ fn run(
             .and_then(|it| keeper::worker::start_first(&serving, memory, it))
             .unwrap_or_else(warn);
     }
-    let started = unmount_on_signal(unmounter.clone(), fs, memory).and_then(|()| mounted());
+    let started =
+        unmount_on_signal(signals, unmounter.clone(), fs, memory).and_then(|()| mounted());
     if let Err(message) = started {
         memory.inspect(|it| it.end());
         unmounter.unmount();
@@ -232,17 +236,24 @@ fn adjust_oom_score(given: Option<i16>) {
     }
 }
 
-/// Spawns a thread that unmounts the volume on SIGTERM or SIGINT. Three seconds later it exits the
+/// Queues SIGTERM and SIGINT from now on, for [`unmount_on_signal`].
+fn catch_signals() -> Result<Signals, String> {
+    use signal_hook::consts::{SIGINT, SIGTERM};
+    Signals::new([SIGINT, SIGTERM]).map_err(describe_signal_error)
+}
+
+fn describe_signal_error(error: std::io::Error) -> String {
+    format!("cannot install the SIGTERM and SIGINT handler: {error}")
+}
+
+/// Spawns a thread that unmounts the volume on one of `signals`. Three seconds later it exits the
 /// process with status 0, even if files are still open.
 fn unmount_on_signal(
+    mut signals: Signals,
     unmounter: Unmounter,
     fs: Arc<Fs>,
     memory: Option<&'static Memory>,
 ) -> Result<(), String> {
-    use signal_hook::consts::{SIGINT, SIGTERM};
-    let describe =
-        |error: std::io::Error| format!("cannot install the SIGTERM and SIGINT handler: {error}");
-    let mut signals = signal_hook::iterator::Signals::new([SIGINT, SIGTERM]).map_err(describe)?;
     let fs = Arc::downgrade(&fs);
     let spawned = mortar_sys::spawn("signals", move || {
         if let Some(signal) = signals.forever().next() {
@@ -259,7 +270,7 @@ fn unmount_on_signal(
             std::process::exit(0);
         }
     });
-    spawned.map(|_| ()).map_err(describe)
+    spawned.map(|_| ()).map_err(describe_signal_error)
 }
 
 fn canonicalize_mount_point(options: MountOptions) -> Result<MountOptions, String> {

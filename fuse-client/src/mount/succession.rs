@@ -11,7 +11,7 @@ use mortar_client::session::{Exit, Lineage};
 use mortar_common::cpu_latency;
 use mortar_proto::mount::Launch;
 
-use super::{adjust_oom_score, connect, unmount_on_signal};
+use super::{adjust_oom_score, catch_signals, connect, unmount_on_signal};
 use crate::keeper::memory::{Memory, Stage};
 use crate::keeper::{Estate, log_relay, path_of, worker};
 use crate::kernel::{Inbox, Loop, Mounted, Unmounter};
@@ -116,7 +116,8 @@ pub fn serve(estate: &Estate, options: &MountOptions) -> io::Result<()> {
             unmounter: Unmounter::inherit(&estate.launch.device, options),
         },
     );
-    unmount_on_signal(mounted.unmounter.clone(), fs.clone(), Some(memory))
+    catch_signals()
+        .and_then(|it| unmount_on_signal(it, mounted.unmounter.clone(), fs.clone(), Some(memory)))
         .map_err(io::Error::other)?;
     inbox
         .take_over(succession, header.died_ms.load(SeqCst))

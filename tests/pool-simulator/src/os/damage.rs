@@ -147,6 +147,11 @@ impl NameDamage {
     }
 }
 
+/// Returns whether the file `path` of a brick has its gfid.
+pub fn has_gfid(path: &Path) -> bool {
+    rustix::fs::lgetxattr(path, XATTR, &mut [0; 0][..]).is_ok()
+}
+
 fn open(path: &Path) -> File {
     File::options().read(true).write(true).open(path).unwrap()
 }

@@ -12,7 +12,7 @@ use mortar_common::FsError;
 use crate::episodes::excuses::Excuses;
 use crate::kernel::{App, Failed};
 use crate::os::bad_blocks;
-use crate::os::damage::{Damage, NameDamage};
+use crate::os::damage::{Damage, NameDamage, has_gfid};
 use crate::os::scheduler::{observe, sleep};
 use crate::pool::eventually;
 use crate::random::Random;
@@ -65,6 +65,8 @@ pub struct SilentDamage {
     subjects: Mutex<Vec<Subject>>,
     /// The directory that has lost a name on one replica.
     incomplete: Option<String>,
+    /// The brick and the path of an entry that has lost its gfid.
+    stray: Option<(PathBuf, PathBuf)>,
     /// Only a replica that is known to be current can repair a checksum.
     has_wrong_checksum: bool,
     usage: Use,
@@ -120,6 +122,7 @@ impl SilentDamage {
             snapshot,
             subjects: Mutex::new(subjects),
             incomplete: None,
+            stray: None,
             has_wrong_checksum: false,
             usage: Use::draw(world, &mut random),
             random: random.fork(),
@@ -158,7 +161,9 @@ impl SilentDamage {
         let name = random.pick(&[INNER, "1"]);
         let path = format!("{}/{name}", self.directory);
         let (replica, place) = any_replica(world, &path, random);
-        random.pick(&NameDamage::ALL).inflict(&replica.path, &place);
+        let damage = random.pick(&NameDamage::ALL);
+        damage.inflict(&replica.path, &place);
+        self.stray = (damage == NameDamage::LostGfid).then_some((replica.path, place));
         self.incomplete = Some(self.directory.clone());
         // A failed lookup would verify the directory only once a minute.
         sleep(Duration::from_secs(61));
@@ -353,6 +358,12 @@ impl SilentDamage {
             });
         }
         world.pool.wait_healed();
+        // A brick deletes no file that it cannot identify. `volume check` names it for the administrator.
+        if let Some((brick, place)) = &self.stray
+            && observe(|| place.is_file() && !has_gfid(place))
+        {
+            NameDamage::Removed.inflict(brick, place);
+        }
         world.sync_disks();
     }
 }

@@ -9,6 +9,7 @@ mod heartbeats;
 mod listen;
 mod lock;
 mod opening;
+mod parking;
 mod relay;
 
 use std::net::{IpAddr, SocketAddr};
@@ -78,6 +79,14 @@ pub struct Config {
         value_name = "N"
     )]
     pub max_clients: NonZeroU32,
+    /// Above this many sessions of mounts with its bricks, the rarely used ones share connections
+    #[arg(
+        long,
+        env = "MORTAR_CROWD_SESSIONS",
+        default_value = "1024",
+        value_name = "N"
+    )]
+    pub crowd_sessions: usize,
     /// For tests: replaces [`ReplicaTiming::session_timeout_ms`]
     #[arg(long, hide = true)]
     pub session_timeout_ms: Option<u64>,
@@ -250,7 +259,10 @@ impl Server {
             config.timing(),
         );
         let is_stopping = Arc::new(AtomicBool::new(false));
-        let limits = Arc::new(ConnectionLimits::new(config.max_clients));
+        let limits = Arc::new(ConnectionLimits::new(
+            config.max_clients,
+            config.crowd_sessions,
+        ));
         let grpc = listen::start(
             listener,
             Arc::clone(&limits),

@@ -26,6 +26,7 @@ mod sessions;
 mod set_view;
 mod settings;
 mod shared_disks;
+mod sibling_space;
 mod siblings;
 mod split_brain;
 mod volume_paths;
@@ -62,6 +63,7 @@ use self::shared_disks::OpenBrick;
 pub use self::admission::{Access, AccessDenied};
 pub use self::overload::Overload;
 pub use self::root_names::DIRECTORY as ROOT_NAMES;
+pub use sibling_space::WithSiblings;
 
 /// Delay before retrying a brick that failed to start.
 const START_RETRY_INTERVAL: Duration = Duration::from_secs(5);

@@ -1,13 +1,15 @@
-//! The cost of idle clients, and the duration of a failover among them.
+//! The cost of many clients, and the duration of a failover among them.
 //!
-//! `cargo bench -p tests --bench fleet -- [CLIENTS...]` prints one row for each number of clients; the
+//! `cargo bench -p tests --bench fleet -- [--busy] [CLIENTS...]` prints one row for each number of clients; the
 //! default is 0, 100 and 1,000. Two hosts store 20 replica sets, and a third is the witness. Each client
 //! is a process with a session in every set. One in ten is a FUSE mount, and the others run the client
-//! library without a kernel.
+//! library without a kernel. With `--busy`, all run the library, and each stats a file in every set every 5 s.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 use std::process::{Child, ChildStdout, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,7 +22,7 @@ use mortar_client::session::{
 use mortar_client::view::{self, ViewWatch};
 use mortar_common::Gfid;
 use mortar_common::placement::SetIndex;
-use mortar_proto::data::{Caller, Op, StatFsOp, op};
+use mortar_proto::data::{Caller, Op, ReadDir, StatFsOp, op, result};
 use rustix::fs::{XattrFlags, setxattr};
 use rustix::process::setpriority_process;
 use tests::cluster::{Cluster, Host, Mount, PORT, VOLUME, wait_until};
@@ -39,6 +41,12 @@ const SAMPLE_TIME: Duration = Duration::from_secs(20);
 const TIMEOUT: Duration = Duration::from_secs(180);
 /// First argument of a client process.
 const CLIENT_ARG: &str = "client";
+const BUSY_ARG: &str = "--busy";
+const BUSY_INTERVAL: Duration = Duration::from_secs(5);
+
+fn is_busy() -> bool {
+    std::env::args().any(|it| it == BUSY_ARG)
+}
 
 /// A client without a kernel has no files and no caches.
 struct NoKernel;
@@ -73,23 +81,54 @@ fn run_client() {
         zone: None,
     };
     let router = Router::open(Arc::new(view), info).expect("open the volume");
-    let statfs = |set| {
+    let run = |set, op| {
         let session = router.session_with(set).expect("open a session");
-        session.set_callback_handler(NoKernel);
-        let op = Some(op::Op::Statfs(StatFsOp {}));
-        let call = Call::new(Caller::default(), vec![Op { op }], Idempotency::Read);
+        let call = Call::new(
+            Caller::default(),
+            vec![Op { op: Some(op) }],
+            Idempotency::Read,
+        );
         let reply = session.call(call).and_then(|mut it| it.take(0));
-        reply.expect("statfs");
-        session.incarnation_number()
+        (
+            reply.expect("send a request").ok,
+            session.incarnation_number(),
+        )
     };
+    let statfs = |set| run(set, op::Op::Statfs(StatFsOp::default())).1;
+    let files = is_busy().then(|| {
+        let root = op::Op::Readdir(ReadDir::first(Gfid::ROOT));
+        let Some(result::Ok::Readdir(page)) = run(router.home_of(Gfid::ROOT), root).0 else {
+            panic!("the root has no listing");
+        };
+        let all = page.entries.iter().flat_map(|it| it.gfid);
+        BTreeMap::from_iter(all.map(|it| (router.home_of(it), it)))
+    });
     let sets = router.sets();
+    for set in &sets {
+        let session = router.session_with(*set).expect("open a session");
+        session.set_callback_handler(NoKernel);
+    }
     let opened: Vec<IncarnationNumber> = sets.iter().copied().map(statfs).collect();
     println!("ok");
-    for _ in std::io::stdin().lines() {
-        let at = std::process::id() as usize % sets.len();
-        assert_eq!(statfs(sets[at]), opened[at], "the session was lost");
-        println!("ok");
-    }
+    std::thread::scope(|scope| {
+        if let Some(files) = &files {
+            assert_eq!(files.len(), SETS, "a replica set has no file");
+            scope.spawn(|| {
+                loop {
+                    std::thread::sleep(BUSY_INTERVAL);
+                    for (set, file) in files.iter() {
+                        run(*set, op::Op::getattr(*file));
+                    }
+                }
+            });
+        }
+        for _ in std::io::stdin().lines() {
+            let at = std::process::id() as usize % sets.len();
+            assert_eq!(statfs(sets[at]), opened[at], "the session was lost");
+            println!("ok");
+        }
+        std::process::exit(0)
+    })
 }
 
 /// A client process. It exits when this is dropped.
@@ -101,7 +140,7 @@ struct LibraryClient {
 impl LibraryClient {
     fn start(host: &Host) -> Self {
         let mut command = host.command(std::env::current_exe().expect("locate this executable"));
-        command.arg(CLIENT_ARG);
+        command.arg(CLIENT_ARG).args(is_busy().then_some(BUSY_ARG));
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().expect("start a client");
         let output = BufReader::new(child.stdout.take().expect("the output is a pipe"));
@@ -139,8 +178,11 @@ impl Fleet<'_> {
         self.libraries.len() + self.mounts.len()
     }
 
-    /// Waits until each host has at most `extra` connections beyond one per client.
+    /// Waits until each host has at most `extra` connections beyond one per idle client.
     fn wait_for_connections(&self, extra: usize) {
+        if is_busy() {
+            return std::thread::sleep(Duration::from_secs(if extra == 0 { 20 } else { 2 }));
+        }
         let clients = self.cluster.host("clients");
         let count = |peer: &&str| clients.connections_with(self.cluster.host(peer));
         wait_until(TIMEOUT, "unused connections are closed", || {
@@ -158,7 +200,7 @@ impl Fleet<'_> {
             self.wait_for_connections(BUSY_CONNECTIONS_MAX);
             let started = self.libraries.len();
             for number in self.len()..clients.min(self.len() + GROUP) {
-                if number % CLIENTS_PER_MOUNT == 0 {
+                if number % CLIENTS_PER_MOUNT == 0 && !is_busy() {
                     let mount = host.mount("gfs01,gfs02:/v01", "");
                     rustix::fs::statvfs(mount.path()).expect("statfs");
                     self.mounts.push(mount);
@@ -174,7 +216,7 @@ impl Fleet<'_> {
     }
 
     /// Returns the columns for the brickd that uses the most of each resource.
-    fn idle_usage(&self) -> String {
+    fn usage(&self) -> String {
         let sample = || PEERS.map(|it| self.cluster.host(it).brickd_usage());
         let before = sample();
         std::thread::sleep(SAMPLE_TIME);
@@ -191,20 +233,13 @@ impl Fleet<'_> {
         )
     }
 
-    /// Kills a host, and returns the time until one more mount has written to every replica set.
-    fn fail_over(&mut self) -> Duration {
+    /// Kills a host, and returns the columns for the time until one more mount has written to every
+    /// replica set, and for the most threads of the other host afterwards.
+    fn fail_over(&mut self) -> String {
         let mount = self.cluster.mount("client", "gfs02:/v01", "");
         let dir = mount.join(mortar_common::ids::random_id().to_string());
         fs::create_dir(&dir).expect("create a directory");
-        setxattr(
-            &dir,
-            "user.mortar.placement",
-            b"spread",
-            XattrFlags::empty(),
-        )
-        .expect("setxattr");
-        let create = |number: usize| File::create(dir.join(number.to_string())).expect("create");
-        let files: Vec<File> = (0..FILES).map(create).collect();
+        let files = create_in_every_set(&dir);
         let killed = Instant::now();
         self.cluster.host("gfs01").kill_brickd();
         for file in files {
@@ -212,11 +247,17 @@ impl Fleet<'_> {
         }
         let duration = killed.elapsed();
         // Sessions that the new primaries do not hear from expire meanwhile.
-        std::thread::sleep(SAMPLE_TIME);
+        let (survivor, mut threads) = (self.cluster.host("gfs02"), 0);
+        while killed.elapsed() < duration + SAMPLE_TIME {
+            threads = threads.max(survivor.brickd_usage().threads);
+            std::thread::sleep(Duration::from_millis(200));
+        }
+        let log = fs::read_to_string(survivor.log()).expect("read the log");
+        assert!(!log.contains("overloaded"), "a connection was refused");
         let libraries = self.libraries.iter_mut();
         libraries.for_each(LibraryClient::assert_session_kept);
         mount.unmount();
-        duration
+        format!("{:>13}{threads:>15}", duration.as_millis())
     }
 
     /// Restarts the killed host, and waits until it has its primaries again.
@@ -232,6 +273,12 @@ impl Fleet<'_> {
     }
 }
 
+fn create_in_every_set(dir: &Path) -> Vec<File> {
+    setxattr(dir, "user.mortar.placement", b"spread", XattrFlags::empty()).expect("setxattr");
+    let create = |number: usize| File::create(dir.join(number.to_string())).expect("create");
+    (0..FILES).map(create).collect()
+}
+
 fn main() {
     if std::env::args().nth(1).as_deref() == Some(CLIENT_ARG) {
         return run_client();
@@ -244,16 +291,19 @@ fn main() {
     cluster.bootstrap_sets(&PEERS, 2, SETS);
     let option = "volume set v01 cluster.failback-delay 5";
     cluster.mortar("gfs01", option).ok();
+    let mount = cluster.mount("client", "gfs02:/v01", "");
+    drop(create_in_every_set(mount.path()));
+    mount.unmount();
     let mut fleet = Fleet {
         cluster: &cluster,
         libraries: Vec::new(),
         mounts: Vec::new(),
     };
-    println!(" clients   CPU %  threads     MB  failover ms");
+    println!(" clients   CPU %  threads     MB  failover ms  threads after");
     for clients in sizes {
         fleet.grow_to(clients);
-        let (usage, failover) = (fleet.idle_usage(), fleet.fail_over());
-        println!("{clients:>8}{usage}{:>13}", failover.as_millis());
+        let (usage, failover) = (fleet.usage(), fleet.fail_over());
+        println!("{clients:>8}{usage}{failover}");
         fleet.fail_back();
     }
 }

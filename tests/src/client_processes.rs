@@ -59,12 +59,17 @@ pub fn kill_for_good(worker: u32) {
 
 /// Returns whether the name of a thread of `pid` begins with `name`.
 pub fn has_thread(pid: u32, name: &str) -> bool {
-    let mut threads = fs::read_dir(format!("/proc/{pid}/task"))
+    count_threads(pid, name) > 0
+}
+
+/// Returns the number of threads of `pid` whose names begin with `name`.
+pub fn count_threads(pid: u32, name: &str) -> usize {
+    let threads = fs::read_dir(format!("/proc/{pid}/task"))
         .into_iter()
         .flatten()
         .flatten();
-    threads
-        .any(|it| fs::read_to_string(it.path().join("comm")).is_ok_and(|it| it.starts_with(name)))
+    let names = threads.flat_map(|it| fs::read_to_string(it.path().join("comm")));
+    names.filter(|it| it.starts_with(name)).count()
 }
 
 /// Waits until the worker of `mount_point` has a thread whose name begins with `thread`. Kills it after `delay`.

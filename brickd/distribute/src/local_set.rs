@@ -22,7 +22,7 @@ use super::Distributor;
 
 impl Distributor {
     /// Returns the index of this replica set.
-    pub(crate) fn index(&self) -> SetIndex {
+    pub fn index(&self) -> SetIndex {
         SetIndex(self.replica.setting().set)
     }
 

@@ -321,6 +321,12 @@ impl LeaseTable {
         holder.is_some_and(|it| it.awaited(RecallStage::Settled).next().is_some())
     }
 
+    /// Returns whether `session` has asked this primary for a lease that may still run.
+    pub fn is_leased(&self, session: SessionId, now_ms: u64) -> bool {
+        let holder = self.indexes.get(&session).map(|it| &self.holders[*it]);
+        holder.is_some_and(|it| it.heard_ms > 0 && now_ms < it.lease_ms)
+    }
+
     /// Returns the sessions for which lease recalls have been queued since the last call, so that
     /// they can be notified.
     pub fn take_notifications(&mut self) -> Vec<SessionId> {

@@ -86,8 +86,8 @@ pub use self::primary::heal_driver::{BrickMove, HealDriver};
 pub use self::primary::leases::{Delegations, Leases, SilentHolder, WriteLeases};
 pub use self::primary::quota::{Freshness, OtherUsage, QuotaEnforcer};
 pub use self::primary::serve::{
-    Attempt, Executed, NotServed, Operation, Pipeline, PrimaryProof, RequestHandler, Summons,
-    error_result,
+    Attempt, Executed, NotServed, Operation, Pause, Pipeline, PrimaryProof, RequestHandler,
+    ServedConnection, Summons, error_result,
 };
 pub use self::primary::sessions::Sessions;
 pub use self::primary::silent_sessions::SilentSessions;
@@ -134,7 +134,7 @@ pub struct Replica {
     scheduler: ConflictScheduler,
     pending: Pending,
     streams: Streams,
-    connections: Connections,
+    connections: Arc<Connections>,
     heal_tracker: HealTracker,
     slot_locks: KeyedMutex<(u64, u32)>,
     invalidated_dentries: InvalidatedDentries,
@@ -213,7 +213,7 @@ impl Replica {
             slot_locks: KeyedMutex::default(),
             invalidated_dentries: InvalidatedDentries::default(),
             callbacks: CallbackChannels::default(),
-            connections: Connections::default(),
+            connections: Arc::default(),
             tail: Tail::default(),
             change_clock: Mutex::default(),
             last_query_replies: Mutex::default(),

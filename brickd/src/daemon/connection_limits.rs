@@ -12,10 +12,12 @@ use rustix::process::{Resource, getrlimit};
 
 /// Maximum number of clients' data connections. New mounts get only the first half, because a
 /// failover multiplies the connections of the others.
-const CLIENT_CONNECTIONS_MAX: usize = 8192;
-/// Maximum number of connections that have a dedicated thread. Each thread takes four of the 65,530
+const CLIENT_CONNECTIONS_MAX: usize = 65_536;
+/// Maximum number of connections that have a thread. Each thread takes four of the 65,530
 /// memory mappings that Linux allows by default.
-const THREADS_MAX: usize = CLIENT_CONNECTIONS_MAX + 2048;
+const THREADS_MAX: usize = 10_240;
+/// Parked connections leave this many of them to new connections, which may be those of peers.
+const THREADS_RESERVED: usize = 2_048;
 /// Maximum number of HTTP/1 connections (browsers and Prometheus).
 const HTTP_CONNECTIONS_MAX: usize = 128;
 
@@ -25,6 +27,8 @@ const TOO_FEW_DESCRIPTORS: &str =
 /// Counts open connections by the resource they use.
 pub struct ConnectionLimits {
     clients_max: usize,
+    crowd_sessions: usize,
+    sessions: Arc<AtomicUsize>,
     clients: Arc<Clients>,
     client_connections: Arc<AtomicUsize>,
     all: Arc<AtomicUsize>,
@@ -33,8 +37,10 @@ pub struct ConnectionLimits {
 }
 
 impl ConnectionLimits {
-    pub fn new(clients_max: NonZeroU32) -> Self {
+    pub fn new(clients_max: NonZeroU32, crowd_sessions: usize) -> Self {
         ConnectionLimits {
+            crowd_sessions,
+            sessions: Arc::default(),
             clients_max: clients_max.get() as usize,
             clients: Arc::default(),
             client_connections: Arc::default(),
@@ -91,6 +97,19 @@ impl ConnectionLimits {
         })
     }
 
+    /// Returns a counter for the sessions of one mount with this host's bricks.
+    pub fn count_sessions(&self) -> SessionCount {
+        SessionCount {
+            total: Arc::clone(&self.sessions),
+            own: 0,
+        }
+    }
+
+    /// Returns whether the host has too many sessions to give each its own connections.
+    pub fn is_crowded(&self) -> bool {
+        self.sessions.load(Ordering::Relaxed) > self.crowd_sessions
+    }
+
     /// Reserves a file descriptor for a new connection. Returns `None` if connections already use
     /// three quarters of the process's descriptor limit.
     pub fn try_acquire_descriptor(&self) -> Option<Permit> {
@@ -99,6 +118,16 @@ impl ConnectionLimits {
 
     pub fn try_acquire_thread(&self) -> Option<Permit> {
         Permit::try_acquire(&self.threads, THREADS_MAX)
+    }
+
+    /// Reserves a thread for a connection that was parked.
+    pub fn try_acquire_thread_again(&self) -> Option<Permit> {
+        Permit::try_acquire(&self.threads, THREADS_MAX - THREADS_RESERVED)
+    }
+
+    /// Returns the number of connections that have a thread.
+    pub fn threads(&self) -> usize {
+        self.threads.load(Ordering::Relaxed)
     }
 
     pub fn try_acquire_http(&self) -> Option<Permit> {
@@ -142,6 +171,27 @@ impl Drop for MountPermit {
             Some(count @ 2..) => *count -= 1,
             Some(_) | None => drop(clients.remove(&client)),
         }
+    }
+}
+
+/// The share of one mount in the host's sessions, released on drop.
+pub struct SessionCount {
+    total: Arc<AtomicUsize>,
+    own: usize,
+}
+
+impl SessionCount {
+    pub fn set(&mut self, sessions: usize) {
+        let former = std::mem::replace(&mut self.own, sessions);
+        // The sum wraps around if there are fewer.
+        self.total
+            .fetch_add(sessions.wrapping_sub(former), Ordering::Relaxed);
+    }
+}
+
+impl Drop for SessionCount {
+    fn drop(&mut self) {
+        self.set(0);
     }
 }
 

@@ -4,6 +4,7 @@
 use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use brickd_registry::auth::Registration;
 use brickd_replica::Summons;
@@ -19,7 +20,7 @@ use tokio::sync::mpsc;
 use tonic::transport::server::TcpConnectInfo;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::connection_limits::{ConnectionLimits, MountPermit};
+use super::connection_limits::{ConnectionLimits, MountPermit, SessionCount};
 use crate::host::{Access, AccessDenied, BrickHost};
 
 /// Interval between the heartbeats of a busy client.
@@ -74,6 +75,8 @@ impl Clients for HeartbeatService {
             admitted_under: None,
             sessions: Vec::new(),
             previous_reply_ms: 0,
+            covered: self.limits.count_sessions(),
+            was_crowded: Arc::default(),
             summon,
             summoned,
         };
@@ -99,6 +102,9 @@ struct Client {
     /// In the order of the last heartbeat, each with its brick and session id.
     sessions: Vec<Option<((u64, u64), CoveredSession)>>,
     previous_reply_ms: u64,
+    covered: SessionCount,
+    /// Whether any reply has said that the host is crowded.
+    was_crowded: Arc<AtomicBool>,
     summon: mpsc::Sender<u64>,
     summoned: mpsc::Receiver<u64>,
 }
@@ -156,7 +162,11 @@ impl Client {
     }
 
     fn reply(&mut self, heartbeat: &Heartbeat) -> HeartbeatReply {
+        self.covered.set(heartbeat.sessions.len());
+        let is_crowded = self.limits.is_crowded();
+        self.was_crowded.fetch_or(is_crowded, Ordering::SeqCst);
         let mut reply = HeartbeatReply {
+            is_crowded,
             interval_ms: IDLE_INTERVAL_MS,
             clock_ms: now_ms(),
             ..HeartbeatReply::default()
@@ -193,17 +203,29 @@ impl Client {
     fn cover(&self, beat: &SessionHeartbeat) -> Option<CoveredSession> {
         let replica = self.host.running_replica(BrickId(beat.brick));
         let replica = replica.filter(|it| it.setting().volume.0 == self.hello.volume[..])?;
-        let summons = StreamSummons(self.summon.clone(), beat.session);
+        let summons = StreamSummons {
+            sender: self.summon.clone(),
+            session: beat.session,
+            was_crowded: Arc::clone(&self.was_crowded),
+        };
         Some(CoveredSession::new(&replica, Arc::new(summons)))
     }
 }
 
 /// Summons one session over its client's stream.
-struct StreamSummons(mpsc::Sender<u64>, u64);
+struct StreamSummons {
+    sender: mpsc::Sender<u64>,
+    session: u64,
+    was_crowded: Arc<AtomicBool>,
+}
 
 impl Summons for StreamSummons {
     fn send(&self) {
         // The caller's wait for the client times out.
-        let _ = self.0.try_send(self.1);
+        let _ = self.sender.try_send(self.session);
+    }
+
+    fn may_skip_polls(&self) -> bool {
+        self.was_crowded.load(Ordering::SeqCst)
     }
 }

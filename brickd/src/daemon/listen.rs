@@ -1,6 +1,6 @@
 //! Listener for brickd's single TCP port. The first bytes of a connection identify its
-//! protocol: gRPC and HTTP/1 go to the control plane server, and each data connection gets its own
-//! thread.
+//! protocol: gRPC and HTTP/1 go to the control plane server, and each data connection starts
+//! on a thread of its own.
 
 use std::io;
 use std::net::{IpAddr, Shutdown};
@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use brickd_distribute::Distributor;
 use brickd_registry::auth::{Principal, Transport};
 use brickd_replica::clients::privilege::Privilege;
 use mortar_net::Socket;
@@ -21,6 +22,7 @@ use tracing::{debug, info};
 use super::connection_limits::{ConnectionLimits, Permit};
 use super::control_connection::ControlConnection;
 use super::opening::{self, Opening};
+use super::parking::{Admission, BrickConnection, Parking};
 use super::relay;
 use crate::host::{AccessDenied, BrickHost};
 
@@ -52,6 +54,7 @@ pub fn start(
     stopping: Arc<AtomicBool>,
 ) -> io::Result<tokio::sync::mpsc::Receiver<ControlConnection>> {
     let (grpc, connections) = tokio::sync::mpsc::channel(CONTROL_BACKLOG);
+    let parking = Parking::start(Arc::clone(&host), Arc::clone(&limits))?;
     mortar_sys::spawn("listen", move || {
         loop {
             let connection = listener.accept();
@@ -59,7 +62,7 @@ pub fn start(
                 return;
             }
             match connection {
-                Ok(connection) => accept(connection, &host, &grpc, &limits),
+                Ok(connection) => accept(connection, &host, (&grpc, &parking), &limits),
                 Err(error) => {
                     host.overload().record_refusal(&error.to_string());
                     mortar_sys::sleep(ACCEPT_PAUSE);
@@ -75,7 +78,7 @@ type Grpc = tokio::sync::mpsc::Sender<ControlConnection>;
 fn accept(
     connection: TcpStream,
     host: &Arc<BrickHost>,
-    grpc: &Grpc,
+    (grpc, parking): (&Grpc, &Parking),
     limits: &Arc<ConnectionLimits>,
 ) {
     let Some((descriptor, thread)) = limits
@@ -85,23 +88,19 @@ fn accept(
         return host.overload().record_refusal("too many connections");
     };
     let (served_by, grpc, limits) = (Arc::clone(host), grpc.clone(), Arc::clone(limits));
+    let parking = parking.clone();
     let spawned = mortar_sys::spawn_with_stack("data", STACK_BYTES, move || {
-        let from = connection
-            .peer_addr()
-            .map_or_else(|_| "?".to_owned(), |a| a.to_string());
-        if let Err(error) = serve(connection, descriptor, &served_by, &grpc, &limits) {
-            match error {
-                FrameError::Closed => {
-                    debug!(from, "incoming connection closed: EOF between frames")
-                }
-                FrameError::Io(error) => {
-                    debug!(from, %error, "incoming connection ended with an I/O error")
-                }
-                malformed => {
-                    info!(from, %malformed, "closing an incoming connection after a protocol error")
-                }
-            }
-        }
+        let from = connection.peer_addr();
+        log_end(
+            from,
+            serve(
+                connection,
+                descriptor,
+                &served_by,
+                (&grpc, &parking),
+                &limits,
+            ),
+        );
         drop(thread);
     });
     if let Err(error) = spawned {
@@ -110,15 +109,29 @@ fn accept(
     }
 }
 
+/// Logs why the connection `from` an address has ended, if that was an error.
+pub(super) fn log_end(from: io::Result<std::net::SocketAddr>, outcome: Result<(), FrameError>) {
+    let Err(error) = outcome else { return };
+    let from = from.map_or_else(|_| "?".to_owned(), |it| it.to_string());
+    match error {
+        FrameError::Closed => debug!(from, "incoming connection closed: EOF between frames"),
+        FrameError::Io(error) => {
+            debug!(from, %error, "incoming connection ended with an I/O error")
+        }
+        malformed => {
+            info!(from, %malformed, "closing an incoming connection after a protocol error")
+        }
+    }
+}
+
 fn serve(
     connection: TcpStream,
     descriptor: Permit,
     host: &Arc<BrickHost>,
-    grpc: &Grpc,
+    (grpc, parking): (&Grpc, &Parking),
     limits: &ConnectionLimits,
 ) -> Result<(), FrameError> {
-    // A host that loses power never closes its connections. Without keepalive their threads would
-    // leak.
+    // A host that loses power never closes its connections. Without keepalive they would leak.
     connection.set(SocketOption::Keepalive {
         idle: KEEPALIVE,
         interval: KEEPALIVE,
@@ -182,7 +195,15 @@ fn serve(
     let mount = || (!host.is_from_pool(endpoints)).then_some(&hello);
     let acquire = || limits.try_acquire_client(mount());
     match is_client.then(acquire).transpose() {
-        Ok(_permit) => dispatch(connection, endpoints, hello, (privilege, &principal), host),
+        Ok(permit) => {
+            let rest = dispatch(connection, endpoints, hello, (privilege, &principal), host)?;
+            let admission = Admission {
+                _descriptor: descriptor,
+                caller,
+                _client: permit,
+            };
+            rest.map_or(Ok(()), |it| parking.serve(it, admission))
+        }
         Err(refusal) => {
             host.overload().record_refusal(&refusal);
             let reply = Hello {
@@ -194,14 +215,16 @@ fn serve(
     }
 }
 
+/// Serves `connection` to its end, unless it sends requests to a local brick. It is then returned after its
+/// handshake.
 fn dispatch(
     mut connection: Socket,
     endpoints: (IpAddr, IpAddr),
     hello: Hello,
     (privilege, principal): (Privilege, &Principal),
     host: &Arc<BrickHost>,
-) -> Result<(), FrameError> {
-    match hello.role() {
+) -> Result<Option<Box<BrickConnection>>, FrameError> {
+    let outcome = match hello.role() {
         // Already rejected by access control.
         Role::Unspecified => Ok(()),
         Role::Link | Role::Watch => {
@@ -220,12 +243,7 @@ fn dispatch(
             Err(refusal) => refuse(&mut connection, host, refusal),
         },
         Role::Client | Role::Peer => match host.addressed_brick(&hello) {
-            Ok(brick) => {
-                let confined_to = principal.confinement(&brick.replica().setting().volume_name);
-                brick
-                    .replica()
-                    .serve(connection, &hello, (privilege, confined_to), &*brick)
-            }
+            Ok(brick) => return bind_to(brick, connection, hello, (privilege, principal)),
             Err(refusal) => match host.relay_target(&hello, endpoints) {
                 Some(target) => match relay::open(&connection, &hello, target) {
                     Ok(opened) => relay::serve(connection, opened),
@@ -234,6 +252,37 @@ fn dispatch(
                 None => refuse(&mut connection, host, refusal),
             },
         },
+    };
+    outcome.map(|()| None)
+}
+
+/// Completes the handshake with `brick`. Returns `None` if that refuses the connection.
+fn bind_to(
+    brick: Arc<Distributor>,
+    connection: Socket,
+    hello: Hello,
+    (privilege, principal): (Privilege, &Principal),
+) -> Result<Option<Box<BrickConnection>>, FrameError> {
+    let confined_to = principal.confinement(&brick.replica().setting().volume_name);
+    let served = brick
+        .replica()
+        .accept(connection, hello, (privilege, confined_to), &*brick)?;
+    Ok(served.map(|served| Box::new(BrickConnection { served, brick })))
+}
+
+/// Answers a further `hello` of a client, like the first one. Returns `None` after a refusal.
+pub(super) fn rebind(
+    mut connection: Socket,
+    hello: Hello,
+    principal: &Principal,
+    host: &Arc<BrickHost>,
+) -> Result<Option<Box<BrickConnection>>, FrameError> {
+    let admitted = host
+        .admit(principal, &hello, &connection)
+        .map_err(|it| it.to_string());
+    match admitted.and_then(|it| Ok((it, host.addressed_brick(&hello)?))) {
+        Ok((privilege, brick)) => bind_to(brick, connection, hello, (privilege, principal)),
+        Err(refusal) => refuse(&mut connection, host, refusal).map(|()| None),
     }
 }
 

@@ -211,6 +211,32 @@ impl Connection {
         }
     }
 
+    /// Moves this direct connection to the brick `to` of the same host, by a further handshake.
+    ///
+    /// # Errors
+    /// Fails like [`Connection::open`], and always with a host of an older release.
+    pub fn rebind(
+        mut self,
+        to: &BrickAddress,
+        volume: &[u8],
+        session: u64,
+        should_cancel: ShouldCancel<'_>,
+    ) -> Result<Connection, ConnectionError> {
+        let hello = Hello {
+            to_brick: to.brick.0,
+            session,
+            ..client_hello(volume)
+        };
+        let deadline = mortar_sys::now() + HELLO_TIMEOUT;
+        let is_late = || mortar_sys::now() >= deadline || should_cancel();
+        let answer = self.handshake(&hello, to.brick, &is_late)?;
+        Ok(Connection {
+            page_caches: answer.page_caches,
+            clock: BrickClock::received(answer.clock_ms),
+            ..self
+        })
+    }
+
     /// Sends one request and blocks until its reply arrives. Returns the reply and its payload. A
     /// brick that is shutting down may send a farewell reply instead.
     ///

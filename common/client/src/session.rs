@@ -19,6 +19,7 @@ mod page_caches;
 mod request;
 mod restart;
 mod route;
+mod sporadic;
 mod wait_policy;
 
 use std::fmt;
@@ -102,6 +103,7 @@ pub struct Session {
     liveness: Mutex<liveness::Liveness>,
     keepalives: keepalive::Threads,
     callbacks: callbacks::Poller,
+    sporadic: sporadic::SporadicReads,
     mount: MountInfo,
     incarnation: Mutex<Arc<SessionIncarnation>>,
     /// Held by the thread that opens a new incarnation after the old one was fenced.
@@ -109,11 +111,7 @@ pub struct Session {
     /// Callback that receives the files whose locks were lost.
     on_lost_locks: OnceLock<OnLostLocks>,
     on_timeout: OnceLock<OnTimeout>,
-    #[expect(
-        clippy::vec_box,
-        reason = "every request takes one out and puts it back"
-    )]
-    idle: Mutex<Vec<Box<IdleConnection>>>,
+    idle: connections::IdleConnections,
     open_state: Arc<OpenState>,
     /// The number of the last epoch whose primary is known to have all opens.
     opens_confirmed_in: AtomicU64,
@@ -268,6 +266,7 @@ impl Session {
             liveness: Mutex::default(),
             keepalives: Default::default(),
             callbacks: Default::default(),
+            sporadic: Default::default(),
             mount,
             incarnation: Mutex::new(Arc::new(SessionIncarnation::new(
                 IncarnationNumber::default(),
@@ -275,7 +274,7 @@ impl Session {
             renewal: Mutex::new(()),
             on_lost_locks: OnceLock::new(),
             on_timeout: OnceLock::new(),
-            idle: Mutex::default(),
+            idle: Default::default(),
             open_state,
             opens_confirmed_in: AtomicU64::new(0),
             caches: PageCaches::new(store.keep(mount::PageCaches {
@@ -369,7 +368,7 @@ impl Session {
             return;
         }
         // Any request with a slot carries the cancellations.
-        let ops = vec![op::Op::Statfs(StatFsOp {}).into()];
+        let ops = vec![op::Op::Statfs(StatFsOp::default()).into()];
         let call = Call::new(Caller::default(), ops, Idempotency::Repeatable);
         if let Err(error) = self.call_with_policy(call, waiting) {
             tracing::debug!(

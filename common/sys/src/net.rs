@@ -6,6 +6,7 @@ use std::error::Error;
 use std::fmt::Debug;
 use std::io::{self, IoSlice, Read, Write};
 use std::net::{IpAddr, Shutdown, SocketAddr};
+use std::pin::Pin;
 use std::time::Duration;
 
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -46,6 +47,8 @@ pub trait Stream: Debug + Send + Sync {
     fn peek(&self, into: &mut [u8]) -> io::Result<usize>;
     /// Waits for input, an EOF or an error, and returns whether there is any.
     fn poll(&self, timeout: Option<Duration>) -> io::Result<bool>;
+    /// Like [`Stream::poll`] without a timeout, for a task of an async runtime. It may end early.
+    fn readable(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>>;
     fn shutdown(&self, how: Shutdown) -> io::Result<()>;
     fn set(&self, option: SocketOption) -> io::Result<()>;
     fn local_addr(&self) -> io::Result<SocketAddr>;

@@ -48,6 +48,8 @@ pub enum Part {
     UnreplicatedSecondary,
     /// The volume begins with two peers, and a merge.
     SplitBrain,
+    /// The hosts behave as if they had many clients.
+    Crowded,
     /// The last peer gets no bricks.
     Witness,
     /// Each peer has two disks, on which the pool places the bricks. Six peers are in three zones.
@@ -95,6 +97,7 @@ pub const DISKS: &str = "MORTAR_SIM_DISKS";
 /// As its value, lets no random seed draw real disks.
 pub const ANY_SIMULATED: &str = "simulated";
 const REAL_DISKS_PERCENT: u64 = 10;
+const CROWDED_PERCENT: u64 = 35;
 const FORMATS: [&[Format]; 4] = [
     &[Format::Ext4],
     &[Format::Xfs],
@@ -146,6 +149,7 @@ impl Plan {
         parts.extend((replicas == 2 && random.percent(20)).then_some(Part::SplitBrain));
         parts.extend((replicas == 2 && random.percent(40)).then_some(Part::Witness));
         parts.extend(random.percent(30).then_some(Part::Archive));
+        parts.extend(random.percent(CROWDED_PERCENT).then_some(Part::Crowded));
         // A few kinds of fault per seed meet each other more often than all kinds would.
         let kinds = [(); 3].map(|()| random.below(Fault::KINDS));
         for _ in 0..random.within(1..8) {
@@ -222,6 +226,7 @@ impl Plan {
         parts.extend([Part::Quota, Part::SubdirectoryMount]);
         parts.retain(|it| !needed.contains(it) && random.percent(50));
         parts.extend(needed);
+        parts.extend(random.percent(CROWDED_PERCENT).then_some(Part::Crowded));
         // A buffered change of attributes cannot be refused.
         parts.retain(|it| theme != Theme::Refusals || *it != buffering || random.percent(50));
         // A create is logged only in the set of its directory.

@@ -27,6 +27,8 @@ pub const PATIENCE: Duration = Duration::from_secs(200);
 
 #[derive(Default)]
 pub struct Pool {
+    /// Passed to every brickd.
+    pub extra_option: Option<&'static str>,
     /// By host.
     servers: [Mutex<Option<(Process, Server)>>; HOSTS],
     peers: AtomicUsize,
@@ -102,13 +104,14 @@ impl Pool {
 
     pub fn start(&self, host: Host) {
         let (data_dir, listen) = (disk::home(host).join("data"), address_of(host).to_string());
-        let config = Config::parse_from([
+        let arguments = [
             "brickd",
             "--data-dir",
             data_dir.to_str().unwrap(),
             "--listen",
             &listen,
-        ]);
+        ];
+        let config = Config::parse_from(arguments.into_iter().chain(self.extra_option));
         let process = Process::new(host);
         let server = process.run(|| Server::start(&config)).unwrap();
         *self.servers[host.0].lock().unwrap() = Some((process, server));

@@ -11,6 +11,7 @@ mod checksums;
 mod client_restarts;
 mod contained_losses;
 mod crashes;
+mod crowded_hosts;
 mod damaged_snapshots;
 mod disasters;
 mod disks;
@@ -151,6 +152,7 @@ pub fn all() -> impl Iterator<Item = &'static Scenario> {
         unsent_changes::ALL,
         contained_losses::ALL,
         crashes::ALL,
+        crowded_hosts::ALL,
         disasters::ALL,
         disks::ALL,
         failovers::ALL,

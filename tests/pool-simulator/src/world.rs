@@ -53,10 +53,11 @@ impl World {
             sleep(DURATION + 4 * PATIENCE);
             panic!("a system call hangs");
         });
-        let pool = Pool::new(
+        let mut pool = Pool::new(
             &ALL_PEERS[..plan.peers.max(PEERS.len())],
             plan.brick_hosts(),
         );
+        pool.extra_option = plan.has(&Part::Crowded).then_some("--crowd-sessions=0");
         let (first_peers, first_sets) = match plan.has(&Part::SplitBrain) {
             true => (2, 1),
             false => (plan.peers, plan.sets),
@@ -166,6 +167,7 @@ impl World {
                     Part::VolumeOption(_)
                     | Part::SplitBrain
                     | Part::Witness
+                    | Part::Crowded
                     | Part::Managed
                     | Part::SubdirectoryMount
                     | Part::UnreplicatedSecondary => {}

@@ -88,7 +88,7 @@ impl Distributor {
     /// Queries the capacity and free space of replica set `set`. Returns `None` if it does not
     /// reply.
     pub(crate) fn statfs_of_set(&self, set: SetIndex) -> Option<StatFs> {
-        let statfs = op(OpKind::Statfs(StatFsOp {}));
+        let statfs = op(OpKind::Statfs(StatFsOp::default()));
         match request_one(self, set, statfs, QUERY_TIMEOUT)?.ok {
             Some(result::Ok::Statfs(disk)) => Some(disk),
             _ => None,

@@ -226,7 +226,7 @@ impl<'a> SurvivorOps<'a> {
 
     /// Returns the free space on the surviving replica, in bytes.
     pub fn free_space(&self) -> Result<u64, FsError> {
-        match self.call(OpKind::Statfs(StatFsOp {}))?.ok {
+        match self.call(OpKind::Statfs(StatFsOp::default()))?.ok {
             Some(Answer::Statfs(sizes)) => Ok(sizes.blocks_available * sizes.block_size),
             _ => Err(FsError::Io),
         }

@@ -3,6 +3,7 @@
 
 use std::collections::HashMap;
 use std::net::Shutdown;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -36,8 +37,8 @@ struct Open {
 }
 
 /// A guard for a registered connection; dropping it unregisters the connection.
-pub struct ConnectionGuard<'a> {
-    connections: &'a Connections,
+pub struct ConnectionGuard {
+    connections: Arc<Connections>,
     number: u64,
     socket: Socket,
 }
@@ -45,7 +46,7 @@ pub struct ConnectionGuard<'a> {
 impl Connections {
     /// Registers `socket` as an open connection until the returned guard is dropped. During
     /// shutdown, the socket's read side is closed immediately.
-    pub fn register(&self, socket: Socket) -> ConnectionGuard<'_> {
+    pub fn register(self: &Arc<Self>, socket: Socket) -> ConnectionGuard {
         let mut open = self.lock();
         open.last += 1;
         let number = open.last;
@@ -54,7 +55,7 @@ impl Connections {
         }
         open.sockets.insert(number, socket.clone());
         ConnectionGuard {
-            connections: self,
+            connections: Arc::clone(self),
             number,
             socket,
         }
@@ -99,14 +100,14 @@ impl Connections {
     }
 }
 
-impl ConnectionGuard<'_> {
+impl ConnectionGuard {
     /// Returns the connection's socket.
     pub fn socket(&self) -> &Socket {
         &self.socket
     }
 }
 
-impl Drop for ConnectionGuard<'_> {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         self.connections.lock().sockets.remove(&self.number);
         self.connections.ended.notify_all();
@@ -131,7 +132,7 @@ mod tests {
         let mut client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (socket, _) = listener.accept().unwrap();
         client.write_all(b"?").unwrap();
-        let connections = Connections::default();
+        let connections = Arc::new(Connections::default());
         let received = std::sync::Barrier::new(2);
         std::thread::scope(|scope| {
             scope.spawn(|| {
@@ -158,7 +159,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (socket, _) = listener.accept().unwrap();
-        let connections = Connections::default();
+        let connections = Arc::new(Connections::default());
         let served = connections.register(socket.into());
         std::thread::scope(|scope| {
             let reader = scope.spawn(|| served.socket().read(&mut [0; 1]).unwrap());

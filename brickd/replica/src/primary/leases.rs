@@ -86,6 +86,13 @@ pub(super) struct Arrival<'a> {
     has_results: bool,
 }
 
+impl Arrival<'_> {
+    /// Returns what [`Leases::resume`] needs to continue this request, which must not be a batch.
+    pub fn suspend(self) -> Stamp {
+        self.began
+    }
+}
+
 impl Drop for Arrival<'_> {
     fn drop(&mut self) {
         if self.batch.is_some() {
@@ -157,10 +164,14 @@ impl<'a> Leases<'a> {
     /// Unlocks `state`, and wakes the long polls of the sessions that have new recalls.
     fn notify_holders(self, mut state: MutexGuard<'_, SessionTable>) {
         let sessions = state.leases.take_notifications();
+        let is_leased = |it: &SessionId| state.leases.is_leased(*it, now_ms());
+        let leased = Vec::from_iter(sessions.iter().copied().filter(is_leased));
         drop(state);
-        sessions
+        let callbacks = &self.replica.callbacks;
+        sessions.into_iter().for_each(|it| callbacks.wake(it));
+        leased
             .into_iter()
-            .for_each(|it| self.replica.callbacks.wake(it));
+            .for_each(|it| callbacks.summon_sporadic(it));
     }
 
     /// Does a primary's periodic work for client cache leases: checks whether all peers support
@@ -203,6 +214,17 @@ impl<'a> Leases<'a> {
             session,
             began,
             batch,
+            has_results: false,
+        }
+    }
+
+    /// Continues the suspended `request`. Unlike a new arrival, that is no sign of life of its client.
+    pub(super) fn resume(self, request: &Request, began: Stamp) -> Arrival<'a> {
+        Arrival {
+            replica: self.replica,
+            session: SessionId(request.session),
+            began,
+            batch: None,
             has_results: false,
         }
     }

@@ -1,9 +1,9 @@
-//! Serves client connections. The requests of a connection run sequentially, on the thread that
-//! reads them.
+//! Runs the requests of clients.
 
 mod bad_blocks;
 mod callbacks;
 mod change;
+mod connection;
 mod duplicate_requests;
 mod keyed_mutex;
 mod late_requests;
@@ -14,8 +14,6 @@ mod pipeline;
 mod read;
 mod reply_size;
 
-use std::io::BufReader;
-use std::net::Shutdown;
 use std::time::Duration;
 
 use brickd_namespace::Origin;
@@ -23,30 +21,25 @@ use brickd_namespace::keys::Keys;
 use brickd_namespace::plan::{self, Context, OtherSets, Space};
 use brickd_namespace::session_state::{SessionAccess, SessionStatus};
 use bytes::Bytes;
-use mortar_common::{Gfid, ProjectId, SessionId, cpu_latency};
-use mortar_net::Socket;
+use mortar_common::{Gfid, ProjectId, SessionId};
 use mortar_proto::SLOTS_PER_SESSION;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{
-    self, Hello, KeepAlive, Op, Reply, ReplyStatus, Request, Role as HelloRole, SettledStep,
-};
+use mortar_proto::data::{self, Hello, KeepAlive, Op, ReplyStatus, Request, SettledStep};
 use mortar_proto::delegation::BATCH_ENTRIES_MAX;
-use mortar_proto::frame::{self, FrameError, Kind};
 use mortar_proto::registry::Limits;
 use mortar_sys::now_ms;
 use tracing::debug;
 
 use crate::Replica;
-use crate::clients::privilege::Privilege;
 use crate::core::NotServing;
-use late_requests::LatePayload;
 use not_served::RequestEffect;
 use operation::Progress;
 use reply_size::ReplySize;
 
 pub use callbacks::{CallbackChannels, Summons};
 pub use change::Attempt;
+pub use connection::{Pause, ServedConnection};
 pub use keyed_mutex::KeyedMutex;
 pub use not_served::NotServed;
 pub use operation::{Executed, Operation, PrimaryProof, error_result};
@@ -55,30 +48,8 @@ pub use pipeline::Pipeline;
 /// How long a request waits while the replica set is not ready. The client is then told to retry,
 /// which it does at once, possibly on another brick.
 const READY_TIMEOUT: Duration = Duration::from_millis(500);
-/// Size of the read buffer, so that one syscall reads a small request.
-const READ_BUFFER_BYTES: usize = 8 << 10;
 /// The reason sent to clients while the brick shuts down.
 const SHUTTING_DOWN: &str = "the brick is shutting down";
-
-/// Notifies a client that the brick is shutting down and will execute no further requests, then
-/// closes the write side of the connection.
-///
-/// Input already received is discarded, and the kernel resets the connection if more arrives. The
-/// notice is sent first, so the client can read it even if its own sends fail.
-fn send_shutdown_notice(mut connection: &Socket) -> Result<(), FrameError> {
-    let mut notice = Reply {
-        reason: SHUTTING_DOWN.to_owned(),
-        untouched: true,
-        farewell: true,
-        ..Default::default()
-    };
-    notice.set_status(ReplyStatus::ReplyNotReady);
-    frame::send(&mut connection, Kind::Reply, &notice, &[])?;
-    // Errors are harmless here: the connection may have been reset.
-    let _ = connection.shutdown(Shutdown::Write);
-    let _ = std::io::copy(&mut connection, &mut std::io::sink());
-    Ok(())
-}
 
 /// Returns the keepalive of `request` if that is its only operation.
 fn keep_alive_of(request: &Request) -> Option<&KeepAlive> {
@@ -125,173 +96,6 @@ pub trait RequestHandler {
 }
 
 impl Replica {
-    /// Completes the handshake with a client, or with another replica that sends heal and scrub
-    /// queries. Then serves its requests until the connection closes or this replica stops. Refuses
-    /// the connection during shutdown, or if `handler` does.
-    ///
-    /// The connection is registered before the handshake, so a clean shutdown either waits for it
-    /// or refuses it. Otherwise a client could get no reply and not know whether its request ran.
-    pub fn serve(
-        &self,
-        connection: Socket,
-        hello: &Hello,
-        (privilege, confined_to): (Privilege, ProjectId),
-        handler: &dyn RequestHandler,
-    ) -> Result<(), FrameError> {
-        let served = self.connections.register(connection);
-        let mut connection = served.socket();
-        let is_shutting_down = self.connections.is_shutting_down();
-        let refusal = match is_shutting_down {
-            true => SHUTTING_DOWN,
-            false => handler.refusal(hello).unwrap_or_default(),
-        };
-        let greeting = Hello {
-            from_brick: self.setting().me.0,
-            from_incarnation: self.setting().incarnation.0,
-            page_caches: self.page_caches(),
-            refusal: refusal.to_owned(),
-            clock_ms: now_ms(),
-            ..Hello::new(hello.role())
-        };
-        frame::send(&mut connection, Kind::Hello, &greeting, &[])?;
-        if !refusal.is_empty() {
-            return Ok(());
-        }
-        let from_peer = hello.role() == HelloRole::Peer;
-        let session = SessionId(hello.session);
-        let client = (!from_peer).then(|| self.usage.connect(session, hello.version_support()));
-        let mut output = Vec::new();
-        let mut late_payload = LatePayload::default();
-
-        let mut input = BufReader::with_capacity(READ_BUFFER_BYTES, connection);
-        loop {
-            // Every request read so far has been replied to.
-            match (self.is_stopped(), from_peer) {
-                (true, true) => return Ok(()),
-                (true, false) => return send_shutdown_notice(connection),
-                (false, _) => {}
-            }
-            let frame = match frame::receive(&mut input) {
-                Err(FrameError::Closed) if self.connections.is_shutting_down() && !from_peer => {
-                    return send_shutdown_notice(connection);
-                }
-                other => other?,
-            };
-            if frame.kind != Kind::Request {
-                return Err(FrameError::Kind(frame.kind as u8));
-            }
-            // The client learns the reason when it reconnects.
-            if handler.refusal(hello).is_some() {
-                return Ok(());
-            }
-            let began = mortar_sys::now();
-            let mut request: Box<Request> = frame.decode_boxed()?;
-            request.confined_to = confined_to.0;
-            let sent_bytes = frame.payload.len() as u64;
-            let payload = late_payload.exchange(&request, frame.payload);
-            cpu_latency::count_request();
-            output.clear();
-            let service_lock = || {
-                connection.remote_key().is_none_or(|key| {
-                    self.lock_session_state()
-                        .bind_owner(SessionId(request.session), key)
-                })
-            };
-            if !service_lock() {
-                let (mut reply, _) = self.reply_header(&request, handler.layout_version());
-                reply.set_status(ReplyStatus::ReplySessionEnded);
-                reply.untouched = true;
-                frame::send(&mut connection, Kind::Reply, &reply, &[])?;
-                continue;
-            }
-            let is_for_primary = request.backup_counter.is_none();
-            let stamp = is_for_primary.then(|| self.leases().receive(&request));
-            let results = if let Err(denied) = privilege.check(&request) {
-                Ok(vec![plan::error_reply(denied)])
-            } else if from_peer {
-                self.handle_peer_request(&request, &mut output)
-            } else {
-                handler.handle(&request, payload.clone(), &mut output)
-            };
-            self.streams.flush();
-            if opens_session(&request) {
-                service_lock();
-            }
-            let (mut reply, readable) = self.reply_header(&request, handler.layout_version());
-            match results {
-                Ok(results) => {
-                    reply.results = results;
-                    if let Some(stamp) = stamp {
-                        self.leases().complete_reply(
-                            &request,
-                            (stamp, readable),
-                            handler,
-                            &mut reply,
-                        );
-                    }
-                }
-                Err(not_served) => {
-                    output.clear();
-                    reply.set_status(not_served.status);
-                    self.describe_silence(&request, &mut reply);
-                    late_payload.keep_if_late(&request, payload, &mut reply);
-                    reply.reason = not_served.reason;
-                    reply.untouched = not_served.effect != RequestEffect::MaybePartial;
-                    reply.merging = not_served.effect == RequestEffect::AwaitingMerge;
-                }
-            }
-            frame::send(&mut connection, Kind::Reply, &reply, &[&output])?;
-            if let Some(client) = client
-                .as_ref()
-                .filter(|_| reply.status() == ReplyStatus::ReplyOk)
-            {
-                let bytes = (output.len() as u64, sent_bytes);
-                self.usage
-                    .record_request(client, &request.ops, began.elapsed(), bytes);
-            }
-        }
-    }
-
-    /// Adds to `reply`, which refuses `request` because its session has timed out, the data needed
-    /// to resume that session: its count of timeouts and, if `request` asks to resume, the locks
-    /// that it has lost.
-    fn describe_silence(&self, request: &Request, reply: &mut Reply) {
-        let session = SessionId(request.session);
-        let state = self.lock_session_state();
-        reply.silences = state.silences(session);
-        if keep_alive_of(request).is_some_and(|it| it.resume) {
-            reply.broken_locks = state.broken_locks(session).to_vec();
-        }
-    }
-
-    /// Returns a reply without results, and whether this replica may serve reads at that moment.
-    fn reply_header(
-        &self,
-        request: &Request,
-        layout_version: u64,
-    ) -> (Reply, Result<(), NotServing>) {
-        let page_caches = match keep_alive_of(request) {
-            Some(_) => self.page_caches(),
-            None => Vec::new(),
-        };
-        let core = self.lock_core();
-        let clock_ms = now_ms();
-        let reply = Reply {
-            slot: request.slot,
-            seq: request.seq,
-            epoch: Some(core.epoch_ref()),
-            primary: core.primary().map_or(0, |primary| primary.0),
-            lost_changes: request
-                .changed_in
-                .is_some_and(|it| core.lacks_changes_of(it)),
-            layout_version,
-            page_caches,
-            clock_ms,
-            ..Default::default()
-        };
-        (reply, core.may_read(clock_ms))
-    }
-
     /// Executes the heal and scrub queries of another replica, regardless of this replica's role.
     /// Read data is appended to `output`.
     fn handle_peer_request(
@@ -323,6 +127,19 @@ impl Replica {
             })
             .map(|result| size.add(&result).map(|()| result))
             .collect()
+    }
+
+    /// Returns what statfs reports for this replica set, or `None` if this replica does not serve it.
+    pub fn space_of_set(&self) -> Option<data::StatFs> {
+        self.lock_core().may_read(now_ms()).ok()?;
+        let op = Some(OpKind::Statfs(data::StatFsOp::default()));
+        let (op, request, keys) = (Op { op }, Request::default(), Keys::none());
+        let operation = Operation::internal(&op, &request);
+        let context = self.plan_context(&operation, &keys, None);
+        match plan::read(&op, &context, &mut Vec::new()).ok()?.ok? {
+            data::result::Ok::Statfs(space) => Some(space),
+            _ => None,
+        }
     }
 
     /// Runs a client's request: checks that it may be served, and calls `execute` for each

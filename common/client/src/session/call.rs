@@ -256,9 +256,15 @@ impl Session {
         (attempts, search): (&mut Attempts<'_>, &mut BrickSearch),
         waiting: &WaitPolicy,
     ) -> Result<SendOutcome, FsError> {
+        let sporadic_until = self.admit_sporadic(attempts.effect);
+        let record_use = || {
+            if sporadic_until.is_none_or(|it| mortar_sys::now() >= it) {
+                self.record_use();
+            }
+        };
         loop {
             self.check_wait(waiting)?;
-            self.record_use();
+            record_use();
             let set = self.set_view().ok_or(FsError::NotConnected)?;
             let Some(Choice {
                 brick,
@@ -283,6 +289,7 @@ impl Session {
             let ticket = self.stamp_lease_in(epoch, request);
             let sent_at = mortar_sys::now();
             let keep_waiting = || {
+                sporadic_until.inspect(|_| record_use());
                 self.route
                     .report_wait(self.set, sent_at, || format!("{brick} does not reply"));
                 !self.route.should_abandon(brick.brick, version, sent_at)
@@ -292,8 +299,11 @@ impl Session {
             match self.exchange(&set, brick, incarnation, message, attempts, &keep_waiting)? {
                 Ok((reply, payload)) => match reply.status() {
                     ReplyStatus::ReplyOk => {
-                        self.callbacks.record_use();
                         self.update_lease(ticket, request, &reply);
+                        match sporadic_until {
+                            None => self.callbacks.record_use(),
+                            Some(_) => self.finish_sporadic(),
+                        }
                         self.caches.record_reply(request, &reply, attempts.effect);
                         incarnation.record_locks(request, &reply);
                         self.is_denied.store(false, Ordering::Relaxed);

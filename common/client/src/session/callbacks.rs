@@ -5,7 +5,7 @@
 //! The client long-polls with a keepalive, and the primary sends its callback as the reply. A brick
 //! of an older release replies at once and never sends a callback.
 //!
-//! A poll holds a connection and a thread of brickd, so an idle session does not poll. Its lease
+//! A poll holds a connection, so an idle session does not poll. Its lease
 //! has ended, and a primary that needs it sends a summons over the heartbeat stream.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
+use mortar_sys::Mutex;
+
 use super::{IdleConnection, Session};
 use crate::connection::{Connection, ConnectionError};
 use crate::view::{BrickAddress, Host, SetView};
 
 /// Maximum size of the idle connection pool: one per FUSE thread, plus some spare.
 const IDLE_CONNECTIONS_MAX: usize = 32;
-/// A connection is closed after this long without a request, because it holds a thread of brickd.
+/// A connection is closed after this long without a request, because brickd admits only so many.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Session {
@@ -22,6 +24,9 @@ impl Session {
         session: u64,
         should_cancel: &dyn Fn() -> bool,
     ) -> Result<Connection, ConnectionError> {
+        if let Some(connection) = self.rebind_shared(set, to, session, should_cancel) {
+            return Ok(connection);
+        }
         let dialer = self.view.dialer();
         let open_via = |relay: Host| {
             let opened = Connection::open_via(
@@ -102,19 +107,46 @@ impl Session {
         Some(connection)
     }
 
-    /// Takes an idle connection to `brick` for `session` from the pool. Connections that the brick
-    /// has closed are discarded, because a request sent on one would wrongly count as possibly
-    /// executed.
+    /// Takes an idle connection to `brick` for `session` from the pool.
     pub(super) fn take_idle(
         &self,
         brick: &BrickAddress,
         session: u64,
     ) -> Option<Box<IdleConnection>> {
-        let mut idle = self.idle.lock();
+        let fits = |it: &IdleConnection| it.brick == *brick && it.session == session;
+        let own = self.idle.take(fits);
+        own.or_else(|| self.shared_connections()?.take(fits))
+    }
+
+    pub(super) fn keep_idle(&self, one: Box<IdleConnection>) {
+        let shared = self.shared_connections();
+        let shared = shared.filter(|_| !one.connection.is_relayed());
+        shared.unwrap_or(&self.idle).keep(one);
+    }
+
+    pub(super) fn drop_idle(&self, brick: &BrickAddress) {
+        for pool in self.shared_connections().into_iter().chain([&self.idle]) {
+            pool.close(|it| it.brick == *brick);
+        }
+    }
+}
+
+/// A pool of connections that have no request in flight.
+#[derive(Debug, Default)]
+#[expect(
+    clippy::vec_box,
+    reason = "every request takes one out and puts it back"
+)]
+pub(super) struct IdleConnections(Mutex<Vec<Box<IdleConnection>>>);
+
+impl IdleConnections {
+    /// Takes the last used connection that `fits`. Those that the brick has closed are discarded,
+    /// because a request sent on one would wrongly count as possibly executed.
+    #[inline]
+    pub fn take(&self, fits: impl Fn(&IdleConnection) -> bool) -> Option<Box<IdleConnection>> {
+        let mut idle = self.0.lock();
         loop {
-            let at = idle
-                .iter()
-                .rposition(|one| one.brick == *brick && one.session == session)?;
+            let at = idle.iter().rposition(|it| fits(it))?;
             let one = idle.remove(at);
             if one.connection.is_open() {
                 return Some(one);
@@ -122,25 +154,24 @@ impl Session {
         }
     }
 
-    pub(super) fn keep_idle(&self, mut one: Box<IdleConnection>) {
+    #[inline]
+    fn keep(&self, mut one: Box<IdleConnection>) {
         one.used_at = mortar_sys::now();
-        let mut idle = self.idle.lock();
+        let mut idle = self.0.lock();
         if idle.len() >= IDLE_CONNECTIONS_MAX {
             idle.remove(0);
         }
         idle.push(one);
     }
 
-    pub(super) fn close_unused_connections(&self) {
-        let mut idle = self.idle.lock();
-        let unused = idle.extract_if(.., |one| one.used_at.elapsed() >= IDLE_TIMEOUT);
-        let unused = Vec::from_iter(unused);
+    pub fn close(&self, should_close: impl Fn(&IdleConnection) -> bool) {
+        let mut idle = self.0.lock();
+        let closed = Vec::from_iter(idle.extract_if(.., |it| should_close(it)));
         drop(idle);
-        drop(unused);
+        drop(closed);
     }
 
-    pub(super) fn drop_idle(&self, brick: &BrickAddress) {
-        let mut idle = self.idle.lock();
-        idle.retain(|one| one.brick != *brick);
+    pub fn close_unused(&self) {
+        self.close(|it| it.used_at.elapsed() >= IDLE_TIMEOUT);
     }
 }

@@ -177,7 +177,7 @@ impl Session {
         }
         self.log_renewal(old, &incarnation, lost.locks);
         self.set_incarnation(incarnation);
-        self.idle.lock().clear();
+        self.idle.close(|_| true);
         Ok(())
     }
 

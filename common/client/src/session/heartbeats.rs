@@ -22,6 +22,7 @@ use tonic::{Status, Streaming};
 
 use super::Session;
 use super::compat::v0_2::HostsWithoutHeartbeats;
+use super::connections::IdleConnections;
 use super::keepalive::LatencyReports;
 use super::liveness::{Activity, Beat};
 use crate::connection::{BrickClock, client_hello};
@@ -37,6 +38,8 @@ const BUSY_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 pub struct Heartbeats {
     sessions: Mutex<Vec<Weak<Session>>>,
     pub(super) old_hosts: HostsWithoutHeartbeats,
+    /// The connections of its sporadic sessions.
+    pub(super) shared: IdleConnections,
     /// Notified when the mount's activity rises.
     woken: Notify,
 }
@@ -97,8 +100,9 @@ impl Heartbeats {
         loop {
             let mut hosts = HashSet::new();
             let mut delay = INTERVAL;
+            self.shared.close_unused();
             for session in self.sessions() {
-                session.close_unused_connections();
+                session.idle.close_unused();
                 session.start_keepalives_if_needed();
                 if session.activity() == Activity::Busy {
                     delay = BUSY_CHECK_INTERVAL;
@@ -166,7 +170,7 @@ impl Heartbeats {
         loop {
             let reply = self.next_reply(&mut replies).await?;
             for (sent, report) in sessions.iter().zip(&reply.sessions) {
-                sent.record(report, BrickClock::received(reply.clock_ms), &mut latencies);
+                sent.record(report, &reply, &mut latencies);
             }
             let due = async {
                 let interval = Duration::from_millis(interval_ms.into());
@@ -258,7 +262,13 @@ struct SentSession {
 }
 
 impl SentSession {
-    fn record(&self, report: &SessionReport, clock: BrickClock, latencies: &mut LatencyReports) {
+    fn record(
+        &self,
+        report: &SessionReport,
+        reply: &HeartbeatReply,
+        latencies: &mut LatencyReports,
+    ) {
+        let clock = BrickClock::received(reply.clock_ms);
         let Some(session) = self
             .session
             .upgrade()
@@ -278,6 +288,8 @@ impl SentSession {
             // In a split-brain, only the primary that serves this client counts.
             if session.route.primary_and_silence().0 != Some(self.brick) {
                 standing = Standing::Elsewhere;
+            } else {
+                session.sporadic.set_crowded(reply.is_crowded);
             }
         }
         if standing == Standing::Lost && session.route.is_served_by_other_than(self.brick) {

@@ -2,10 +2,14 @@
 
 use std::io::{self, IoSlice, Read, Write};
 use std::net::{self, Shutdown, SocketAddr, TcpListener};
+use std::os::fd::AsFd;
+use std::pin::Pin;
 use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use socket2::{SockRef, TcpKeepalive};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
 
 use super::{AsyncStream, Listener, SocketOption, Stream, TcpStream};
 
@@ -56,6 +60,17 @@ impl Stream for net::TcpStream {
         let timeout = timeout.and_then(|it| Timespec::try_from(it).ok());
         let ready = || poll(&mut [PollFd::new(self, PollFlags::IN)], timeout.as_ref());
         Ok(rustix::io::retry_on_intr(ready)? > 0)
+    }
+
+    fn readable(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+        Box::pin(async {
+            // SAFETY: the descriptor is borrowed for longer than it is registered.
+            let registered =
+                unsafe { AsyncFd::register_with_interest(self.as_fd(), Interest::READABLE) };
+            if let Ok(socket) = registered {
+                drop(socket.readable().await);
+            }
+        })
     }
 
     fn shutdown(&self, how: Shutdown) -> io::Result<()> {

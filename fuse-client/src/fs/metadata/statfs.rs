@@ -1,14 +1,17 @@
 //! STATFS.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mortar_client::session::{Call, Idempotency, WaitPolicy, is_unmounting};
 use mortar_common::FsError;
 use mortar_common::placement::SetIndex;
-use mortar_proto::data::{Caller, GetQuota, Op, QuotaSpace, StatFs, StatFsOp, op, result};
+use mortar_proto::data::{
+    Caller, GetQuota, Op, QuotaSpace, SiblingSpace, StatFs, StatFsOp, op, result,
+};
 use mortar_proto::quota::Resource;
 use mortar_sys::Mutex;
+use prost::Message;
 
 use crate::cache::NodeId;
 use crate::fs::{Fs, FsResult};
@@ -60,19 +63,39 @@ impl Fs {
     fn statfs_of_volume(&self, caller: Caller) -> FsResult<StatFs> {
         let sets = self.router.sets();
         if sets.len() < 2 {
-            let (result, _, _) = self.read_op(caller, op::Op::Statfs(StatFsOp {}))?;
+            let (result, _, _) = self.read_op(caller, op::Op::Statfs(StatFsOp::default()))?;
             return statfs_from_result(result.ok);
         }
-        let stats = sets.into_iter().filter_map(|set| {
-            let stats = self.statfs_of_set(caller, set).ok();
-            stats.or_else(|| self.statfs_cache.lock().get(&set).copied())
-        });
+        let (mut answered, mut with_siblings) = (BTreeSet::new(), true);
+        for set in sets.iter().copied() {
+            if answered.contains(&set) {
+                continue;
+            }
+            match self.query_space(caller, set, StatFsOp { with_siblings }) {
+                Ok((_, siblings)) => answered.extend(siblings),
+                // The disk of one set may hang.
+                Err(FsError::TimedOut) => with_siblings = false,
+                Err(_) => {}
+            }
+        }
+        let cache = self.statfs_cache.lock();
+        let stats = sets.iter().filter_map(|it| cache.get(it).copied());
         stats.reduce(add_statfs).ok_or(FsError::TimedOut)
     }
 
     /// Queries the capacity and usage of one replica set, with a one-second timeout, and caches the
     /// result. Fails immediately if the set is known to be down.
     pub(in crate::fs) fn statfs_of_set(&self, caller: Caller, set: SetIndex) -> FsResult<StatFs> {
+        Ok(self.query_space(caller, set, StatFsOp::default())?.0)
+    }
+
+    /// Like [`Fs::statfs_of_set`]. Also returns the sets on the same host whose figures it has cached.
+    fn query_space(
+        &self,
+        caller: Caller,
+        set: SetIndex,
+        query: StatFsOp,
+    ) -> FsResult<(StatFs, Vec<SetIndex>)> {
         let session = self.router.session_with(set)?;
         if session.is_down() {
             return Err(FsError::SetDown);
@@ -80,14 +103,25 @@ impl Fs {
         let call = Call::new(
             caller,
             vec![Op {
-                op: Some(op::Op::Statfs(StatFsOp {})),
+                op: Some(op::Op::Statfs(query)),
             }],
             Idempotency::Read,
         );
         let waiting = WaitPolicy::until(mortar_sys::now() + STATFS_TIMEOUT);
-        let sizes = statfs_from_result(session.call_with_policy(call, &waiting)?.take(0)?.ok)?;
-        self.statfs_cache.lock().insert(set, sizes);
-        Ok(sizes)
+        let mut reply = session.call_with_policy(call, &waiting)?;
+        let sizes = statfs_from_result(reply.take(0)?.ok)?;
+        let siblings = SiblingSpace::decode(&reply.payload[..])
+            .unwrap_or_default()
+            .sets;
+        let siblings = BTreeMap::from_iter(
+            siblings
+                .iter()
+                .filter_map(|it| Some((SetIndex(it.set), it.space?))),
+        );
+        let mut cache = self.statfs_cache.lock();
+        cache.extend(&siblings);
+        cache.insert(set, sizes);
+        Ok((sizes, siblings.into_keys().collect()))
     }
 }
 

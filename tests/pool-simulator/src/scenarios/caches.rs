@@ -7,7 +7,7 @@ use mortar_common::FsError;
 use super::{BUFFERING, assert_fails, scenarios};
 use crate::faults::both_ways;
 use crate::os::network::{Cut, while_congested};
-use crate::os::scheduler::sleep;
+use crate::os::scheduler::{now, sleep};
 use crate::plan::CLIENTS;
 use crate::random::Random;
 use crate::workload::Workload;
@@ -17,6 +17,7 @@ scenarios! {
     no_cache_hit_is_stale_on_a_congested_network { seeds: 2 }
     no_cache_hit_is_stale_after_a_failover {}
     a_late_reply_grants_no_lease {}
+    a_recall_ends_a_parked_poll {}
     a_lookup_that_waits_for_an_invalidation_does_not_outlast_its_lease {}
     a_read_that_a_change_overtakes_is_not_cached { replicas: 1 }
     a_writer_that_finds_the_new_primary_late_keeps_its_writes { parts: BUFFERING }
@@ -26,6 +27,22 @@ fn no_cache_hit_is_stale_on_a_congested_network(world: &World, random: &mut Rand
     while_congested(CLIENTS[0], || {
         world.run_flat_out(Workload::Watchers, Duration::from_secs(30), random)
     });
+}
+
+/// A poll is parked after one second, and times out after two.
+fn a_recall_ends_a_parked_poll(world: &World, _: &mut Random) {
+    let [reader, writer, _] = world.apps();
+    for round in 0..8 {
+        let path = format!("/top/{round}");
+        writer.store(&path, b"").unwrap();
+        let file = writer.open(&path, libc::O_WRONLY).unwrap();
+        sleep(Duration::from_millis(1_100 + 50 * round));
+        reader.stat(&path).unwrap();
+        let began = now();
+        file.write(0, b"new").unwrap();
+        assert!(now() - began < Duration::from_millis(200), "round {round}");
+        assert_eq!(reader.stat(&path).unwrap().size, 3);
+    }
 }
 
 /// The reader's lease is from the former primary, and it cannot reach the new one.

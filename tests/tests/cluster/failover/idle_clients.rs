@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use rustix::fs::{FlockOperation, XattrFlags, flock, setxattr};
 use rustix::io::Errno;
-use tests::client_processes::has_thread;
-use tests::cluster::{Cluster, Host, VOLUME, wait_until};
+use tests::client_processes::{count_threads, has_thread};
+use tests::cluster::{Cluster, Host, Process, VOLUME, wait_until};
 
 const PEERS: [&str; 3] = ["gfs01", "gfs02", "gfs03"];
 const SETS: usize = 4;
@@ -47,6 +47,49 @@ fn an_idle_host_of_a_large_pool_is_connected_to_few_peers() {
     wait_until(IDLE_TIMEOUT, "most connections are closed", || {
         let is_connected = |it: &&&str| last.connections_with(cluster.host(it)) > 0;
         others.iter().filter(is_connected).count() <= 1
+    });
+}
+
+#[test]
+fn a_quiet_connection_holds_no_thread() {
+    let cluster = Cluster::new(&["gfs01", "client"]);
+    cluster.bootstrap_sets(&["gfs01"], 1, SETS);
+    let [server, client] = ["gfs01", "client"].map(|it| cluster.host(it));
+    let (mount, pid) = (client.mount("gfs01:/v01", ""), server.brickd_pid().unwrap());
+    for _ in 0..2 {
+        fs::read_dir(mount.path()).unwrap().for_each(drop);
+        wait_until(IDLE_TIMEOUT, "the connections are parked", || {
+            count_threads(pid, "data") < SETS && client.connections_with(server) > SETS
+        });
+    }
+}
+
+#[test]
+fn the_sporadic_sessions_of_a_crowded_host_share_a_connection() {
+    let cluster = Cluster::new(&["gfs01", "client"]);
+    cluster.bootstrap_sets(&["gfs01"], 1, SETS);
+    let [server, client] = ["gfs01", "client"].map(|it| cluster.host(it));
+    server.stop_brickd();
+    let mut crowded = server.brickd_command();
+    crowded.env("MORTAR_CROWD_SESSIONS", "0");
+    let _brickd = Process::start(crowded, &server.log());
+    cluster.wait_in_sync(VOLUME);
+    let mount = client.mount("gfs01:/v01", "");
+    setxattr(
+        mount.path(),
+        "user.mortar.placement",
+        b"spread",
+        XattrFlags::empty(),
+    )
+    .unwrap();
+    let paths = Vec::from_iter((0..12).map(|it| mount.join(it.to_string())));
+    paths.iter().for_each(|it| fs::write(it, "x").unwrap());
+    let mut next = paths.iter().cycle();
+    // The other connection carries the heartbeats.
+    wait_until(IDLE_TIMEOUT, "two connections remain", || {
+        assert_eq!(fs::metadata(next.next().unwrap()).unwrap().len(), 1);
+        std::thread::sleep(Duration::from_millis(400));
+        client.connections_with(server) == 2
     });
 }
 

@@ -190,7 +190,8 @@ impl Tree {
     /// Returns the free space and inodes of the replica set `set`, and how many sets share its
     /// disk.
     pub fn free_space(&self, set: SetIndex) -> Result<(DiskSpace, u64), FsError> {
-        let Some(Answer::Statfs(disk)) = self.call_set(set, &Op::Statfs(StatFsOp {}))?.ok else {
+        let Some(Answer::Statfs(disk)) = self.call_set(set, &Op::Statfs(StatFsOp::default()))?.ok
+        else {
             return Err(FsError::Io);
         };
         let sharers = u64::from(disk.sharers.max(1));

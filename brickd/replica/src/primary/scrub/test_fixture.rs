@@ -74,14 +74,7 @@ impl Ports for FakePorts {
         let mut here = std::net::TcpStream::connect(listener.local_addr()?)?;
         let (there, _) = listener.accept()?;
         // The thread exits when the connection closes.
-        std::thread::spawn(move || {
-            drop(other.serve(
-                there.into(),
-                &hello,
-                (Privilege::Peer, Default::default()),
-                &NoClients,
-            ))
-        });
+        std::thread::spawn(move || serve_to_end(&other, there, hello));
         let greeting = frame::receive(&mut here)?.decode()?;
         Ok((here.into(), greeting))
     }
@@ -306,4 +299,14 @@ pub fn wait_until(what: &str, mut done: impl FnMut() -> bool) {
         );
         std::thread::sleep(Duration::from_millis(2));
     }
+}
+
+/// Serves `socket` on this thread until it closes.
+pub fn serve_to_end(replica: &Replica, socket: std::net::TcpStream, hello: Hello) {
+    let rights = (Privilege::Peer, Default::default());
+    let Ok(Some(mut connection)) = replica.accept(socket.into(), hello, rights, &NoClients) else {
+        return;
+    };
+    let quiet = std::time::Duration::from_secs(1);
+    while let Ok(crate::Pause::Quiet) = replica.serve(&mut connection, &NoClients, quiet) {}
 }

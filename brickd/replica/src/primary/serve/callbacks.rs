@@ -9,20 +9,21 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
+use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
 use mortar_common::placement::SetIndex;
 use mortar_common::{Gfid, SessionId};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, KeepAlive};
-use mortar_sys::{Mutex, MutexGuard, Signal};
+use mortar_sys::{Mutex, MutexGuard, Signal, is_planted};
 
 use super::{NotServed, Operation, Replica, now_ms};
 
 /// Poll interval while waiting for a contended lock.
 const LOCK_POLL: Duration = Duration::from_millis(10);
 /// Maximum duration of a client's long poll.
-const LONG_POLL_MAX: Duration = Duration::from_secs(2);
+pub(super) const LONG_POLL_MAX: Duration = Duration::from_secs(2);
 /// A client that has not polled for this long gets no callbacks.
 const CHANNEL_EXPIRY: Duration = Duration::from_secs(3);
 /// Timeout for a client's reply to a callback. A client on a busy host can be slow.
@@ -41,6 +42,8 @@ pub struct CallbackChannels {
 pub trait Summons: Send + Sync {
     /// Asks the client to poll for callbacks, without blocking.
     fn send(&self);
+    /// Returns whether the client may hold a lease without polling.
+    fn may_skip_polls(&self) -> bool;
 }
 
 struct CallbackChannel {
@@ -51,6 +54,8 @@ struct CallbackChannel {
     is_polling: bool,
     /// Wakes the long poll.
     wakeup: Arc<Signal>,
+    /// Wakes the long poll if it waits without a thread.
+    parked: Option<Waker>,
     /// The pending migration notice. A callback carries only one, so others wait until it is
     /// cleared.
     migration: Option<MigrationNotice>,
@@ -99,6 +104,7 @@ impl CallbackChannels {
             polled_at: began,
             is_polling: true,
             wakeup: Arc::default(),
+            parked: None,
             migration: None,
         });
         // A previous primary may have used higher numbers.
@@ -114,22 +120,32 @@ impl CallbackChannels {
         }
         self.changed.notify_all();
         loop {
-            let channel = state.get(&session);
-            let migration = channel.and_then(|it| it.migration.as_ref());
-            let migration = migration.filter(|it| it.target_session.is_none());
-            let callback = Callback {
-                number: channel.map_or(acked, |it| it.issued),
-                migration: migration.map(|it| (it.gfid, it.to)),
-            };
             let left = timeout.saturating_sub(began.elapsed());
-            if callback.number > acked || left.is_zero() || !keep_waiting() {
-                if let Some(channel) = state.get_mut(&session) {
-                    channel.is_polling = false;
-                }
-                return callback;
+            if has_callback(&state, session, acked) || left.is_zero() || !keep_waiting() {
+                return end_poll(&mut state, session, acked);
             }
             state = wakeup.wait_timeout(state, left);
         }
+    }
+
+    /// Continues a long poll that has timed out, without blocking. While it is pending, `waker` is
+    /// woken when the poll should be checked again.
+    fn poll_parked(
+        &self,
+        (session, acked): (SessionId, u64),
+        waker: &Waker,
+        keep_waiting: &dyn Fn() -> bool,
+    ) -> Poll<()> {
+        let mut state = self.lock();
+        if has_callback(&state, session, acked) || !keep_waiting() {
+            return Poll::Ready(());
+        }
+        let Some(channel) = state.get_mut(&session) else {
+            return Poll::Ready(());
+        };
+        channel.is_polling = true;
+        channel.parked = Some(waker.clone()).filter(|_| !is_planted("wake-no-parked-poll"));
+        Poll::Pending
     }
 
     /// Registers how to reach the client of `session` while it is not polling.
@@ -172,10 +188,22 @@ impl CallbackChannels {
         summons.filter(|_| !is_polling).inspect(|it| it.send());
     }
 
+    /// Like [`CallbackChannels::summon`], if that client may hold a lease without polling.
+    pub fn summon_sporadic(&self, session: SessionId) {
+        let summons = self.summons.lock().get(&session).and_then(Weak::upgrade);
+        if summons.is_some_and(|it| it.may_skip_polls()) && !is_planted("recall-without-summons") {
+            self.summon(session);
+        }
+    }
+
     /// Makes the long poll of `session` check whether it should keep waiting.
     pub fn wake(&self, session: SessionId) {
-        let wakeup = self.lock().get(&session).map(|it| it.wakeup.clone());
-        wakeup.iter().for_each(|it| it.notify_all());
+        let take = |it: &mut CallbackChannel| (it.wakeup.clone(), it.parked.take());
+        let waiters = self.lock().get_mut(&session).map(take);
+        if let Some((wakeup, parked)) = waiters {
+            wakeup.notify_all();
+            parked.into_iter().for_each(Waker::wake);
+        }
     }
 
     /// Drops the callback channel of `session` and wakes the threads that wait on it, because its
@@ -195,7 +223,7 @@ impl CallbackChannels {
 
     /// Makes every long poll check whether it should keep waiting.
     pub fn wake_all(&self) {
-        self.lock().values().for_each(|it| it.wakeup.notify_all());
+        self.lock().values_mut().for_each(CallbackChannel::wake);
     }
 
     /// Calls back the client of `session` so that it flushes its pending closes, which may release
@@ -267,10 +295,61 @@ impl CallbackChannels {
 }
 
 impl CallbackChannel {
-    fn next_callback(&mut self) -> u64 {
+    fn wake(&mut self) {
         self.wakeup.notify_all();
+        self.parked.take().into_iter().for_each(Waker::wake);
+    }
+
+    fn next_callback(&mut self) -> u64 {
+        self.wake();
         self.issued += 1;
         self.issued
+    }
+}
+
+/// Returns whether `session` has a later callback than the number `acked`.
+fn has_callback(
+    state: &HashMap<SessionId, CallbackChannel>,
+    session: SessionId,
+    acked: u64,
+) -> bool {
+    state.get(&session).is_some_and(|it| it.issued > acked)
+}
+
+/// Ends the long poll of `session`, and returns its latest callback.
+fn end_poll(
+    state: &mut HashMap<SessionId, CallbackChannel>,
+    session: SessionId,
+    acked: u64,
+) -> Callback {
+    let Some(channel) = state.get_mut(&session) else {
+        return Callback {
+            number: acked,
+            migration: None,
+        };
+    };
+    channel.is_polling = false;
+    let migration = channel.migration.as_ref();
+    let migration = migration.filter(|it| it.target_session.is_none());
+    Callback {
+        number: channel.issued,
+        migration: migration.map(|it| (it.gfid, it.to)),
+    }
+}
+
+impl From<Callback> for data::Result {
+    fn from(callback: Callback) -> Self {
+        let migration = callback.migration.map(|(gfid, to)| data::Object {
+            gfid: Some(gfid),
+            elsewhere: true,
+            home: SetIndex::to_home(Some(to)),
+            ..data::Object::default()
+        });
+        data::Result {
+            ok: Some(data::result::Ok::Count(callback.number)),
+            objects: migration.into_iter().collect(),
+            ..Default::default()
+        }
     }
 }
 
@@ -301,25 +380,33 @@ impl Replica {
             return data::Result::default();
         }
         let timeout = Duration::from_millis(alive.attend_ms.into()).min(LONG_POLL_MAX);
-        let keep_waiting = || {
-            !self.connections.is_shutting_down()
-                && !self.lock_session_state().leases.has_recalls(session)
-        };
         let acked = (alive.answered, alive.session_there);
-        let callback = self
-            .callbacks
-            .long_poll(session, acked, timeout, &keep_waiting);
-        let migration = callback.migration.map(|(gfid, to)| data::Object {
-            gfid: Some(gfid),
-            elsewhere: true,
-            home: SetIndex::to_home(Some(to)),
-            ..data::Object::default()
-        });
-        data::Result {
-            ok: Some(data::result::Ok::Count(callback.number)),
-            objects: migration.into_iter().collect(),
-            ..Default::default()
-        }
+        let keep_waiting = || self.may_hold_poll(session);
+        self.callbacks
+            .long_poll(session, acked, timeout, &keep_waiting)
+            .into()
+    }
+
+    /// Returns whether nothing but a callback or its timeout would end a long poll of `session`.
+    pub(super) fn may_hold_poll(&self, session: SessionId) -> bool {
+        !self.connections.is_shutting_down()
+            && !self.lock_session_state().leases.has_recalls(session)
+    }
+
+    /// Returns whether a parked long poll must be answered. Its client has handled the callback `acked`.
+    pub(super) fn check_parked_poll(
+        &self,
+        session: SessionId,
+        acked: u64,
+        waker: &Waker,
+    ) -> Poll<()> {
+        self.callbacks
+            .poll_parked((session, acked), waker, &|| self.may_hold_poll(session))
+    }
+
+    /// Ends a parked long poll, and returns its result.
+    pub(super) fn end_parked_poll(&self, session: SessionId, acked: u64) -> data::Result {
+        end_poll(&mut self.callbacks.lock(), session, acked).into()
     }
 
     /// Notifies the client of `session` that its open file `gfid` may migrate to the replica set

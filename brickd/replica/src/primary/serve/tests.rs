@@ -1,9 +1,12 @@
-use std::net::TcpListener;
+use std::net::{Shutdown, TcpListener};
 use std::sync::Arc;
 
-use super::super::scrub::test_fixture::{ME, NoClients, TestReplica};
+use super::super::scrub::test_fixture::{ME, TestReplica, serve_to_end};
+use super::connection::send_shutdown_notice;
 use super::*;
 use brickd_store::brick::Reserve;
+use mortar_proto::data::{Reply, Role as HelloRole};
+use mortar_proto::frame::{self, Kind};
 
 /// Connects a client that sends a request before it reads the handshake. Returns the handshake
 /// and the reply, if any.
@@ -14,18 +17,12 @@ fn ask(node: &TestReplica) -> (Hello, Option<Reply>) {
     let request = Request::default();
     frame::send(&mut client, Kind::Request, &request, &[]).unwrap();
     let replica = Arc::clone(&node.replica);
-    let server = std::thread::spawn(move || {
-        replica.serve(
-            there.into(),
-            &Hello::new(HelloRole::Client),
-            (Privilege::Peer, Default::default()),
-            &NoClients,
-        )
-    });
+    let hello = Hello::new(HelloRole::Client);
+    let server = std::thread::spawn(move || serve_to_end(&replica, there, hello));
     let greeting = frame::receive(&mut client).unwrap().decode().unwrap();
     let reply = frame::receive(&mut client).map(|frame| frame.decode().unwrap());
     drop(client);
-    drop(server.join().unwrap());
+    server.join().unwrap();
     (greeting, reply.ok())
 }
 

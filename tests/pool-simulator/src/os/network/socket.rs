@@ -4,7 +4,7 @@ use std::io::{self, ErrorKind, IoSlice};
 use std::net::{Shutdown, SocketAddr};
 use std::pin::Pin;
 use std::sync::{Mutex, MutexGuard};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use mortar_sys::net::{AsyncStream, SocketOption, Stream};
@@ -93,6 +93,19 @@ impl Stream for Socket {
         Ok(self.wait_readable(timeout).end(self.id).is_readable())
     }
 
+    fn readable(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+        Box::pin(std::future::poll_fn(|task| {
+            let mut network = lock();
+            let end = network.end(self.id);
+            if end.is_readable() {
+                return Poll::Ready(());
+            }
+            let former = end.reader.replace(task.waker().clone());
+            drop((network, former));
+            Poll::Pending
+        }))
+    }
+
     fn send(&self, bytes: &[u8]) -> io::Result<usize> {
         self.writev(&[IoSlice::new(bytes)])
     }
@@ -113,6 +126,7 @@ impl Stream for Socket {
     fn shutdown(&self, how: Shutdown) -> io::Result<()> {
         let mut network = lock();
         let end = network.end(self.id);
+        let reader = end.reader.take_if(|_| how != Shutdown::Write);
         if how != Shutdown::Write {
             end.is_at_eof = true;
             end.changed.notify_all();
@@ -123,6 +137,8 @@ impl Stream for Socket {
         {
             network.send(self.id, Packet::Fin);
         }
+        drop(network);
+        reader.into_iter().for_each(Waker::wake);
         Ok(())
     }
 

@@ -29,6 +29,7 @@ scenarios! {
     a_forced_start_destroys_no_file_that_the_stale_replica_has_lost {}
     a_heal_tells_lost_names_from_removed_ones {}
     a_lost_name_does_not_return_with_old_content {}
+    a_lost_file_does_not_return_with_its_old_mode_or_name {}
 }
 
 /// Creates the `directories` and `files` below `/top`. Each file holds its path. Returns the replicas.
@@ -475,4 +476,31 @@ fn a_lost_name_does_not_return_with_old_content(world: &World, _: &mut Random) {
     let mut kept = Vec::from_iter(replicas.iter().flat_map(kept_by));
     kept.sort();
     assert_eq!(kept, ["inside/lost/file", "written/lost"]);
+}
+
+fn a_lost_file_does_not_return_with_its_old_mode_or_name(world: &World, _: &mut Random) {
+    let [app, ..] = world.apps();
+    let directories = ["private", "swapped"].map(String::from);
+    let files = ["private/a", "private/b", "swapped/a", "swapped/b"].map(String::from);
+    populate(world, &directories, &files);
+    for directory in &directories {
+        let [a, b, spare] = ["a", "b", "spare"].map(|it| format!("/top/{directory}/{it}"));
+        lose_after_missed_changes(world, (directory, &["a", "b"]), || {
+            if directory == "private" {
+                app.open(&a, libc::O_RDONLY)
+                    .unwrap()
+                    .set_mode(0o600)
+                    .unwrap();
+            } else {
+                for (from, to) in [(&a, &spare), (&b, &a), (&spare, &b)] {
+                    app.rename(from, to).unwrap();
+                }
+            }
+        });
+        sleep(Duration::from_secs(40));
+        let seen = app.load(&a).map_err(|it| it.error);
+        assert_eq!(seen, Err(mortar_common::FsError::Io), "{a}");
+        world.pool.run(&format!("heal v accept /top/{directory}"));
+        world.pool.wait_healed();
+    }
 }

@@ -56,17 +56,16 @@ impl DirtyRecords {
         self.objects.get(&gfid).map_or(Fate::Unknown, |it| it.fate)
     }
 
-    /// Returns whether the target lacks changes to the bytes or the entries of `gfid`, which no
-    /// change has removed.
-    pub fn has_missed_content(&self, gfid: Gfid) -> bool {
-        let pending = self.pending_parts(gfid);
-        self.fate(gfid) == Fate::Named && (pending.bytes || pending.names)
+    /// Returns whether the target lacks any change of `gfid`, which no change has removed. A rename
+    /// counts too, because the names of a directory may be equal after a swap.
+    pub fn has_missed_changes(&self, gfid: Gfid) -> bool {
+        self.fate(gfid) == Fate::Named && self.pending_parts(gfid).any()
     }
 
-    /// Returns the objects that are lost, or whose content the target has missed.
+    /// Returns the objects that are lost, or whose changes the target has missed.
     pub fn changed_or_lost(&self) -> Vec<Gfid> {
         let all = self.objects.keys().copied();
-        all.filter(|it| self.fate(*it) == Fate::Lost || self.has_missed_content(*it))
+        all.filter(|it| self.fate(*it) == Fate::Lost || self.has_missed_changes(*it))
             .collect()
     }
 

@@ -24,8 +24,8 @@ impl Healer<'_> {
         let log = self.heal_log();
         // A removal holds the key until it is recorded.
         with_keys(self.port, &[Key::Object(gfid)], || {
-            if log.with_records(|it| it.has_missed_content(gfid)) {
-                // This outlasts the records of that content.
+            if log.with_records(|it| it.has_missed_changes(gfid)) {
+                // This outlasts the records of those changes.
                 log.edit(|dirty, record| dirty.raise_fate(gfid, Fate::Lost, record))?;
             }
             Ok(())

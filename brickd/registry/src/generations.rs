@@ -136,7 +136,7 @@ pub async fn run(inner: Weak<LocalPeer>) {
             let may_poll_slowly = node.generation_tracker.get() == GenerationStatus::Current
                 && inner.known_peers(&node).len() > QUERIES_MAX;
             if may_poll_slowly && poll % POLLS_PER_QUORUM_CHECK == 0 {
-                has_quorum = inner.barrier().await.is_ok();
+                has_quorum = inner.seems_to_have_quorum().await;
             }
             if may_poll_slowly && has_quorum {
                 inner.poll_one_peer(&node, poll).await;

@@ -33,6 +33,7 @@ mod peer_clocks;
 mod pool;
 mod preallocated_file;
 mod propose;
+mod quorum_checks;
 mod raft_messages;
 mod revocations;
 mod rollback_detection;
@@ -144,6 +145,7 @@ pub(crate) struct LocalPeer {
     /// Serializes the leader's changes to the Raft membership.
     membership_lock: tokio::sync::Mutex<()>,
     catch_up: catch_up::CatchUp,
+    quorum_checks: quorum_checks::QuorumChecks,
     confirmations: Mutex<service_locks::Confirmations>,
     stopping: watch::Sender<bool>,
     /// Signals the view streams, which subscribe to it, that this peer's view may be stale.
@@ -395,6 +397,7 @@ impl LocalPeer {
             pool_lock: tokio::sync::Mutex::new(()),
             membership_lock: tokio::sync::Mutex::new(()),
             catch_up: catch_up::CatchUp::default(),
+            quorum_checks: Default::default(),
             confirmations: Mutex::default(),
             stopping: watch::Sender::new(false),
             isolated: watch::Sender::new(()),

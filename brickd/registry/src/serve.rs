@@ -144,7 +144,9 @@ impl Raft for RaftService {
     }
 
     async fn append(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
-        self.handle_rpc(Rpc::Append, request).await
+        let reply = self.handle_rpc(Rpc::Append, request).await?;
+        self.registry.inner.quorum_checks.record_leader_contact();
+        Ok(reply)
     }
 
     async fn snapshot(

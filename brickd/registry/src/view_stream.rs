@@ -63,8 +63,8 @@ pub(super) async fn detect_isolation(inner: Weak<LocalPeer>) {
         };
         // An election can outlast one barrier, and is no reason to move all clients.
         if inner.isolated.receiver_count() > 0
-            && inner.barrier().await.is_err()
-            && inner.barrier().await.is_err()
+            && !inner.seems_to_have_quorum().await
+            && !inner.seems_to_have_quorum().await
         {
             inner.isolated.send_replace(());
         }

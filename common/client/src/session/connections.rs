@@ -120,8 +120,14 @@ impl Session {
 
     pub(super) fn keep_idle(&self, one: Box<IdleConnection>) {
         let shared = self.shared_connections();
-        let shared = shared.filter(|_| !one.connection.is_relayed());
-        shared.unwrap_or(&self.idle).keep(one);
+        match shared.filter(|_| !one.connection.is_relayed()) {
+            Some(shared) => {
+                shared
+                    .close(|it| it.brick.host == one.brick.host && it.brick.port == one.brick.port);
+                shared.keep(one);
+            }
+            None => self.idle.keep(one),
+        }
     }
 
     pub(super) fn drop_idle(&self, brick: &BrickAddress) {

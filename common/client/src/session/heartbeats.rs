@@ -38,7 +38,7 @@ const BUSY_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 pub struct Heartbeats {
     sessions: Mutex<Vec<Weak<Session>>>,
     pub(super) old_hosts: HostsWithoutHeartbeats,
-    /// The connections of its sporadic sessions.
+    /// The connections of its sporadic sessions, at most one to each host.
     pub(super) shared: IdleConnections,
     /// Notified when the mount's activity rises.
     woken: Notify,

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use mortar_sys::Mutex;
 
 use super::connections::IdleConnections;
-use super::{Idempotency, Session};
+use super::{Idempotency, IdleConnection, Session};
 use crate::connection::Connection;
 use crate::view::{BrickAddress, SetView};
 
@@ -92,10 +92,16 @@ impl Session {
         let shared = self
             .shared_connections()
             .filter(|_| !self.route.is_relayed(to.brick))?;
-        let idle = shared.take(|it| it.brick.host == to.host && it.brick.port == to.port)?;
-        let moved = idle
-            .connection
-            .rebind(to, &set.volume, session, should_cancel);
-        moved.inspect_err(|error| tracing::debug!("{error}")).ok()
+        let is_to_host = |it: &IdleConnection| it.brick.host == to.host && it.brick.port == to.port;
+        let connection = shared.take(is_to_host)?.connection;
+        match connection.rebind(to, &set.volume, session, should_cancel) {
+            Ok(moved) => Some(moved),
+            Err(error) => {
+                tracing::debug!("{error}");
+                // Each of the others might cost a timeout too.
+                shared.close(is_to_host);
+                None
+            }
+        }
     }
 }

@@ -73,8 +73,13 @@ impl Fs {
             }
             match self.query_space(caller, set, StatFsOp { with_siblings }) {
                 Ok((_, siblings)) => answered.extend(siblings),
-                // The disk of one set may hang.
-                Err(FsError::TimedOut) => with_siblings = false,
+                // The disk of a sibling may hang.
+                Err(FsError::TimedOut) if with_siblings => {
+                    with_siblings = false;
+                    if !self.statfs_cache.lock().contains_key(&set) {
+                        let _ = self.statfs_of_set(caller, set);
+                    }
+                }
                 Err(_) => {}
             }
         }

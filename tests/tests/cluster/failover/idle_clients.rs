@@ -3,6 +3,7 @@
 
 use std::fs::{self, File};
 use std::io::Write;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rustix::fs::{FlockOperation, XattrFlags, flock, setxattr};
@@ -50,6 +51,19 @@ fn an_idle_host_of_a_large_pool_is_connected_to_few_peers() {
     });
 }
 
+fn write_to_every_set(directory: &Path) -> Vec<PathBuf> {
+    setxattr(
+        directory,
+        "user.mortar.placement",
+        b"spread",
+        XattrFlags::empty(),
+    )
+    .unwrap();
+    let paths = Vec::from_iter((0..FILES).map(|it| directory.join(it.to_string())));
+    paths.iter().for_each(|it| fs::write(it, "x").unwrap());
+    paths
+}
+
 #[test]
 fn a_quiet_connection_holds_no_thread() {
     let cluster = Cluster::new(&["gfs01", "client"]);
@@ -57,7 +71,7 @@ fn a_quiet_connection_holds_no_thread() {
     let [server, client] = ["gfs01", "client"].map(|it| cluster.host(it));
     let (mount, pid) = (client.mount("gfs01:/v01", ""), server.brickd_pid().unwrap());
     for _ in 0..2 {
-        fs::read_dir(mount.path()).unwrap().for_each(drop);
+        write_to_every_set(mount.path());
         wait_until(IDLE_TIMEOUT, "the connections are parked", || {
             count_threads(pid, "data") < SETS && client.connections_with(server) > SETS
         });
@@ -73,17 +87,11 @@ fn the_sporadic_sessions_of_a_crowded_host_share_a_connection() {
     let mut crowded = server.brickd_command();
     crowded.env("MORTAR_CROWD_SESSIONS", "0");
     let _brickd = Process::start(crowded, &server.log());
-    cluster.wait_in_sync(VOLUME);
+    wait_until(IDLE_TIMEOUT, "brickd has started", || {
+        server.mortar("volume list").status.success()
+    });
     let mount = client.mount("gfs01:/v01", "");
-    setxattr(
-        mount.path(),
-        "user.mortar.placement",
-        b"spread",
-        XattrFlags::empty(),
-    )
-    .unwrap();
-    let paths = Vec::from_iter((0..12).map(|it| mount.join(it.to_string())));
-    paths.iter().for_each(|it| fs::write(it, "x").unwrap());
+    let paths = write_to_every_set(mount.path());
     let mut next = paths.iter().cycle();
     // The other connection carries the heartbeats.
     wait_until(IDLE_TIMEOUT, "two connections remain", || {

@@ -31,7 +31,7 @@ use crate::options::WriteBehind;
 pub const LOSS_XATTR: &str = "system.mortar.loss";
 
 /// One more loss fails the whole mount.
-const LOSSES_MAX: usize = 15;
+const LOSSES_MAX: usize = 31;
 /// So does a loss that affects more objects.
 const OBJECTS_MAX: usize = 4_096;
 /// A longer path is shown without its beginning.
@@ -171,6 +171,16 @@ impl LossReporter<'_> {
              change) may be lost, because {cause}. Further changes {affected} fail with EIO: run \
              'mount.mortar --acknowledge-loss' on the mount point, and repeat the work since the \
              last fsync"
+        );
+    }
+
+    /// Logs that the changes from `first` on could not be sent before the client exits.
+    pub fn log_unsent_at_unmount(self, first: &Backlog) {
+        tracing::error!(
+            "write-behind=full: the changes from '{}' on (the path of the oldest affected change) \
+             may be lost, because the bricks were unreachable at the unmount: mount again, and \
+             repeat the work since the last fsync",
+            self.path_of(first)
         );
     }
 

@@ -12,6 +12,7 @@ use rustix::io::Errno;
 use super::restart::find_mount;
 use super::{EXIT_FAILED, EXIT_USAGE, print_notice};
 use crate::fs::{LOSS_XATTR, UNMOUNT_FLUSH_TIMEOUT};
+use crate::mounts;
 use crate::options::{MountOptions, WriteBehind};
 
 /// The name under which umount(8) runs this program.
@@ -31,7 +32,14 @@ pub fn run_if_asked(arguments: &[OsString]) -> Option<ExitCode> {
         arguments.iter().partition(|it| *it == "--acknowledge-loss");
     flags.first()?;
     let mount = match targets[..] {
-        [directory] => find_mount(directory.as_ref()).map_err(|it| it.to_string()),
+        [directory] => find_mount(directory.as_ref()).or_else(|error| {
+            let around = std::fs::canonicalize(directory)
+                .and_then(|it| mounts::containing(&it))
+                .ok();
+            around
+                .filter(mounts::Mount::is_mortar)
+                .ok_or(error.to_string())
+        }),
         _ => Err("--acknowledge-loss takes one mount point".to_owned()),
     };
     let Ok(mount) = mount.inspect_err(|it| print_notice(it)) else {
@@ -87,6 +95,9 @@ fn acknowledge(point: &Path) -> Result<(), String> {
             "the client of {at} is too old for this: unmount the volume, and mount it again"
         ),
         Errno::PERM => format!("the loss affects other users of {at}: run this as root"),
+        Errno::NOTCONN => {
+            format!("{at} has no client: mount it again, and repeat the work since the last fsync")
+        }
         error => format!("cannot reach the client of {at}: {error}"),
     };
     let paths = losses_at(point).map_err(explain)?;
@@ -104,7 +115,8 @@ fn acknowledge(point: &Path) -> Result<(), String> {
 
 /// Runs as `umount.mortar DIR [-flnrv] [-t TYPE] [-N NAMESPACE]`.
 fn unmount(arguments: &[OsString]) -> ExitCode {
-    let Some((directory, flags)) = arguments.split_first() else {
+    let is_path = |it: &(&OsString, _)| !it.0.as_encoded_bytes().starts_with(b"-");
+    let Some((directory, flags)) = arguments.split_first().filter(is_path) else {
         eprintln!("{UNMOUNT_HELPER}: umount(8) runs this helper: use 'umount DIR'");
         return EXIT_USAGE.into();
     };
@@ -116,7 +128,7 @@ fn unmount(arguments: &[OsString]) -> ExitCode {
         Some(Ok(paths)) => paths.lines().map(|it| describe(point, it)).collect(),
         Some(Err(Errno::TIMEDOUT)) => vec![format!(
             "the volume on {} has not received all changes within {} s, so they may be lost: \
-             check the client's log",
+             mount it again, and check the work since the last fsync",
             point.display(),
             UNMOUNT_FLUSH_TIMEOUT.as_secs()
         )],

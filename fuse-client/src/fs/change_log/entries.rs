@@ -1,6 +1,6 @@
 //! The queue of one change log. A change merges only into the last entry, or a crash would leave no prefix.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use mortar_client::records::{Kept, Record};
@@ -41,6 +41,8 @@ struct Entry {
     open: Option<Handle>,
     /// The records of the changes that it stands for.
     stored: Vec<StoredChange>,
+    /// Who has made the first of them.
+    user: u32,
 }
 
 /// Keeps the release of a new file from overtaking its create.
@@ -92,6 +94,13 @@ pub struct Entries {
 }
 
 impl Entry {
+    fn add_record(&mut self, stored: StoredChange) {
+        if self.stored.is_empty() {
+            self.user = stored.user;
+        }
+        self.stored.push(stored);
+    }
+
     fn new(op: Op, logged: Logged, data: Vec<u8>, since_ms: u64) -> Self {
         Entry {
             op,
@@ -101,6 +110,7 @@ impl Entry {
             since_ms,
             open: None,
             stored: Vec::new(),
+            user: 0,
         }
     }
 
@@ -235,7 +245,7 @@ impl Entries {
             entries.writers.add(unsent.process, unsent.since_ms);
             entries.last_time_ns = logged.time.map_or(0, Time::as_ns);
             let mut entry = Entry::new(op, logged, data, unsent.since_ms);
-            entry.stored.push(stored);
+            entry.add_record(stored);
             entry.open = entry.opened_file().map(|file| {
                 opens.open_created(file);
                 Handle(opens.clone(), Some(file))
@@ -314,7 +324,7 @@ impl Entries {
                 ..entry.place()
             });
         }
-        entry.stored.push(store());
+        entry.add_record(store());
         self.queue.push_back(entry);
         self.last()
     }
@@ -418,26 +428,43 @@ impl Entries {
         self.queue.front().map(Entry::place)
     }
 
-    /// Returns what the loss of this log affects. `in_flight` are the records of the batch in flight.
-    pub fn as_lost(&self, in_flight: &[StoredChange]) -> LostChanges {
+    /// Returns what the loss of this log affects: for each user, their first change and all their
+    /// changes. `in_flight` are the records of the batch in flight.
+    pub fn as_lost(&self, in_flight: &[StoredChange]) -> Vec<(Backlog, LostChanges)> {
         let stored = self.queue.iter().flat_map(|it| &it.stored).chain(in_flight);
-        let mut lost = LostChanges {
-            users: stored.map(|it| it.user).collect(),
-            ..LostChanges::default()
-        };
-        for entry in &self.queue {
-            lost.objects.extend(objects_of(&entry.op));
-            lost.parents.extend(entry.logged.directory);
-            if let Op::Create(create) = &entry.op {
-                lost.objects.extend(create.gfid);
-            } else if let Op::Rename(rename) = &entry.op {
-                lost.parents.extend(rename.from_parent);
-            } else if let Op::Rmdir(rmdir) = &entry.op {
-                // The kernel has forgotten where it was. Its parent is among the others.
-                lost.parents.retain(|it| Some(*it) != rmdir.gfid);
+        let users = BTreeSet::from_iter(stored.map(|it| it.user));
+        let of_user = |user| {
+            // A change may have been merged into the entry of another user.
+            let has_entries = self.queue.iter().any(|it| it.user == user);
+            let own = || {
+                self.queue
+                    .iter()
+                    .filter(|it| it.user == user || !has_entries)
+            };
+            let mut lost = LostChanges {
+                users: [user].into(),
+                ..LostChanges::default()
+            };
+            for entry in own() {
+                lost.objects.extend(objects_of(&entry.op));
+                lost.parents.extend(entry.logged.directory);
+                if let Op::Create(create) = &entry.op {
+                    lost.objects.extend(create.gfid);
+                } else if let Op::Rename(rename) = &entry.op {
+                    lost.parents.extend(rename.from_parent);
+                }
             }
-        }
-        lost
+            for entry in &self.queue {
+                // The kernel has forgotten where it was. Its parent takes its place.
+                if let Op::Rmdir(rmdir) = &entry.op
+                    && rmdir.gfid.is_some_and(|it| lost.parents.remove(&it))
+                {
+                    lost.parents.extend(entry.logged.directory);
+                }
+            }
+            Some((own().next()?.place(), lost))
+        };
+        users.into_iter().filter_map(of_user).collect()
     }
 
     /// Removes the in-flight batch from the write-behind log after the primary has acknowledged it.

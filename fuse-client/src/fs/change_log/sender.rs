@@ -219,12 +219,12 @@ impl ChangeLogger<'_> {
         in_flight: &[StoredChange],
         cause: &str,
     ) -> Vec<Gfid> {
-        let Some(first) = entries.oldest() else {
-            return Vec::new();
-        };
-        let lost = entries.as_lost(in_flight);
-        let objects = Vec::from_iter(lost.objects.iter().copied());
-        self.fs.loss_reporter().record(&first, Some(lost), cause);
+        let mut objects = std::collections::BTreeSet::new();
+        for (first, lost) in entries.as_lost(in_flight) {
+            objects.extend(&lost.objects);
+            self.fs.loss_reporter().record(&first, Some(lost), cause);
+        }
+        let objects: Vec<Gfid> = objects.into_iter().collect();
         // These descriptors must still fail after the loss is acknowledged.
         let handles = objects.iter().flat_map(|it| self.fs.handles.files_of(*it));
         handles.for_each(|it| it.record.record_lost_writes(FsError::Io));
@@ -242,8 +242,7 @@ impl ChangeLogger<'_> {
         {
             for log in self.fs.change_logs.all() {
                 let oldest = log.state.lock().entries.oldest();
-                let cause = "the bricks were unreachable at the unmount";
-                oldest.inspect(|it| self.fs.loss_reporter().record(it, None, cause));
+                oldest.inspect(|it| self.fs.loss_reporter().log_unsent_at_unmount(it));
             }
         }
     }

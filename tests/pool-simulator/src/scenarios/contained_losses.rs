@@ -5,9 +5,10 @@ use mortar_common::FsError;
 
 use fuse_client::fs::LOSS_XATTR;
 
-use super::change_logs::{log_in, open_leased};
+use super::change_logs::{log_in, open_leased, take};
 use super::client_restarts::restart;
 use super::{BUFFERING, assert_fails, scenarios};
+use crate::faults::isolate;
 use crate::kernel::App;
 use crate::plan::FULL;
 use crate::random::Random;
@@ -15,6 +16,7 @@ use crate::world::World;
 
 scenarios! {
     a_lost_log_spares_the_other_users { parts: BUFFERING, mount_options: FULL }
+    each_user_acknowledges_their_own_loss { parts: BUFFERING, mount_options: FULL }
     a_lost_buffer_spares_the_other_users { parts: BUFFERING, mount_options: FULL }
 }
 
@@ -91,4 +93,23 @@ fn a_lost_buffer_spares_the_other_users(world: &World, _: &mut Random) {
     acknowledge(root, &losses(root));
     ann.store("/top/ann/work/file", b"again").unwrap();
     ann.fsync_dir("").unwrap();
+}
+
+fn each_user_acknowledges_their_own_loss(world: &World, _: &mut Random) {
+    let [_, ann, bob, other] = &apps(world);
+    take(ann, "/top/ann/work");
+    bob.list("/top/bob").unwrap();
+    bob.store("/top/bob/old", b"").unwrap();
+    bob.fsync_dir("/top/bob").unwrap();
+    let cut = isolate(ann.host());
+    ann.store("/top/ann/work/new", b"ann").unwrap();
+    bob.store("/top/bob/file", b"bob").unwrap();
+    other.commit("ann/work/old");
+    drop(cut);
+    assert_eq!(losses(bob), b"top/bob/file\n");
+    acknowledge(ann, &losses(ann));
+    ann.store("/top/ann/work/new", b"again").unwrap();
+    ann.fsync_dir("/top/ann").unwrap();
+    assert_fails(ann.mkdir("/top/bob/ann"), FsError::Io);
+    assert_fails(bob.fsync_dir("/top/ann"), FsError::Io);
 }

@@ -190,11 +190,11 @@ pub(super) fn explain_no_primary(
 }
 
 impl AdminService {
-    /// Waits until every replica set of the started volume `name` has a primary. Times out after 10
-    /// s, or after 3 s if the remaining sets have no running brick. The timeout error lists the
+    /// Waits until every replica set of the started volume `name` has a primary. Times out if no
+    /// further set gets one in 10 s, or in 3 s if the remaining sets have no running brick. The timeout error lists the
     /// status of each brick in those sets.
     pub(super) async fn wait_for_primaries(&self, name: &str) -> Result<(), Refusal> {
-        let began = tokio::time::Instant::now();
+        let (mut began, mut fewest) = (tokio::time::Instant::now(), usize::MAX);
         loop {
             let view = self.registry.view();
             let volume = self.volume(name)?;
@@ -204,6 +204,9 @@ impl AdminService {
             let unserved = sets_without_primary(&volume, states.values());
             if unserved.is_empty() {
                 return Ok(());
+            }
+            if unserved.len() < fewest {
+                (began, fewest) = (tokio::time::Instant::now(), unserved.len());
             }
             let mut bricks = unserved.iter().flat_map(|set| &set.bricks);
             let is_down = |brick: &u64| {

@@ -117,10 +117,6 @@ fn with_refills_of(five: &Tally, mut one: Tally) -> Tally {
 /// Returns the cost allowed on several sets for a workload that costs `one` on a single set.
 fn expected_multi_set_cost(one: &Tally, five: &Tally, dir_renames: DirRenames) -> Tally {
     let mut expected = one.clone();
-    // statfs queries every set.
-    let extra_statfs = one.of("Statfs") * (SETS as u64 - 1);
-    expected.add("Statfs", extra_statfs);
-    expected.requests += extra_statfs;
     if dir_renames == DirRenames::CrossParent {
         let more = |op: &str| five.of(op).saturating_sub(one.of(op));
         let (locks, names) = (more("Setlock"), more("Rename"));

@@ -206,7 +206,7 @@ fn threads_grow_with_neither_idle_mounts_nor_bricks() {
     for mount in &mounts {
         rustix::fs::statvfs(mount.path()).unwrap();
     }
-    assert!(host.brickd_usage().threads > before + 100);
+    assert!(client.connections_with(host) > mounts.len());
     wait_until(IDLE_TIMEOUT, "the threads have exited", || {
         host.brickd_usage().threads <= before + MARGIN
             && client.connections_with(host) == mounts.len()

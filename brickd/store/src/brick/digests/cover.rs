@@ -158,7 +158,7 @@ impl OpenBrick {
         if self.write_back_sums(file.gfid(), &mut file.inode.sums.lock())? {
             // The file has lost the sums that it had.
             self.change_sums(file.inode, |_| ());
-            return Ok(());
+            return self.write_back_attributes(file.inode, &mut file.inode.state());
         }
         self.retry_with_ballast(BallastUse::UserData, || {
             let arrays = &self.digests.arrays;

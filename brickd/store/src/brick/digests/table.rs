@@ -436,7 +436,8 @@ impl OpenBrick {
 
     /// Writes `sums` back to the checksum file of `gfid`, without a sync. If the disk rejects the
     /// write, discards the file's checksums so that they do not block every later sync of the
-    /// brick. Returns `true` if they were discarded.
+    /// brick. Returns `true` if they were discarded. The caller must then store the attributes before the
+    /// next call removes the checksum file. Otherwise a crash would leave every block without its checksum.
     pub(in crate::brick) fn write_back_sums(
         &self,
         gfid: Gfid,
@@ -445,7 +446,6 @@ impl OpenBrick {
         if !sums.needs_write_back() {
             return Ok(false);
         }
-        let mut is_removed = false;
         if let Table::Array(_, unwritten) = &mut sums.table {
             sums.may_have_array = true;
             let write = || self.write_array(gfid, unwritten);
@@ -458,13 +458,13 @@ impl OpenBrick {
                          scrub");
                     sums.remove();
                     self.note_uncovered();
-                    is_removed = true;
+                    return Ok(true);
                 }
             }
         }
         self.digests.arrays.remove(self.private.as_fd(), gfid)?;
         sums.may_have_array = false;
-        Ok(is_removed)
+        Ok(false)
     }
 
     fn write_array(&self, gfid: Gfid, unwritten: &mut Unwritten) -> Result<(), Errno> {

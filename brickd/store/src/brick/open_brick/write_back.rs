@@ -62,6 +62,8 @@ impl OpenBrick {
             && self.write_back_sums(inode.gfid, &mut inode.sums.lock())?
         {
             state.mark_dirty(Dirty::Attributes);
+            self.write_back_attributes(inode, state)?;
+            self.write_back_sums(inode.gfid, &mut inode.sums.lock())?;
         }
         self.write_back_attributes(inode, state)
     }

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use mortar_proto::data::Hello;
 use mortar_sys::Mutex;
 use rustix::process::{Resource, getrlimit};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Maximum number of clients' data connections. New mounts get only the first half, because a
 /// failover multiplies the connections of the others.
@@ -32,7 +33,8 @@ pub struct ConnectionLimits {
     clients: Arc<Clients>,
     client_connections: Arc<AtomicUsize>,
     all: Arc<AtomicUsize>,
-    threads: Arc<AtomicUsize>,
+    threads: Arc<Semaphore>,
+    resumed_threads: Arc<Semaphore>,
     http: Arc<AtomicUsize>,
 }
 
@@ -45,7 +47,8 @@ impl ConnectionLimits {
             clients: Arc::default(),
             client_connections: Arc::default(),
             all: Arc::default(),
-            threads: Arc::default(),
+            threads: Semaphore::new(THREADS_MAX).into(),
+            resumed_threads: Semaphore::new(THREADS_MAX - THREADS_RESERVED).into(),
             http: Arc::default(),
         }
     }
@@ -116,18 +119,20 @@ impl ConnectionLimits {
         Permit::try_acquire(&self.all, descriptor_limit() / 4 * 3)
     }
 
-    pub fn try_acquire_thread(&self) -> Option<Permit> {
-        Permit::try_acquire(&self.threads, THREADS_MAX)
+    pub fn try_acquire_thread(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.threads).try_acquire_owned().ok()
     }
 
-    /// Reserves a thread for a connection that was parked.
-    pub fn try_acquire_thread_again(&self) -> Option<Permit> {
-        Permit::try_acquire(&self.threads, THREADS_MAX - THREADS_RESERVED)
+    /// Waits for a thread for a connection that was parked.
+    pub async fn acquire_thread_again(&self) -> [OwnedSemaphorePermit; 2] {
+        let share = Arc::clone(&self.resumed_threads).acquire_owned().await;
+        let thread = Arc::clone(&self.threads).acquire_owned().await;
+        [share, thread].map(|it| it.expect("the semaphores are never closed"))
     }
 
     /// Returns the number of connections that have a thread.
     pub fn threads(&self) -> usize {
-        self.threads.load(Ordering::Relaxed)
+        THREADS_MAX - self.threads.available_permits()
     }
 
     pub fn try_acquire_http(&self) -> Option<Permit> {
@@ -212,5 +217,25 @@ impl Permit {
 impl Drop for Permit {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn parked_connections_wait_for_a_thread_and_leave_a_reserve() {
+        let limits = ConnectionLimits::new(NonZeroU32::MIN, 0);
+        let resume = || limits.acquire_thread_again().now_or_never();
+        let mut busy = Vec::from_iter(std::iter::from_fn(resume));
+        assert_eq!(limits.threads(), THREADS_MAX - THREADS_RESERVED);
+        let mut waiting = Box::pin(limits.acquire_thread_again());
+        assert!(waiting.as_mut().now_or_never().is_none());
+        assert!(limits.try_acquire_thread().is_some());
+        busy.pop();
+        assert!(waiting.now_or_never().is_some());
     }
 }

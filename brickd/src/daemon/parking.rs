@@ -23,8 +23,6 @@ const QUIET: Duration = Duration::from_secs(1);
 /// That time while more than [`LINGERING_THREADS_MAX`] connections have a thread.
 const QUIET_IN_A_CROWD: Duration = Duration::from_millis(10);
 const LINGERING_THREADS_MAX: usize = 128;
-/// How often a connection asks for a thread while all are in use.
-const THREAD_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A connection to a local brick.
 pub(super) struct BrickConnection {
@@ -97,12 +95,7 @@ impl Parking {
 
     async fn park(self, connection: Box<BrickConnection>, admission: Admission) {
         wait_for_work(&connection).await;
-        let thread = loop {
-            match self.limits.try_acquire_thread_again() {
-                Some(thread) => break thread,
-                None => tokio::time::sleep(THREAD_POLL_INTERVAL).await,
-            }
-        };
+        let thread = self.limits.acquire_thread_again().await;
         mortar_sys::workers::spawn(move || {
             let from = connection.served.socket().tcp().peer_addr();
             log_end(from, self.serve(connection, admission));

@@ -191,8 +191,8 @@ pub(super) fn explain_no_primary(
 
 impl AdminService {
     /// Waits until every replica set of the started volume `name` has a primary. Times out if no
-    /// further set gets one in 10 s, or in 3 s if the remaining sets have no running brick. The timeout error lists the
-    /// status of each brick in those sets.
+    /// further set gets one in 10 s, or in 3 s if the remaining sets have no running brick. The
+    /// timeout error lists the status of each brick in those sets.
     pub(super) async fn wait_for_primaries(&self, name: &str) -> Result<(), Refusal> {
         let (mut began, mut fewest) = (tokio::time::Instant::now(), usize::MAX);
         loop {

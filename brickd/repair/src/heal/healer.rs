@@ -440,6 +440,9 @@ impl<'a> Healer<'a> {
             let object = step.object.unwrap_or_default();
             step.replace = is_reusable(gfid, file_type(&object))
                 || seen.is_some_and(|seen| seen.file_type != file_type(&object));
+            // If the target has lost it meanwhile, it would create it without its content.
+            step.must_exist =
+                seen.is_some() && !step.replace && !mortar_sys::is_planted("recreate-lost-object");
             step.is_adopted = self.must_pass_adoption_on(&object)?;
             // Send preallocated ranges only after the data, because healing the data punches its
             // holes.

@@ -139,9 +139,14 @@ impl OpenBrick {
                 Some(path) => self.move_to_lost_and_found(required_gfid(step.gfid)?, path),
             },
             Step::Keep(step) => self.keep(stamp, step),
-            Step::HealObject(step) => self.heal_object(stamp, step),
+            Step::HealObject(step) => {
+                let gfid = step.object.and_then(|it| it.gfid);
+                self.uncache_removed(self.heal_object(stamp, step), &[gfid])
+            }
             Step::TakeOver(step) => self.adopt_migrated(stamp, step),
-            Step::HealData(step) => self.heal_data(step, payload),
+            Step::HealData(step) => {
+                self.uncache_removed(self.heal_data(step, payload), &[step.gfid])
+            }
             Step::HealName(step) => self.heal_entry(stamp, step),
             Step::HealFile(step) => self.heal_file(stamp, step, payload),
             // The caller handles `Sync` by calling `Store::sync_all`. The other steps affect only

@@ -343,6 +343,7 @@ impl OpenBrick {
             reserved: Vec::new(),
             names: inode.state().names,
             is_adopted: false,
+            must_exist: false,
         })
     }
 

@@ -30,6 +30,7 @@ scenarios! {
     a_crash_frees_no_file_that_has_long_lost_its_name { replicas: 1, ending: Ending::Damaged }
     a_removal_frees_a_file_that_was_healed_without_its_name {}
     a_heal_ends_although_its_target_has_lost_a_cached_directory {}
+    a_heal_ends_although_its_target_has_lost_a_cached_file { seeds: 6 }
     a_damaged_checksum_does_not_stall_a_drain_after_a_kill { sets: 2 }
     a_reset_keeps_the_only_intact_copy_as_a_stray {}
     a_damaged_file_does_not_hasten_a_replacement {}
@@ -302,6 +303,24 @@ fn a_heal_ends_although_its_target_has_lost_a_cached_directory(world: &World, _:
         let path = backup.path.join("top/directory/file");
         crate::os::scheduler::observe(|| std::fs::read(path).map_err(|it| it.to_string()))
     });
+}
+
+fn a_heal_ends_although_its_target_has_lost_a_cached_file(world: &World, _: &mut Random) {
+    let ([app, ..], pool) = (world.apps(), &world.pool);
+    // Too large to be healed in one step with its name.
+    let data = content(1, 1 << 20);
+    app.store("/top/file", &data).unwrap();
+    for name in ["1", "2", "3"] {
+        app.store(&format!("/top/{name}"), b"data").unwrap();
+    }
+    sleep(Duration::from_secs(5));
+    let backup = pool.replicas_of(0).swap_remove(1);
+    NameDamage::Cleared.inflict(&backup.path, &backup.path.join("top/file"));
+    app.rename("/top/file", "/top/renamed").unwrap();
+    sleep(Duration::from_secs(1));
+    pool.wait_healed();
+    let path = backup.path.join("top/renamed");
+    assert!(crate::os::scheduler::observe(|| fs::read(path)).unwrap() == data);
 }
 
 /// The digest on the disk still has the old size.

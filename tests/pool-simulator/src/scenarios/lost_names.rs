@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::scenarios;
 use crate::os::damage::NameDamage;
+use crate::os::disk::Backup;
 use crate::os::scheduler::sleep;
 use crate::plan::Part;
 use crate::pool::{Replica, eventually};
@@ -29,6 +30,7 @@ scenarios! {
     a_forced_start_destroys_no_file_that_the_stale_replica_has_lost {}
     a_heal_tells_lost_names_from_removed_ones {}
     a_lost_name_does_not_return_with_old_content {}
+    a_lost_name_does_not_return_from_a_restored_brick {}
     a_lost_file_does_not_return_with_its_old_mode_or_name {}
 }
 
@@ -503,4 +505,24 @@ fn a_lost_file_does_not_return_with_its_old_mode_or_name(world: &World, _: &mut 
         world.pool.run(&format!("heal v accept /top/{directory}"));
         world.pool.wait_healed();
     }
+}
+
+/// No heal log lists what the restored backup lacks.
+fn a_lost_name_does_not_return_from_a_restored_brick(world: &World, _: &mut Random) {
+    let ([app, ..], pool) = (world.apps(), &world.pool);
+    let replicas = populate(world, &["d".into()], &["d/lost".into(), "d/other".into()]);
+    let backup = replicas
+        .iter()
+        .find(|it| it.host != pool.primary_of(0))
+        .unwrap();
+    let copy = pool.while_stopped(&[backup.host], || Backup::of(backup.path.clone()));
+    pool.wait_healed();
+    app.store("/top/d/lost", b"new").unwrap();
+    sleep(Duration::from_secs(35));
+    lose_after_missed_changes(world, ("d", &["lost"]), || copy.restore());
+    sleep(Duration::from_secs(40));
+    let seen = app.load("/top/d/lost").map_err(|it| it.error);
+    assert_eq!(seen, Err(mortar_common::FsError::Io));
+    pool.run("heal v accept /top/d");
+    pool.wait_healed();
 }

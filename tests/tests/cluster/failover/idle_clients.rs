@@ -78,7 +78,7 @@ fn a_quiet_connection_holds_no_thread() {
     }
 }
 
-#[test]
+#[test(also(Secured))]
 fn the_sporadic_sessions_of_a_crowded_host_share_a_connection() {
     let cluster = Cluster::new(&["gfs01", "client"]);
     cluster.bootstrap_sets(&["gfs01"], 1, SETS);

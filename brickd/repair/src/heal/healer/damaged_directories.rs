@@ -10,7 +10,7 @@ use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{DirEntry, HealNameStep, Lookup, Object, Op, ReadDir};
 use mortar_sys::is_planted;
 
-use super::super::dirty::Fate;
+use super::super::dirty::{CompareScope, Fate};
 use super::super::links::EntryBinding;
 use super::super::port::{HealError, Key};
 use super::super::query::if_exists;
@@ -143,6 +143,10 @@ impl Healer<'_> {
     /// any object that the source has lost. Clients would then get its old state back.
     fn is_any_outdated(&self, parent: Gfid, lost: &[DirEntry]) -> Result<bool, HealError> {
         let (source, log) = (self.port.source(), self.heal_log());
+        // No record says what such a target has missed.
+        if log.with_records(|it| it.scope()) == CompareScope::All {
+            return Ok(true);
+        }
         for entry in lost {
             let gfid = entry.gfid.unwrap_or_default();
             let is_replaced = match log.with_records(|it| it.pending_binding(parent, &entry.name)) {

@@ -43,6 +43,34 @@ impl OpenBrick {
         Ok(())
     }
 
+    /// Returns `outcome`, the result of a heal step on `objects`. After ENOENT, drops from the inode
+    /// cache those that were removed outside of Mortar. The next attempt of the heal then finds
+    /// them missing, and creates them.
+    pub(super) fn uncache_removed(
+        &self,
+        outcome: Result<(), Errno>,
+        objects: &[Option<Gfid>],
+    ) -> Result<(), Errno> {
+        if outcome != Err(Errno::NOENT) || mortar_sys::is_planted("cache-removed-object") {
+            return outcome;
+        }
+        for gfid in objects.iter().flatten().copied() {
+            let Ok(inode) = self.inode_cache.find(gfid) else {
+                continue;
+            };
+            if inode.is_dir() {
+                if let Ok(dir) = self.descriptor(&inode)
+                    && rustix::fs::fstat(&*dir)?.st_nlink == 0
+                {
+                    self.forget_dir(gfid)?;
+                }
+            } else if self.stat_handle(&HandleName::of(gfid)).err() == Some(Errno::NOENT) {
+                self.uncache_around(gfid, || Ok(()))?;
+            }
+        }
+        outcome
+    }
+
     /// Makes an object match `step`, apart from its data. `preallocate` recreates its preallocated
     /// ranges if it is a file.
     fn set_object(
@@ -66,7 +94,9 @@ impl OpenBrick {
                 self.create_healed_orphan(stamp, object, &step.target)?
             }
             Ok(_) => return Err(Errno::EXIST),
-            Err(Errno::NOENT) => self.create_healed_orphan(stamp, object, &step.target)?,
+            Err(Errno::NOENT) if !step.must_exist => {
+                self.create_healed_orphan(stamp, object, &step.target)?
+            }
             Err(error) => return Err(error),
         };
         if inode.is_file() {

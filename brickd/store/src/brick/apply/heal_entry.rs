@@ -25,16 +25,7 @@ impl OpenBrick {
     pub(super) fn heal_entry(&self, _stamp: ChangeStamp, step: &HealNameStep) -> Result<(), Errno> {
         let parent = required_gfid(step.parent)?;
         let outcome = self.set_healed_entry(parent, step);
-        // The cache outlives a directory that was removed outside of Mortar. The next attempt must
-        // find it missing, and create it.
-        if outcome == Err(Errno::NOENT)
-            && let Ok((_, dir)) = self.dir(parent)
-            && rustix::fs::fstat(&*dir)?.st_nlink == 0
-            && !mortar_sys::is_planted("cache-removed-directory")
-        {
-            self.forget_dir(parent)?;
-        }
-        outcome
+        self.uncache_removed(outcome, &[step.parent, step.gfid])
     }
 
     fn set_healed_entry(&self, parent: Gfid, step: &HealNameStep) -> Result<(), Errno> {

@@ -458,6 +458,9 @@ impl OpenBrick {
                          scrub");
                     sums.remove();
                     self.note_uncovered();
+                    if mortar_sys::is_planted("remove-sums-before-digest") {
+                        self.digests.arrays.remove(self.private.as_fd(), gfid)?;
+                    }
                     return Ok(true);
                 }
             }

@@ -92,6 +92,8 @@ pub struct KernelView {
     shared_until_ms: HashMap<Shared, u64>,
     /// The names that this mount is removing or renaming.
     locked: Vec<LeaseKey>,
+    /// Those among them whose recall was acknowledged although the kernel has a dentry.
+    ignored: Vec<LeaseKey>,
     tasks: Vec<KernelTask>,
     swept_ms: u64,
 }
@@ -123,6 +125,7 @@ impl KernelView {
 
     /// Forgets a dentry that the kernel itself removes or moves, and returns it unless it has expired.
     pub fn take_dentry(&mut self, key: LeaseKey, now_ms: u64) -> Option<KernelDentry> {
+        self.ignored.retain(|it| *it != key);
         self.dentries
             .remove(&key)
             .filter(|it| now_ms < it.expired_ms())
@@ -154,16 +157,24 @@ impl KernelView {
 
     /// Records that this mount is removing or renaming the name `key`. If that involves a second
     /// replica set, the name is recalled from this mount too. The kernel then holds the directory's
-    /// lock, and updates the dentry itself.
+    /// lock, and updates the dentry itself if the change succeeds.
     pub fn lock_name(&mut self, key: LeaseKey) {
         self.locked.push(key);
     }
 
-    /// Ends a [`KernelView::lock_name`].
-    pub fn unlock_name(&mut self, key: LeaseKey) {
+    /// Ends a [`KernelView::lock_name`]. If the name was recalled meanwhile and the kernel keeps its
+    /// dentry, returns when that expires. The recall may have been for another mount's change, so the
+    /// caller must not return before.
+    pub fn unlock_name(&mut self, key: LeaseKey, now_ms: u64) -> Option<u64> {
         if let Some(at) = self.locked.iter().position(|it| *it == key) {
             self.locked.swap_remove(at);
         }
+        if !self.ignored.contains(&key) {
+            return None;
+        }
+        let kept = self.take_dentry(key, now_ms)?;
+        self.mark_shared(&kept, now_ms);
+        Some(kept.expired_ms())
     }
 
     /// Queues the kernel cache invalidation for a lease `recall` that another client's change has
@@ -171,6 +182,9 @@ impl KernelView {
     pub(super) fn recall(&mut self, recall: &Recall, target: Option<Target>, now_ms: u64) {
         let key = LeaseKey::of(recall);
         if recall.indirect && self.locked.contains(&key) {
+            if self.dentries.contains_key(&key) && !self.ignored.contains(&key) {
+                self.ignored.push(key);
+            }
             return;
         }
         let is_revoked = recall.cause() == RecallCause::RecallRevoked;

@@ -15,7 +15,8 @@ use mortar_sys::now_ms;
 use crate::cache::Attrs;
 use crate::fs::{Fs, FsResult};
 
-/// A name that this mount is removing or renaming.
+/// A name that this mount is removing or renaming. If that fails after the name was recalled, the drop
+/// blocks until the kernel's dentry has expired. The call's lock on the directory prevents an invalidation.
 pub(in crate::fs) struct LockedName(Arc<Session>, LeaseKey);
 
 impl LockedName {
@@ -28,7 +29,12 @@ impl LockedName {
 
 impl Drop for LockedName {
     fn drop(&mut self) {
-        self.0.lease_cache().kernel.unlock_name(self.1);
+        let expired_ms = self.0.lease_cache().kernel.unlock_name(self.1, now_ms());
+        if let Some(expired_ms) = expired_ms
+            && !mortar_sys::is_planted("keep-dentry-of-failed-rename")
+        {
+            mortar_sys::sleep(Duration::from_millis(expired_ms.saturating_sub(now_ms())));
+        }
     }
 }
 

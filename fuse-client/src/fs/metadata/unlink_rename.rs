@@ -112,17 +112,6 @@ impl Fs {
             }
             outcome => outcome,
         };
-        // A recall of a locked name is ignored if it comes from another replica set. It may have been
-        // for another mount's rename, and the kernel keeps a dentry after ENOENT.
-        let may_keep_dentry = checks_gfid && !is_second_try && self.router.layout().is_some();
-        let outcome = outcome.map_err(|error| match error {
-            FsError::NotFound
-                if may_keep_dentry && !mortar_sys::is_planted("keep-dentry-of-failed-rename") =>
-            {
-                FsError::Stale
-            }
-            error => error,
-        });
         let (result, _) = match outcome {
             // Another mount has replaced the object, and the kernel would attach the new name to
             // the stale inode. On ESTALE it looks up both names again.

@@ -35,6 +35,7 @@ use crate::kernel::App;
 use crate::os::Host;
 use crate::os::disk::{Disk, Refusal, is_simulated};
 use crate::os::log::offline_reasons;
+use crate::os::network;
 use crate::os::scheduler::sleep;
 use crate::pauses;
 use crate::plan::{CLIENTS, FULL, Part, QUICK_FAILBACK, SPREAD};
@@ -556,7 +557,9 @@ impl Episodes<'_> {
                 self.tree.settle();
                 self.logging_mount = None;
                 excuses.pauses.allow(&CLIENTS, pauses::OF_SILENCE);
-                pool.while_stopped(&[pool.primary_of(world.set_of(ROOT))], || ());
+                // A request that overtakes the shutdown notice has an unknown outcome.
+                let deliver_notices = || sleep(10 * network::round_trip());
+                pool.while_stopped(&[pool.primary_of(world.set_of(ROOT))], deliver_notices);
                 pool.wait_healed();
                 self.faults += 1;
                 Activity::Calls

@@ -46,7 +46,8 @@ fn make_tree(source: &Path) {
 }
 
 /// Runs each script on a new mount. Those that mention `$SOURCE` must copy its `tree` to `top/tree`.
-fn assert_few_requests(scripts: &[&str]) {
+/// Each may send `percent` requests for 100 files.
+fn assert_few_requests(percent: usize, scripts: &[&str]) {
     let mut volume = CountedVolume::with_options(1, FULL);
     volume.server().mortar(ENABLE).ok();
     let source = volume.client().brick("source");
@@ -68,7 +69,7 @@ fn assert_few_requests(scripts: &[&str]) {
             .div_duration_f32(BATCH_AGE) as usize;
         tests::report::measurement(&format!("{script}: {} requests", requests.len()));
         assert!(
-            requests.len() <= DIRECTORIES * FILES * 3 / 10 + aged,
+            requests.len() <= DIRECTORIES * FILES * percent / 100 + aged,
             "{script}: {requests:?}"
         );
         if script.contains("$SOURCE") {
@@ -84,22 +85,29 @@ fn assert_few_requests(scripts: &[&str]) {
 
 #[test]
 fn tar_cp_grep_and_rm_need_few_requests() {
-    assert_few_requests(&[
-        "tar cC $SOURCE tree | tar x",
-        "grep -rc 1 tree",
-        "rm -rf tree",
-        "cp -r $SOURCE/tree .",
-    ]);
+    assert_few_requests(
+        30,
+        &[
+            "tar cC $SOURCE tree | tar x",
+            "grep -rc 1 tree",
+            "rm -rf tree",
+            "cp -r $SOURCE/tree .",
+        ],
+    );
 }
 
 #[test(requires("git", "rsync"))]
 fn git_and_rsync_need_few_requests() {
-    assert_few_requests(&[
-        "rsync -a $SOURCE/tree .",
-        "rm -rf tree",
-        "(cd $SOURCE; git init; git add tree); git --git-dir $SOURCE/.git checkout -- tree",
-        "git init -q; git add tree",
-    ]);
+    assert_few_requests(
+        30,
+        &[
+            "rsync -a $SOURCE/tree .",
+            "rm -rf tree",
+            "(cd $SOURCE; git init; git add tree); git --git-dir $SOURCE/.git checkout -- tree",
+        ],
+    );
+    // Without logged links, git needs three requests for each file.
+    assert_few_requests(100, &["cp -r $SOURCE/tree .", "git init -q; git add tree"]);
 }
 
 fn two_mounts(cluster: &Cluster) -> [Mount; 2] {

@@ -67,8 +67,8 @@ Recommends: logrotate, procps, rsync
 Suggests: fuse3, mortar-gluster
 Description: distributed file system of directories on ordinary hosts
  Directories on several hosts become one file system, mounted with
- 'mount -t mortar'. Every write is on two hosts, and either may fail without
- any program noticing.
+ 'mount -t mortar'. Each file has up to three replicas, so that the failure
+ of a host is only a pause for programs.
 EOF
 
 tree=$work/mortar-gluster

@@ -80,9 +80,15 @@ install -D -m 644 "$here/autofs-mortar.conf" "$unit_dir/autofs.service.d/mortar.
 install -D -m 644 "$here/needrestart.conf" "$root/etc/needrestart/conf.d/mortar.conf"
 "$here/prune-updatedb" "$root/etc/updatedb.conf"
 # The pages link to each other, so they keep the layout of the source tree.
-install -D -m 644 -t "$doc_dir" "$here"/../README.md "$here"/../ARCHITECTURE.md "$here"/../CHANGELOG.md \
-    "$here"/../LICENSE
-install -D -m 644 -t "$doc_dir/docs" "$here"/../docs/*
+install -D -m 644 -t "$doc_dir" "$here"/../README.md "$here"/../CHANGELOG.md "$here"/../LICENSE
+(cd "$here/.." && find docs -type f) | while read -r page; do
+    install -D -m 644 "$here/../$page" "$doc_dir/$page"
+done
+# Earlier releases installed the pages under other names.
+while read -r old new; do
+    echo "See [$new]($new)." >"$doc_dir/docs/$old"
+    chmod 644 "$doc_dir/docs/$old"
+done <"$here/moved-pages"
 install -D -m 644 -t "$doc_dir/packaging" "$here/README.md" "$here/Dockerfile" "$here/compose.yml"
 for examples in kubernetes monitoring; do
     install -D -m 644 -t "$doc_dir/packaging/$examples" "$here/$examples"/*
@@ -96,5 +102,4 @@ mkdir -p "$bash_dir" "$zsh_dir" "$fish_dir" "$man_dir/man1" "$man_dir/man8"
 mv "$man_dir"/man1/*.8 "$man_dir/man8/"
 reload_units
 
-echo "Mortar is installed. Start it with 'systemctl enable --now brickd', on each host; then"
-echo "'mortar peer probe HOST' on one of them. Clients need nothing but 'mount -t mortar'."
+echo "Mortar is installed. To set up a pool, follow /usr/share/doc/mortar/docs/start/getting-started.md."

@@ -1,4 +1,4 @@
-# Installs the CSI driver: kubectl apply -k packaging/kubernetes. See docs/kubernetes.md.
+# Installs the CSI driver: kubectl apply -k packaging/kubernetes. See docs/use/kubernetes.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: mortar-csi

@@ -12,6 +12,7 @@ pub mod faults;
 pub mod fuzz;
 pub mod guest;
 pub mod locks;
+pub mod manual;
 pub mod mapping;
 pub mod model;
 pub mod outage;

@@ -1,4 +1,4 @@
-//! Holds a history to `docs/promises.md` and `docs/two-mounts.md`.
+//! Holds a history to `docs/reference/guarantees.md` and `docs/reference/caching-and-locks.md`.
 //!
 //! The workloads expect a local disk, and report each difference. It is a violation unless a fault was
 //! active for which those pages allow it.

@@ -2,7 +2,7 @@
 //! on a simulated operating system (`os`) and below a model of the kernel's FUSE driver (`kernel`).
 //!
 //! A seed draws the schedule of all threads, and either many short `episodes` or one long `plan` of features,
-//! workloads and faults. `scenarios` follow a script instead. Each history runs in a child process. `docs/testing.md` lists the variables that select and replay histories.
+//! workloads and faults. `scenarios` follow a script instead. Each history runs in a child process. `development/testing.md` lists the variables that select and replay histories.
 
 mod checker;
 mod cures;

@@ -1,4 +1,4 @@
-//! How long calls may wait, by the table "Availability" of `docs/promises.md`.
+//! How long calls may wait, by the table "Availability" of `docs/reference/guarantees.md`.
 
 use std::sync::{Mutex, OnceLock};
 use std::time::Duration;

@@ -8,6 +8,7 @@ use mortar_proto::frame::{self, Kind};
 use mortar_proto::wire::LEVEL_QUOTA;
 use rustix::process::{Pid, Signal, kill_process};
 use tests::cluster::{Cluster, Mount, program, run, wait_until};
+use tests::manual;
 
 use crate::snapshots::DESCRIBE;
 
@@ -72,19 +73,27 @@ impl Sites {
     #[track_caller]
     pub fn follow(&self, heading: &str) -> String {
         self.cluster.reset_watchdog();
-        let section = include_str!("../../../docs/geo-replication.md")
+        let section = include_str!("../../../docs/use/geo-replication.md")
             .split("\n## ")
             .find(|it| it.starts_with(heading))
             .unwrap();
-        let commands = section.lines().filter_map(|it| it.split_once("# "));
-        commands
-            .fold(None, |output: Option<String>, (site, line)| {
-                Some(self.shell(
-                    site,
-                    &line.replace("TOKEN", output.unwrap_or_default().trim()),
-                ))
+        manual::steps(section)
+            .iter()
+            .fold(None, |output: Option<String>, step| {
+                let line = step.command.replace("/mnt/v01", "/mnt");
+                let line = line.replace("TOKEN", output.unwrap_or_default().trim());
+                Some(self.shell(step.prompt, &line))
             })
             .unwrap()
+    }
+
+    /// Secures both pools, and starts the session as the manual says.
+    #[track_caller]
+    pub fn set_up(&self) {
+        SITES
+            .iter()
+            .for_each(|it| _ = self.shell(it, "mortar pool secure"));
+        self.follow("Set-up");
     }
 
     /// Kills all processes of the first site, runs `meanwhile`, and starts Mortar there again.
@@ -135,7 +144,8 @@ fn the_manual_leads_through_a_drill_a_disaster_and_back() {
          mkfifo fifo; truncate -s 20M sparse; echo end >>sparse; touch $(seq 1500); chown 7 1; chmod 4755 1");
     let link = |site: usize| sites.mounts.borrow()[site].join("d/link");
     rustix::fs::setxattr(link(0), "user.a", b"value", rustix::fs::XattrFlags::empty()).unwrap();
-    ["Set-up", "Reading the secondary", "A drill"]
+    sites.set_up();
+    ["Reading the secondary", "A drill"]
         .iter()
         .for_each(|it| _ = sites.follow(it));
     sites.assert_equal();
@@ -219,7 +229,7 @@ fn wrong_tokens_and_old_clients_get_one_clear_message() {
             .contains("plaintext")
     );
     sites.shell("paris", "echo one >/mnt/file");
-    sites.follow("Set-up");
+    sites.set_up();
     let [revoked, token] = [(); 2].map(|()| sites.geo("oslo", "accept paris::v01 force").ok());
     let wait_for = |site, text| {
         wait_until(WITHIN, text, || {

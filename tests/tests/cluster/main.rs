@@ -22,6 +22,7 @@ mod fault_suite;
 mod geo;
 mod harness;
 mod heal;
+mod manual;
 mod mount;
 mod packaging;
 mod posix;

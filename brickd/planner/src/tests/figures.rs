@@ -1,4 +1,4 @@
-//! The figures of `docs/disks.md`, for half-full pools with two replicas.
+//! The figures of `development/placement.md`, for half-full pools with two replicas.
 
 use std::collections::BTreeSet;
 

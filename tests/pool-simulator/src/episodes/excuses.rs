@@ -1,4 +1,4 @@
-//! What `docs/promises.md` allows under the faults of one episode, and no more.
+//! What `docs/reference/guarantees.md` allows under the faults of one episode, and no more.
 
 use std::collections::BTreeSet;
 use std::sync::mpsc::{self, RecvTimeoutError};

@@ -94,7 +94,7 @@ fn two_hosts_with_two_sets_fail_in_turn(world: &World, random: &mut Random) {
     });
 }
 
-/// As in `docs/administration.md`, the next host restarts as soon as `heal info` lists nothing.
+/// As in `CHANGELOG.md`, the next host restarts as soon as `heal info` lists nothing.
 fn a_rolling_restart_causes_no_error(world: &World, random: &mut Random) {
     world.under_load(random, || {
         for &host in PEERS[..2].iter().cycle().take(8) {

@@ -304,14 +304,14 @@ impl Tree<'_> {
         );
         let mut attrs = file.stat()?;
         if (attrs.nlink, self.links_of(index)) == (1, 0) && self.flush_logs_except(host)? {
-            // docs/two-mounts.md: the link count follows a logged unlink late.
+            // docs/reference/caching-and-locks.md: the link count follows a logged unlink late.
             attrs = file.stat()?;
         }
         let (seen, expected) = (
             (attrs.size, attrs.nlink),
             (expected.len() as u64, self.links_of(index)),
         );
-        // docs/limits.md: if a host fails during an unlink, the link is counted a little longer.
+        // docs/reference/posix.md: if a host fails during an unlink, the link is counted a little longer.
         let since = now() - LATE_UNLINK_MAX;
         let may_lag = self.world.checker.applied_since(Excuse::Degraded, since);
         ensure!(

@@ -1,5 +1,5 @@
 //! Two mounts of one volume: each sees the other's changes, and locks are enforced between them.
-//! The rules are in docs/two-mounts.md.
+//! The rules are in docs/reference/caching-and-locks.md.
 
 mod immediate_visibility;
 mod kernel_caches;

@@ -43,7 +43,7 @@ fn assert_intact_then_delete_and_write_again(mount: &Mount, written: usize) {
     }
     // The file whose write failed may exist, empty.
     (0..=written).for_each(|number| drop(fs::remove_file(mount.join(format!("f{number}")))));
-    // In about one run in thirty the space is freed with a short delay (docs/limits.md).
+    // In about one run in thirty the space is freed with a short delay (docs/reference/limits.md).
     wait_until(SPACE_FREED_TIMEOUT, "space is available again", || {
         fs::write(mount.join("again"), "there is room again").is_ok()
     });

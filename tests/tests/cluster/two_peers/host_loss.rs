@@ -136,7 +136,7 @@ fn remaining_host_shows_the_commands_that_restore_service() {
     cluster.assert_logs_clean(&[SUPERSEDED_LOG]);
 }
 
-/// Follows docs/administration.md: recover the registry, probe a new host, and replace the lost
+/// Follows docs/operate/bricks.md: recover the registry, probe a new host, and replace the lost
 /// host's brick.
 #[test]
 fn permanently_lost_host_is_replaced() {

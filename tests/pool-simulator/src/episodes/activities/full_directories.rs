@@ -226,7 +226,7 @@ impl FullDirectories {
         }
         let is_between_sets = self.set_of(&from) != self.set_of(&to);
         let is_expected = match choice {
-            // docs/promises.md: a rename into another set creates its whiteout last.
+            // docs/reference/corner-cases.md: a rename into another set creates its whiteout last.
             9.. if is_refused && is_between_sets && old.is_none() => new == Some(ino),
             _ if is_refused => (old, new) == (Some(ino), None),
             0 => (old, new) == (None, None),

@@ -128,7 +128,7 @@ impl LargeFiles {
     /// Removes the files and then the snapshots, while the volume is still full.
     pub fn conclude(mut self, world: &World, excuses: &Excuses) {
         let mut random = self.random;
-        // docs/snapshots.md: after a failover, a snapshot may keep a file that had no name, and an unfinished copy.
+        // docs/reference/corner-cases.md: after a failover, a snapshot may keep a file that had no name, and an unfinished copy.
         let has_failed_over = excuses.has_pauses() || has_handed_over_since(self.began);
         let surplus = u64::from(has_failed_over) * (MIB as u64 + UNFINISHED_COPY);
         let app = world.any_app(&mut random);

@@ -44,7 +44,7 @@ enum Call {
 #[derive(Clone, Copy, PartialEq)]
 enum Renames {
     Atomic,
-    /// As docs/two-mounts.md allows between replica sets, the new name appears before the old one goes.
+    /// As docs/reference/caching-and-locks.md allows between replica sets, the new name appears before the old one goes.
     Overlapping,
 }
 
@@ -125,7 +125,7 @@ fn has_order(names: Names, left: &[Timed], all: &[Timed], renames: Renames) -> b
     let mut candidates = (0..left.len()).filter(|at| left[*at].began <= first_return);
     candidates.any(|at| {
         let (next, rest) = (left[at], [&left[..at], &left[at + 1..]].concat());
-        // docs/two-mounts.md: two mounts that make the same rename at the same moment both succeed.
+        // docs/reference/caching-and-locks.md: two mounts that make the same rename at the same moment both succeed.
         let twins = all.iter().filter(|it| {
             it.call == next.call && it.began < next.returned && next.began < it.returned
         });

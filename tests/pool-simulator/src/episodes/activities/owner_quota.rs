@@ -31,7 +31,7 @@ pub fn run(world: &World, mut random: Random) {
     let quota = UsedUpQuota::of(GROUP, &hosts);
     for _ in 0..CALLS {
         let len = random.within(1..4 * BLOCK);
-        // docs/promises.md: only an append can be undone on the replicas that have stored it.
+        // docs/reference/guarantees.md: only an append can be undone on the replicas that have stored it.
         let offset = match hosts.len() == replicas.len() && random.percent(60) {
             true => random.within(hole.start..hole.end - len),
             false => hole.end + random.pick(&[0, 1 << 20]),

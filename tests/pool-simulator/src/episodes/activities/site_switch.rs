@@ -26,7 +26,7 @@ pub fn run(world: &World, mut random: Random) {
     drop(near.volume("geo-replication v resume"));
 }
 
-/// Demotes `old` and promotes `new`, as `docs/geo-replication.md` describes a planned switch.
+/// Demotes `old` and promotes `new`, as `docs/use/geo-replication.md` describes a planned switch.
 fn switch(old: &Pool, new: &Pool, random: &mut Random) {
     if random.percent(40) {
         drop(old.volume("geo-replication v pause"));

@@ -10,7 +10,7 @@ use crate::random::Random;
 use crate::world::World;
 
 const LARGE: &[u8] = &[1; 5_000];
-/// docs/promises.md: a stalled mount delays the others for 30 s. A command that has given up by then is repeated.
+/// docs/use/write-behind.md: a stalled mount delays the others for 30 s. A command that has given up by then is repeated.
 const DELAY_MAX: Duration = Duration::from_secs(70);
 
 /// No other fault may strike meanwhile.

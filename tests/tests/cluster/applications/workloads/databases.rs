@@ -169,7 +169,7 @@ fn postgresql_survives_the_loss_of_its_site() {
             ),
         )
     };
-    sites.follow("Set-up");
+    sites.set_up();
     shell(
         "paris",
         "chmod 755 .; install -d -o postgres -g postgres -m 700 pg; pg initdb -k --no-sync -D pg -A trust; \

@@ -1,7 +1,7 @@
 //! Maildir: messages are delivered through two mounts and fetched concurrently, without locking.
 //!
 //! All fetching uses one mount. If another mount has just made the same rename, a kernel that still
-//! caches the old dentry treats the rename as a successful no-op (docs/two-mounts.md).
+//! caches the old dentry treats the rename as a successful no-op (docs/reference/caching-and-locks.md).
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};

@@ -46,7 +46,7 @@ impl<'a> Server<'a> {
         for (what, value) in settings.into_iter().chain(dirs) {
             text += &format!("{what} = {value}\n");
         }
-        let manual = include_str!("../../../../../docs/gateways.md");
+        let manual = include_str!("../../../../../docs/use/gateways.md");
         let section = manual.split("```").find_map(|it| it.strip_prefix("ini\n"));
         text += &section
             .unwrap()

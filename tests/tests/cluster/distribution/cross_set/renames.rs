@@ -68,7 +68,7 @@ fn opposite_renames_do_not_deadlock() {
                     };
                     let path = |at: usize| mount.join(format!("folder{at}/file"));
                     // The other client keeps renaming the file away, which can cause ESTALE:
-                    // docs/programs.md.
+                    // docs/reference/posix.md.
                     let is_stale = |error: &std::io::Error| {
                         error.kind() == std::io::ErrorKind::StaleNetworkFileHandle
                     };
@@ -88,7 +88,7 @@ fn opposite_renames_do_not_deadlock() {
         let content = fs::read_to_string(file).unwrap_or("content".to_owned());
         assert_eq!(content, "content");
     }
-    // A rename that loses a race can leave a surplus link behind: docs/failures.md.
+    // A rename that loses a race can leave a surplus link behind: docs/operate/troubleshooting.md.
     let output = cluster
         .mortar("gfs01", "volume check v01")
         .combined_output();

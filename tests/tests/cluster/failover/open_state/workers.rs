@@ -42,7 +42,7 @@ impl Workers {
                 Box::new(locked_counter(&other)),
             ),
         ];
-        // The fuser loop does not support O_TMPFILE (docs/programs.md).
+        // The fuser loop does not support O_TMPFILE (docs/reference/posix.md).
         if !Variant::Fuser.is_active() {
             steps.push(("files of no name", Box::new(unnamed_files(one.clone()))));
         }

@@ -3,7 +3,7 @@ use std::process::Command;
 
 use super::*;
 
-/// The deviations from a local file system that docs/programs.md lists.
+/// The deviations from a local file system that docs/reference/posix.md lists.
 const LISTED: [&str; 15] = [
     "atime of a file",
     "atime of a directory",

@@ -222,7 +222,7 @@ if sys.argv[1:2] == ["--sandboxed"]:
     for measurement in writes, removals, image, reads, migrations, pause:
         if measurement.__name__ in sys.argv[2:] or not sys.argv[2:]:
             measurement(*mounts)
-            admin(mounts[1], "snapshot delete all")
+            admin(mounts[1], "snapshot delete all --now")
             sh("while find [ab]*/ -maxdepth 2 -path '*/.mortar-history/*' | grep -q .; do sleep 0.5; done", mounts[1].parent)
 else:
     with compressed_disk() if FULL_SCALE else nullcontext():

@@ -157,7 +157,7 @@ pub fn advice(view: &View, survey: &Survey) -> Vec<PlanLine> {
         };
         lines.extend(outcome.err().map(|why| PlanLine {
             outlook: Outlook::Advice.into(),
-            text: format!("the loss of {host} could not be rebuilt: {why}"),
+            text: format!("if {host} were lost, it could not be rebuilt: {why}"),
             ..PlanLine::default()
         }));
     }

@@ -52,7 +52,8 @@ END
 install -m 755 /dev/stdin /usr/local/sbin/systemctl <<'END'
 #!/bin/sh -e
 case $* in
-daemon-reload) ;;
+# This also stands in for udev, without which mount(8) finds no label.
+daemon-reload) blkid /dev/sdb >/dev/null || : ;;
 'enable --now brickd')
     $(sed -n 's/^ExecStart=//p' /usr/lib/systemd/system/brickd.service) >/root/brickd.log 2>&1 &
     echo $! >/run/brickd.pid

@@ -134,6 +134,20 @@ fn inventory_lines(view: &View, survey: &Survey) -> Vec<PlanLine> {
     };
     let stopped = health::stopped_moves(view, &|it| view.is_retiring(it) || is_broken(it));
     lines.extend(stopped.into_iter().map(|it| line(Outlook::Blocked, it)));
+    let has_failed_brick = |disk: &Disk| {
+        let mut bricks = view
+            .volumes
+            .values()
+            .filter(|it| brickd_options::is_managed(it))
+            .flat_map(|it| &it.bricks);
+        bricks.any(|it| {
+            it.disk == disk.id
+                && survey
+                    .bricks
+                    .get(&it.id)
+                    .is_some_and(|it| it.has_disk_failed)
+        })
+    };
     for disk in view.disks() {
         let report = report_on(view, disk, survey.disks.get(&disk.id));
         let (name, problem) = (
@@ -158,6 +172,13 @@ fn inventory_lines(view: &View, survey: &Survey) -> Vec<PlanLine> {
                 Outlook::Blocked,
                 format!(
                     "{name} has failed, and gets no new bricks: run 'mortar disk retire {name}'; or 'mortar disk add {name}' after its repair"
+                ),
+            ),
+            // The registry records the failure only when the rebuild begins.
+            ("online", _) if has_failed_brick(disk) => (
+                Outlook::Advice,
+                format!(
+                    "{name} has returned errors: if it is dead, run 'mortar disk retire {name}', which rebuilds its bricks at once"
                 ),
             ),
             // A purge would be refused.

@@ -181,10 +181,13 @@ impl AdminService {
         };
         for (volume, brick) in &purge.deleted {
             loop {
-                match self
+                let deletion = self
                     .delete_former_brick(&view, &volume.name, brick, decider)
-                    .await?
-                {
+                    .await;
+                match deletion.map_err(|Refusal(cause)| {
+                    let host = view.host_of(brick.peer);
+                    Refusal(format!("{cause}; if the disk is dead, unmount it on {host} with 'umount -l', and repeat the command"))
+                })? {
                     Deletion::Unfinished => {}
                     Deletion::Done => break,
                     Deletion::NeedsPurge => {

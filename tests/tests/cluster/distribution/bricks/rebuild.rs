@@ -82,3 +82,49 @@ fn two_hosts_that_are_lost_in_turn_are_rebuilt_under_load() {
         }
     }
 }
+
+/// Follows docs/operate/disks.md. A dead disk usually stays mounted, read-only.
+#[test]
+fn the_messages_lead_from_a_dead_disk_to_its_removal() {
+    let peers = &PEERS[..3];
+    let cluster = Cluster::new(peers);
+    cluster.form_pool(peers);
+    let mortar = |words: &str| cluster.mortar("gfs01", words);
+    let disks = Vec::from_iter(
+        peers
+            .iter()
+            .map(|it| cluster.host(it).small_disk(2048, "noatime")),
+    );
+    let disks = Vec::from_iter(disks.iter().map(|it| it.trim_end_matches("/brick")));
+    mortar(&format!("disk add {}", disks.join(" "))).ok();
+    mortar("volume create v01 replica 2 sets 3").ok();
+    mortar("volume start v01").ok();
+    cluster.wait_in_sync(VOLUME);
+    let mount = cluster.mount("gfs01", "gfs01:/v01", "");
+
+    let (host, dead) = (cluster.host("gfs02"), disks[1]);
+    host.make_disk_read_only();
+    let mut files = 0;
+    wait_until(TIMEOUT, "doctor names the cure", || {
+        fs::write(mount.join(files.to_string()), "data").unwrap();
+        files += 1;
+        mortar("doctor")
+            .stdout
+            .contains(&format!("run 'mortar disk retire {dead}'"))
+    });
+    mortar(&format!("disk retire {dead}")).ok();
+    wait_until(2 * TIMEOUT, "the disk is retired", || {
+        mortar("disk list").ok().contains("retired")
+    });
+    wait_until(TIMEOUT, "the purge names its cure", || {
+        mortar(&format!("disk purge {dead}"))
+            .refused()
+            .contains("unmount it on gfs02")
+    });
+    host.run(&format!("umount -l {}", brick_dir(dead).display()), TIMEOUT)
+        .ok();
+    mortar(&format!("disk purge {dead}")).ok();
+    assert!(!mortar("disk list").ok().contains(dead));
+    (0..files).for_each(|it| assert_eq!(fs::read(mount.join(it.to_string())).unwrap(), b"data"));
+    cluster.assert_volume_check_clean(VOLUME);
+}

@@ -22,6 +22,7 @@ from pathlib import Path
 TESTS = Path(__file__).resolve().parent
 BIN = Path(os.environ.setdefault("MORTAR_TEST_BIN_DIR", str(TESTS.parent / "target/release")))
 ROUNDS = 5
+NOISE_OF_ONE_DIGIT = 0.3
 ROUND_TRIP = 0.0005
 TUNSETIFF, IFF_TUN_NO_PI = 0x400454CA, 0x1001
 # GlusterFS and MooseFS refuse 127.0.0.1. This address is on the sandbox's loopback device.
@@ -127,7 +128,7 @@ def print_row(*cells: str) -> None:
 
 
 def print_rows(measure: Callable[[list[Path]], Rates], directories: list[Path], suffix: str = "") -> None:
-    """Prints the median of each cell with two digits. A row's noise is half the range of a typical cell."""
+    """Prints the median of each cell with two digits, or one in a noisy row. A row's noise is half the range of a typical cell."""
     rounds: list[Rates] = []
     for number in range(ROUNDS):
         # The first directory of a round finds the disk idle, so the order rotates.
@@ -138,7 +139,8 @@ def print_rows(measure: Callable[[list[Path]], Rates], directories: list[Path], 
     for work in rounds[0]:
         cells = list(zip(*(it[work] for it in rounds)))
         noise = statistics.median((max(it) - min(it)) / 2 / statistics.median(it) for it in cells)
-        print_row(work + suffix, *(f"{float(f'{statistics.median(it):.2g}'):,g}" for it in cells), f"{noise:.0%}")
+        digits = 1 if noise >= NOISE_OF_ONE_DIGIT else 2
+        print_row(work + suffix, *(f"{float(f'{statistics.median(it):.{digits}g}'):,g}" for it in cells), f"{noise:.0%}")
 
 
 def compare() -> None:

@@ -18,15 +18,10 @@ pub fn run(
 ) -> Result<Report, Failure> {
     let mut report = |problem: &str| print_status(&format!("salvage: {problem}"));
     let done = match snapshot {
-        Some(name) => brickd_store::salvage::salvage_snapshot::<brickd_snapshots::Offline>(
-            bricks,
-            name,
-            destination,
-            &mut report,
-        ),
-        None => brickd_store::salvage::salvage(bricks, destination, &mut report),
+        Some(name) => brickd_salvage::salvage_snapshot(bricks, name, destination, &mut report),
+        None => brickd_salvage::salvage(bricks, destination, &mut report),
     };
-    if let Err(why @ brickd_store::salvage::SalvageError::Secondary(round)) = &done {
+    if let Err(why @ brickd_salvage::SalvageError::Secondary(round)) = &done {
         report(&why.to_string());
         return run(bricks, Some(round), destination);
     }

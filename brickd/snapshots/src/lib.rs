@@ -24,7 +24,6 @@ mod cut;
 mod folders;
 mod gain;
 mod listing;
-mod offline;
 mod read;
 mod reclaim;
 mod save;
@@ -49,7 +48,6 @@ pub use cache::Cache;
 pub use catalog::Catalog;
 pub use cut::CutNotes;
 pub use folders::{Place, files_in, folder_counter, read_folder};
-pub use offline::Offline;
 pub use save::{Need, Part};
 pub use trim_queue::TrimQueue;
 

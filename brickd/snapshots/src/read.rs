@@ -138,7 +138,7 @@ impl History<'_> {
 impl Reader<'_> {
     /// Executes the snapshot read `request`, and appends any file data to `output`. Fails with
     /// EACCES if the object's quota is outside the snapshot, or `is_allowed` rejects it.
-    pub(crate) fn answer(
+    pub fn answer(
         &self,
         request: &SnapshotRead,
         output: &mut Vec<u8>,

@@ -5,6 +5,5 @@
 pub mod brick;
 #[allow(missing_docs, clippy::new_without_default)]
 pub mod memory;
-pub mod salvage;
 pub mod steps;
 pub mod xattr_size;

@@ -1,29 +1,30 @@
 //! Reads the snapshots of a stopped brick, for `mortar salvage --snapshot`.
 
 use brickd_store::brick::{BrickError, Objects};
-use brickd_store::salvage::OfflineHistory;
 use mortar_common::FsError;
 use mortar_proto::data::result::Ok as Answer;
 use mortar_proto::data::{FolderState, SnapshotRead};
 use mortar_proto::registry::Snapshot;
 
-use crate::{Cache, Catalog, HistoryError, Reader};
+use brickd_snapshots::{Cache, Catalog, HistoryError, Reader};
 
 /// Read access to the snapshots of a stopped brick.
-pub struct Offline {
+pub(crate) struct History {
     catalog: Catalog,
     cache: Cache,
 }
 
-impl OfflineHistory for Offline {
-    fn load(brick: &dyn Objects) -> Result<Self, BrickError> {
-        Ok(Offline {
+impl History {
+    /// Reads the list of snapshots from `brick`.
+    pub fn load(brick: &dyn Objects) -> Result<Self, BrickError> {
+        Ok(History {
             catalog: Catalog::load(brick)?,
             cache: Cache::default(),
         })
     }
 
-    fn snapshots(&self) -> Vec<Snapshot> {
+    /// Returns the snapshots that are complete and undamaged on this brick.
+    pub fn snapshots(&self) -> Vec<Snapshot> {
         self.catalog
             .list(0)
             .folders
@@ -33,7 +34,8 @@ impl OfflineHistory for Offline {
             .collect()
     }
 
-    fn read(
+    /// Reads from an object as it was in a snapshot, and appends any file data to `output`.
+    pub fn read(
         &self,
         store: &dyn Objects,
         request: &SnapshotRead,

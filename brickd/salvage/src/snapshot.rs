@@ -22,31 +22,17 @@ use mortar_proto::snapshots::BLOCK_BYTES;
 use prost::Message;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags};
 
-use super::copy::{Metadata, Target};
-use super::indexed::IndexedBrick;
-use super::sources::Sources;
-use super::walk::{create_dir, is_fatal};
-use super::{SalvageError, Summary, open_destination, open_sources};
-use crate::brick::{BrickError, Objects};
-
-/// Read access to the snapshots of one stopped brick.
-pub trait OfflineHistory: Sized {
-    /// Reads the list of snapshots from `brick`.
-    fn load(brick: &dyn Objects) -> Result<Self, BrickError>;
-    /// Returns the snapshots that are complete and undamaged on this brick.
-    fn snapshots(&self) -> Vec<Snapshot>;
-    /// Reads from an object as it was in a snapshot, and appends any file data to `output`.
-    fn read(
-        &self,
-        brick: &dyn Objects,
-        request: &SnapshotRead,
-        output: &mut Vec<u8>,
-    ) -> Result<Answer, FsError>;
-}
+use crate::copy::{Metadata, Target};
+use crate::history::History;
+use crate::indexed::IndexedBrick;
+use crate::sources::Sources;
+use crate::walk::{create_dir, is_fatal};
+use crate::{SalvageError, Summary, open_destination, open_sources};
+use brickd_store::brick::{BrickError, Objects};
 
 /// Copies the files of the snapshot `name` from the stopped `bricks` to `destination`, as
 /// [`super::salvage`] does for the live files. Each problem is passed to `report`.
-pub fn salvage_snapshot<H: OfflineHistory>(
+pub fn salvage_snapshot(
     bricks: &[PathBuf],
     name: &str,
     destination: &Path,
@@ -59,7 +45,7 @@ pub fn salvage_snapshot<H: OfflineHistory>(
         let indexed = IndexedBrick::new(&source.brick).map_err(|it| refuse(it.to_string()))?;
         bricks.push((
             *set,
-            H::load(&indexed).map_err(|it| refuse(it.to_string()))?,
+            History::load(&indexed).map_err(|it| refuse(it.to_string()))?,
             indexed,
         ));
     }
@@ -116,9 +102,9 @@ struct Level {
     pending: BTreeMap<Bytes, Gfid>,
 }
 
-struct Walk<'a, H> {
+struct Walk<'a> {
     sources: &'a Sources,
-    bricks: Vec<(SetIndex, H, IndexedBrick<'a>)>,
+    bricks: Vec<(SetIndex, History, IndexedBrick<'a>)>,
     snapshot: Snapshot,
     top: BorrowedFd<'a>,
     report: &'a mut dyn FnMut(&str),
@@ -134,7 +120,7 @@ fn unreadable() -> io::Error {
     io::Error::other("it is damaged, was migrating, or is on none of the bricks")
 }
 
-impl<H: OfflineHistory> Walk<'_, H> {
+impl Walk<'_> {
     /// Reads `what` of the snapshot's object `gfid` from the first brick that can supply it, and
     /// appends any file data to `output`. Returns `None` if a seek finds no more data (ENXIO).
     fn ask(&self, gfid: Gfid, what: What, output: &mut Vec<u8>) -> io::Result<Option<Answer>> {

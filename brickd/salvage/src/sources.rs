@@ -12,9 +12,9 @@ use mortar_common::placement::SetIndex;
 use mortar_common::{Gfid, Pointer, pointer};
 use mortar_proto::registry::{View, Volume};
 
-use super::SalvageError;
-use crate::brick::Brick;
-use crate::brick::offline::{Dir, OfflineBrick};
+use crate::SalvageError;
+use brickd_store::brick::Brick;
+use brickd_store::brick::offline::{Dir, OfflineBrick};
 
 /// One brick, with its internal directories.
 pub struct Source {

@@ -12,9 +12,9 @@ use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{DirEntry, Object, ReadDir, ReadDirPage};
 use rustix::fs::SeekFrom;
 
-use super::copy::object_of;
-use crate::brick::offline::{Dir, OfflineBrick};
-use crate::brick::{BrickError, ErrorContext, Objects};
+use crate::copy::object_of;
+use brickd_store::brick::offline::{Dir, OfflineBrick};
+use brickd_store::brick::{BrickError, ErrorContext, Objects};
 
 const PAGE_ENTRIES: usize = 1024;
 /// Maximum number of sorted listings that are kept.

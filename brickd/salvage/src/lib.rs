@@ -3,6 +3,7 @@
 //! The bricks are only read. An error in one object is reported, and the salvage goes on.
 
 mod copy;
+mod history;
 mod indexed;
 mod snapshot;
 mod sources;
@@ -16,7 +17,7 @@ use mortar_common::name::PRIVATE_DIR;
 use rustix::fs::{Mode, OFlags};
 use rustix::process::{Resource, Rlimit};
 
-pub use self::snapshot::{OfflineHistory, salvage_snapshot};
+pub use self::snapshot::salvage_snapshot;
 use self::sources::Sources;
 use self::walk::Walk;
 

@@ -12,10 +12,10 @@ use mortar_common::placement::SetIndex;
 use mortar_common::{Gfid, Pointer};
 use rustix::fs::{AtFlags, FileType, Mode, OFlags};
 
-use super::Summary;
-use super::copy::{self, Metadata, Target};
-use super::sources::{RemoteLink, Sources, read_pointer};
-use crate::brick::offline::{Dir, Node};
+use crate::Summary;
+use crate::copy::{self, Metadata, Target};
+use crate::sources::{RemoteLink, Sources, read_pointer};
+use brickd_store::brick::offline::{Dir, Node};
 
 /// A temporary directory of the destination. It holds a link to each file that has several names.
 const LINKS_DIR: &str = ".mortar-salvage-links";

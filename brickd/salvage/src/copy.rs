@@ -13,7 +13,7 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-use crate::brick::offline::{Dir, Node};
+use brickd_store::brick::offline::{Dir, Node};
 
 /// Size of a read.
 const BUFFER_BYTES: u64 = 1 << 20;

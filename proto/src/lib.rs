@@ -111,6 +111,9 @@ pub const INTER_SET_MOUNT_POINT: &str = "replica sets";
 /// detected.
 pub const SLOTS_PER_SESSION: u32 = 1024;
 
+/// Maximum number of bricks in one replica set, with the outgoing ones.
+pub const MEMBERS_MAX: usize = 6;
+
 /// Maximum number of extents in an `Update`.
 pub const UPDATE_EXTENTS_MAX: usize = 64;
 /// Maximum number of bytes in an `Update`.

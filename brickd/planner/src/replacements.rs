@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 
 use brickd_options::{Options, SelfHeal};
-use brickd_registry::MEMBERS_MAX;
 use mortar_common::values::format_roughly;
+use mortar_proto::MEMBERS_MAX;
 use mortar_proto::control::Outlook;
 use mortar_proto::registry::{Brick, RebalanceStatus, View, Volume};
 

@@ -88,7 +88,7 @@ pub use state::{
     ANCESTRY_MAX, BRICKS_MAX, NOT_SECURED, PEERS_MAX, VOLUMES_MAX, apply, check_client_name,
     definition, revisions,
 };
-pub use state::{MEMBERS_MAX, check_no_snapshots, obstacle_to_maintenance, quotas_disabled};
+pub use state::{check_no_snapshots, obstacle_to_maintenance, quotas_disabled};
 
 /// Number of worker threads that run Raft. A second worker would be woken by every timer and
 /// message. No task may block while a Raft node runs.

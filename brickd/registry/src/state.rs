@@ -32,7 +32,6 @@ use super::host_names::same_host;
 use super::levels::level_of;
 use super::types::Change;
 pub use maintenance::obstacle_to_maintenance;
-pub use members::MEMBERS_MAX;
 pub use quotas::quotas_disabled;
 use replace::SetData;
 pub use security::{NOT_SECURED, check_client_name};

@@ -8,6 +8,7 @@
 
 use std::collections::BTreeSet;
 
+use mortar_proto::MEMBERS_MAX;
 use mortar_proto::registry::change_members::What;
 use mortar_proto::registry::{
     Brick, BrickStatus, ChangeMembers, ForgetBrick, FormerBrick, Pause, Remains, ReplicaSet,
@@ -18,8 +19,6 @@ use super::replace::common_limits;
 use super::replicas::{remove, sort_by_set};
 use super::{BRICKS_MAX, check_new_brick, volume_mut};
 
-/// Maximum number of bricks in one replica set, with the outgoing ones.
-pub const MEMBERS_MAX: usize = 6;
 /// Maximum number of former bricks of a volume. Older ones are forgotten, and keep their files.
 const FORMER_BRICKS_MAX: usize = 1024;
 

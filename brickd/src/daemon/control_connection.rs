@@ -60,7 +60,7 @@ impl ControlConnection {
                 let mut stream = timeout_at(deadline, tls.accept(stream)).await??;
                 timeout_at(deadline, stream.fill_buf()).await??;
                 (
-                    Transport::Tls(Fingerprint::of_remote(stream.get_ref().1)),
+                    Transport::Tls(mortar_net::remote_key(stream.get_ref().1)),
                     Box::new(stream),
                 )
             }

@@ -1,12 +1,13 @@
 //! Private keys and their fingerprints.
 
+use std::io;
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::sync::Arc;
-use std::{fmt, io};
 
+use mortar_common::Fingerprint;
 use rcgen::{CertificateParams, KeyPair, PublicKeyData};
-use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
+use ring::digest::{SHA256, digest};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::ParsedCertificate;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -27,41 +28,21 @@ pub enum KeyError {
     Tls(#[from] rustls::Error),
 }
 
-/// A SHA-256 digest, usually of a public key. Its text form is hexadecimal.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub struct Fingerprint(pub(crate) [u8; SHA256_OUTPUT_LEN]);
-
-impl Fingerprint {
-    /// Returns the digest of `bytes`.
-    pub fn of(bytes: &[u8]) -> Self {
-        let sum = digest(&SHA256, bytes);
-        Fingerprint(std::array::from_fn(|at| sum.as_ref()[at]))
-    }
-
-    pub(crate) fn of_subject(certificate: &CertificateDer<'_>) -> Result<Self, rustls::Error> {
-        Ok(Self::of(
-            &ParsedCertificate::try_from(certificate)?.subject_public_key_info(),
-        ))
-    }
-
-    /// Returns the key of the other side of a completed handshake, if it presented one.
-    pub fn of_remote(connection: &rustls::CommonState) -> Option<Self> {
-        Self::of_subject(connection.peer_certificates()?.first()?).ok()
-    }
+/// Returns the SHA-256 digest of `bytes`.
+pub fn fingerprint_of(bytes: &[u8]) -> Fingerprint {
+    let sum = digest(&SHA256, bytes);
+    Fingerprint(std::array::from_fn(|at| sum.as_ref()[at]))
 }
 
-impl fmt::Display for Fingerprint {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&hex::encode(self.0))
-    }
+/// Returns the fingerprint of the key that `certificate` certifies.
+pub(crate) fn subject_key(certificate: &CertificateDer<'_>) -> Result<Fingerprint, rustls::Error> {
+    let key = ParsedCertificate::try_from(certificate)?.subject_public_key_info();
+    Ok(fingerprint_of(&key))
 }
 
-impl FromStr for Fingerprint {
-    type Err = hex::FromHexError;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        hex::FromHex::from_hex(text).map(Fingerprint)
-    }
+/// Returns the key of the other side of a completed handshake, if it presented one.
+pub fn remote_key(connection: &rustls::CommonState) -> Option<Fingerprint> {
+    subject_key(connection.peer_certificates()?.first()?).ok()
 }
 
 /// An ECDSA P-256 key. Browsers do not accept Ed25519.
@@ -76,7 +57,7 @@ impl Key {
 
     /// Returns the fingerprint of the public key.
     pub fn fingerprint(&self) -> Fingerprint {
-        Fingerprint::of(&self.0.subject_public_key_info())
+        fingerprint_of(&self.0.subject_public_key_info())
     }
 
     /// Returns the private key in the form that [`FromStr`] reads.

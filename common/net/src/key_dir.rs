@@ -19,7 +19,7 @@ use std::str::FromStr;
 use mortar_common::ids::random_id;
 use mortar_common::private;
 
-use crate::{EnrollmentToken, Fingerprint, Key, KeyError, Secret, Token, Trust};
+use crate::{EnrollmentToken, Fingerprint, Key, KeyError, Secret, Token, Trust, fingerprint_of};
 
 const HOST_KEY: &str = "host.key";
 const TOKEN: &str = "token";
@@ -177,10 +177,7 @@ impl KeyDir {
             return Ok(());
         }
         let [prefix, suffix] = FURTHER_AUTHORITY;
-        let further = format!(
-            "{prefix}{}{suffix}",
-            Fingerprint::of(certificate.as_bytes())
-        );
+        let further = format!("{prefix}{}{suffix}", fingerprint_of(certificate.as_bytes()));
         match self.read::<String>(AUTHORITY)? {
             None => self.write(AUTHORITY, certificate),
             Some(_) => self.write(&further, certificate),

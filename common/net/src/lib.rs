@@ -18,8 +18,9 @@ mod token;
 mod verify;
 
 pub use dialer::{Dialer, root_cause};
-pub use key::{Fingerprint, Key, KeyError};
+pub use key::{Key, KeyError, fingerprint_of, remote_key};
 pub use key_dir::KeyDir;
+pub use mortar_common::Fingerprint;
 pub use socket::Socket;
 pub use token::{EnrollmentToken, GeoToken, Secret, Token};
 pub use verify::Trust;

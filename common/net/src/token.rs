@@ -10,7 +10,7 @@ use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use mortar_proto::registry::Authority;
 use ring::hmac;
 
-use crate::{Fingerprint, KeyError};
+use crate::{Fingerprint, KeyError, fingerprint_of};
 
 const PREFIX: &str = "mortar1.";
 const ENROLLMENT_PREFIX: &str = "mortar-enroll1.";
@@ -36,7 +36,7 @@ impl Secret {
 
     /// Returns a value that identifies the secret and does not reveal it.
     pub fn digest(&self) -> Fingerprint {
-        Fingerprint::of(&self.0)
+        fingerprint_of(&self.0)
     }
 
     /// Returns the proof that a holder of the secret trusts `authority`.
@@ -92,7 +92,7 @@ pub struct EnrollmentToken {
 
 fn encode(prefix: &str, fingerprint: Fingerprint, secret: Secret) -> String {
     let mut bytes = [&fingerprint.0[..], &secret.0].concat();
-    bytes.extend(&Fingerprint::of(&bytes).0[..CHECKSUM_BYTES]);
+    bytes.extend(&fingerprint_of(&bytes).0[..CHECKSUM_BYTES]);
     format!("{prefix}{}", BASE64_URL_SAFE_NO_PAD.encode(bytes))
 }
 

@@ -70,7 +70,7 @@ impl Trust {
     }
 
     fn verify(&self, leaf: &CertificateDer<'_>, chain: &[CertificateDer<'_>]) -> Result<(), Error> {
-        if self.keys.contains(&Fingerprint::of_subject(leaf)?) {
+        if self.keys.contains(&crate::key::subject_key(leaf)?) {
             return Ok(());
         }
         let mut roots = RootCertStore::empty();

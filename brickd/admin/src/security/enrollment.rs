@@ -1,6 +1,6 @@
 //! Issues enrollment tokens, and registers the hosts that present one.
 
-use mortar_net::{EnrollmentToken, Fingerprint, Secret};
+use mortar_net::{EnrollmentToken, Secret, fingerprint_of};
 use mortar_proto::control::{IssueTokenRequest, RedeemTokenRequest};
 use mortar_proto::registry::change_security::What;
 use mortar_proto::registry::{
@@ -66,7 +66,7 @@ impl SecurityService {
             now_secs: now_secs(),
         }))
         .await?;
-        let authority = Fingerprint::of(current.certificate.as_bytes());
+        let authority = fingerprint_of(current.certificate.as_bytes());
         Ok(EnrollmentToken { authority, secret }.to_string())
     }
 

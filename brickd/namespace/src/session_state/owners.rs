@@ -3,8 +3,7 @@
 //! The binding is not replicated, because a session may predate its client's key. Backups learn it
 //! from the client's heartbeats.
 
-use mortar_common::SessionId;
-use mortar_net::Fingerprint;
+use mortar_common::{Fingerprint, SessionId};
 
 use super::SessionTable;
 

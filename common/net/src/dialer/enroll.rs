@@ -12,7 +12,7 @@ use mortar_proto::registry::{Authority, Security};
 use tonic::transport::{Channel, Endpoint};
 
 use super::{Credentials, Dialer, Mode};
-use crate::{EnrollmentToken, Fingerprint, Key, KeyDir, KeyError, Secret, Trust};
+use crate::{EnrollmentToken, Fingerprint, Key, KeyDir, KeyError, Secret, Trust, fingerprint_of};
 
 impl Dialer {
     /// Creates a client's dialer. It uses plaintext if `dir` holds no CA, enrollment token or `require-tls`,
@@ -101,7 +101,7 @@ impl Dialer {
     ) -> Result<String, tower::BoxError> {
         let message = |it: tonic::Status| it.message().to_owned();
         let certificate = Dialer::fetch_authority(peer).await?;
-        if Fingerprint::of(certificate.as_bytes()) != token.authority {
+        if fingerprint_of(certificate.as_bytes()) != token.authority {
             return Err("the enrollment token is for another pool, or predates a rotation of the CA: check the host, or get a new token".into());
         }
         let trust: Trust = certificate.parse()?;

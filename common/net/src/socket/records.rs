@@ -63,7 +63,7 @@ impl Records {
         }
         state.set_buffer_limit(Some(BUFFER_BYTES_MAX));
         Ok(Records {
-            remote_key: Fingerprint::of_remote(&state),
+            remote_key: crate::remote_key(&state),
             state: Mutex::new(state),
             input: Mutex::new(Input {
                 buffer: vec![0; BUFFER_BYTES_MIN],

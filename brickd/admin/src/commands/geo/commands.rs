@@ -4,7 +4,7 @@
 use mortar_common::Gfid;
 use mortar_common::events::{self, Kind};
 use mortar_common::ids::random_id;
-use mortar_net::{Dialer, EnrollmentToken, Fingerprint, GeoToken, Secret};
+use mortar_net::{Dialer, EnrollmentToken, GeoToken, Secret, fingerprint_of};
 use mortar_proto::control::geo_client::GeoClient;
 use mortar_proto::control::volume_geo_request::What;
 use mortar_proto::control::{GeoPairRequest, VolumeGeoRequest};
@@ -392,7 +392,7 @@ impl AdminService {
             .unwrap_or_default()
             .certificate;
         Ok(GeoToken(EnrollmentToken {
-            authority: Fingerprint::of(certificate.as_bytes()),
+            authority: fingerprint_of(certificate.as_bytes()),
             secret,
         }))
     }
@@ -424,7 +424,7 @@ impl AdminService {
 
         self.check_new_session(volume, force).await?;
         let mut trust = None;
-        if token.authority != Fingerprint::of(b"") {
+        if token.authority != fingerprint_of(b"") {
             let certificate = Dialer::fetch_authority(&peer).await.map_err(|why| {
                 Refusal(format!(
                     "{host} gives no CA: check the network, and that it is a secured peer with \
@@ -432,7 +432,7 @@ impl AdminService {
                 ))
             })?;
             require(
-                Fingerprint::of(certificate.as_bytes()) == token.authority,
+                fingerprint_of(certificate.as_bytes()) == token.authority,
                 format!(
                     "the token is not from the pool of {host}: check the host, or run 'accept' \
                      there for a new token"

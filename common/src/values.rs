@@ -49,8 +49,37 @@ pub fn duration(text: &str) -> Option<Duration> {
     let text = keyword(text);
     match text.parse::<f64>() {
         Ok(seconds) => Duration::try_from_secs_f64(seconds).ok(),
-        Err(_) => humantime::parse_duration(single_number(&text)?).ok(),
+        Err(_) => sum_of_terms(single_number(&text)?),
     }
+}
+
+/// Adds up the terms of a duration, each a number and a unit. Unlike jiff's own syntax, any term may
+/// have a fraction, and their order is free.
+fn sum_of_terms(mut text: &str) -> Option<Duration> {
+    let is_numeric = |it: char| it.is_ascii_digit() || it == '.';
+    let mut sum = Duration::ZERO;
+    loop {
+        let (number, rest) = text.split_at(text.find(|it| !is_numeric(it))?);
+        let (unit, rest) = rest.split_at(rest.find(is_numeric).unwrap_or(rest.len()));
+        let seconds = number.parse::<f64>().ok()? * seconds_of(unit.trim())?;
+        sum = sum.checked_add(Duration::try_from_secs_f64(seconds).ok()?)?;
+        if rest.is_empty() {
+            return Some(sum);
+        }
+        text = rest;
+    }
+}
+
+/// Returns the length of the time unit `unit`. That of a month or a year is its average.
+fn seconds_of(unit: &str) -> Option<f64> {
+    /// This many months span a whole cycle of leap years.
+    const COUNT: u32 = 48;
+    if !unit.chars().all(char::is_alphabetic) {
+        return None;
+    }
+    let span: jiff::Span = format!("{COUNT}{unit}").parse().ok()?;
+    let length = span.to_duration(jiff::civil::date(2001, 1, 1)).ok()?;
+    Some(length.as_secs_f64() / f64::from(COUNT))
 }
 
 /// Returns `text` trimmed, unless it has a space between digits. The parsers would join those.
@@ -121,11 +150,26 @@ mod tests {
     #[test]
     fn durations_default_to_seconds() {
         for text in [
-            "90", "90S\r", "90 sec", "1.5MIN", "1.5M", "1m30s", "90000ms",
+            "90", "90S\r", "90 sec", "1.5MIN", "1.5M", "1m30s", "30s 1m", "90000ms",
         ] {
             assert_eq!(duration(text), Some(Duration::from_secs(90)), "{text:?}");
         }
-        for text in ["", "s", "-1", "nan", "inf", "1 2s", "5x", "1e99"] {
+        for (text, hours) in [
+            ("1.5d", 36),
+            ("2 weeks", 336),
+            ("4months", 2922),
+            ("1y", 8766),
+        ] {
+            assert_eq!(
+                duration(text),
+                Some(Duration::from_hours(hours)),
+                "{text:?}"
+            );
+        }
+        assert_eq!(duration("300ms"), Some(Duration::from_millis(300)));
+        for text in [
+            "", "s", "-1", "-1s", "nan", "inf", "1 2s", "1m5", "1d ago", "5x", "1e99",
+        ] {
             assert_eq!(duration(text), None, "{text:?}");
         }
     }

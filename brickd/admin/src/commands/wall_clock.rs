@@ -1,6 +1,6 @@
 //! The time of day, for names, reports and schedules. No decision about data depends on it.
 
-use chrono::DateTime;
+use jiff::Timestamp;
 
 /// Returns the current time, in seconds since 1970.
 pub fn now_secs() -> i64 {
@@ -11,9 +11,9 @@ pub fn now_secs() -> i64 {
 
 /// Formats `secs`, in seconds since 1970, as a UTC time with the strftime(3) pattern `format`.
 pub fn format_time(secs: i64, format: &str) -> String {
-    DateTime::from_timestamp(secs, 0)
+    Timestamp::from_second(secs)
         .unwrap_or_default()
-        .format(format)
+        .strftime(format)
         .to_string()
 }
 

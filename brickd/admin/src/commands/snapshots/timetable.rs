@@ -1,19 +1,22 @@
 //! The times of a snapshot schedule: a crontab(5) expression in a time zone.
 //!
 //! A change of the clocks is handled as by cron(8). A schedule with fixed hours runs once in an hour
-//! that is repeated, and right after one that is skipped.
+//! that is repeated, and right after one that is skipped. The rules of a zone are those of the host's
+//! zone files.
 
 use std::time::Duration;
 
-use chrono::{DateTime, NaiveDateTime, TimeDelta, TimeZone};
-use chrono_tz::Tz;
 use croner::Cron;
+use croner::parser::{CronParser, Seconds, Year};
+use jiff::civil::DateTime;
+use jiff::tz::{TimeZone, TimeZoneDatabase};
+use jiff::{SignedDuration, Timestamp};
 use mortar_proto::registry::Schedule;
 
 const DAY_MINUTES: i64 = 24 * 60;
 const CRON_BYTES_MAX: usize = 255;
-/// The names of days and months, which cron abbreviates to three letters.
-const LONG_NAMES: [&str; 18] = [
+/// Cron abbreviates these names to three letters.
+const WEEKDAYS: [&str; 7] = [
     "sunday",
     "monday",
     "tuesday",
@@ -21,10 +24,13 @@ const LONG_NAMES: [&str; 18] = [
     "thursday",
     "friday",
     "saturday",
+];
+const MONTHS: [&str; 12] = [
     "january",
     "february",
     "march",
     "april",
+    "may",
     "june",
     "july",
     "august",
@@ -37,7 +43,7 @@ const LONG_NAMES: [&str; 18] = [
 /// The times at which a schedule is due.
 pub struct Timetable {
     cron: Cron,
-    zone: Tz,
+    zone: TimeZone,
     has_fixed_hours: bool,
 }
 
@@ -58,12 +64,17 @@ pub fn normalize(text: &str) -> (String, Option<&str>) {
             }
             _ => word.to_owned(),
         },
-        _ => LONG_NAMES.iter().fold(words.join(" "), |line, name| {
-            match line.to_ascii_lowercase() {
-                lower if lower.contains(name) => lower.replace(name, &name[..3]),
-                _ => line,
-            }
-        }),
+        _ => WEEKDAYS
+            .iter()
+            .chain(&MONTHS)
+            .fold(words.join(" "), |line, name| {
+                match line.to_ascii_lowercase() {
+                    lower if name.len() > 3 && lower.contains(name) => {
+                        lower.replace(name, &name[..3])
+                    }
+                    _ => line,
+                }
+            }),
     };
     (cron, zone)
 }
@@ -84,8 +95,8 @@ impl Timetable {
     /// Parses the times of `schedule`. The error is a message for the administrator.
     pub fn of(schedule: &Schedule) -> Result<Self, String> {
         let zone = match schedule.time_zone.as_str() {
-            "" => Tz::UTC,
-            name => Tz::from_str_insensitive(name).map_err(|_| {
+            "" => TimeZone::UTC,
+            name => zone_named(name).ok_or_else(|| {
                 format!(
                     "'{}' is not a time zone: give a name from 'timedatectl list-timezones', such \
                      as Europe/Paris",
@@ -93,11 +104,13 @@ impl Timetable {
                 )
             })?,
         };
-        let mut cron = Cron::new(&schedule.cron);
-        if schedule.needs_both_days {
-            cron.with_dom_and_dow();
-        }
-        let cron = cron.parse().ok();
+        let parser = CronParser::builder()
+            .seconds(Seconds::Disallowed)
+            .year(Year::Disallowed)
+            .sloppy_ranges(true)
+            .dom_and_dow(schedule.needs_both_days)
+            .build();
+        let cron = parser.parse(&in_strict_syntax(&schedule.cron)).ok();
         let cron = cron.filter(|_| schedule.cron.len() <= CRON_BYTES_MAX);
         let hours = schedule.cron.split_whitespace().nth(1);
         Ok(Timetable {
@@ -109,13 +122,13 @@ impl Timetable {
     }
 
     /// Returns the name of the time zone.
-    pub fn zone(&self) -> &'static str {
-        self.zone.name()
+    pub fn zone(&self) -> &str {
+        self.zone.iana_name().unwrap_or("UTC")
     }
 
     /// Formats `secs`, in seconds since 1970, as a date and a minute in the time zone.
     pub fn format(&self, secs: i64) -> String {
-        self.local(secs).format("%Y-%m-%d %H:%M").to_string()
+        self.local(secs).strftime("%Y-%m-%d %H:%M").to_string()
     }
 
     /// Returns the latest due time within the day up to `now_secs`, in seconds since 1970.
@@ -131,10 +144,10 @@ impl Timetable {
             minutes.find(|it| self.is_due(*it))
         };
         within_a_day(secs).or_else(|| {
-            let local = self.local(secs + DAY_MINUTES * 60).and_utc();
+            let local = self.local(secs + DAY_MINUTES * 60);
             let next = self.cron.find_next_occurrence(&local, false).ok()?;
             // The offset of the time zone may differ by some hours then.
-            let estimate = secs + DAY_MINUTES * 60 + (next - local).num_seconds();
+            let estimate = secs + DAY_MINUTES * 60 + next.duration_since(local).as_secs();
             within_a_day(secs.max(estimate - DAY_MINUTES * 30))
         })
     }
@@ -146,27 +159,66 @@ impl Timetable {
         let times = std::iter::successors(first, |it| self.next_due(*it));
         // Local times, so that a change of the clocks does not add a day's snapshot.
         let start = self.local(first.unwrap_or_default());
-        let is_within = |it: &i64| (self.local(*it) - start).to_std().unwrap_or_default() < period;
+        let is_within = |it: &i64| {
+            Duration::try_from(self.local(*it).duration_since(start)).unwrap_or_default() < period
+        };
         times.take(limit).take_while(is_within).count()
     }
 
-    fn local(&self, secs: i64) -> NaiveDateTime {
-        let utc = DateTime::from_timestamp(secs, 0).unwrap_or_default();
-        utc.with_timezone(&self.zone).naive_local()
+    fn local(&self, secs: i64) -> DateTime {
+        let utc = Timestamp::from_second(secs).unwrap_or_default();
+        self.zone.to_datetime(utc)
     }
 
     fn is_due(&self, secs: i64) -> bool {
-        let matches =
-            |it: NaiveDateTime| self.cron.is_time_matching(&it.and_utc()).unwrap_or(false);
+        let matches = |it: DateTime| self.cron.is_time_matching(&it).unwrap_or(false);
         let local = self.local(secs);
         if !self.has_fixed_hours {
             return matches(local);
         }
-        let skipped = (local - self.local(secs - 60)).num_minutes().max(1);
-        let first = self.zone.from_local_datetime(&local).earliest();
-        first.is_some_and(|it| it.timestamp() == secs)
-            && (0..skipped).any(|ago| matches(local - TimeDelta::minutes(ago)))
+        let skipped = local.duration_since(self.local(secs - 60)).as_mins().max(1);
+        let first = self.zone.to_ambiguous_timestamp(local).earlier();
+        first.is_ok_and(|it| it.as_second() == secs)
+            && (0..skipped).any(|ago| matches(local.saturating_sub(SignedDuration::from_mins(ago))))
     }
+}
+
+/// Returns the zone `name` from the host's zone files, or else from the built-in copy: some
+/// distributions leave out names such as `US/Eastern`.
+fn zone_named(name: &str) -> Option<TimeZone> {
+    let zone = jiff::tz::db().get(name);
+    let zone = zone.or_else(|_| TimeZoneDatabase::bundled().get(name));
+    zone.ok().filter(|it| !it.is_unknown())
+}
+
+/// Rewrites the loose forms that stored schedules may have, and that the parser refuses or reads in
+/// another way: `?`, a name in any field, a stray comma or `L`, and a step from a single weekday.
+fn in_strict_syntax(cron: &str) -> String {
+    const DAY: usize = 2;
+    const WEEKDAY: usize = 4;
+    if cron.starts_with('@') {
+        return cron.to_owned();
+    }
+    let lower = cron.to_ascii_lowercase();
+    let numbered = (0..).zip(WEEKDAYS).chain((1..).zip(MONTHS)).fold(
+        lower.replace('?', "*").replace("-sun", "-7"),
+        |line, (number, name): (u8, _)| line.replace(&name[..3], &number.to_string()),
+    );
+    let fields = numbered
+        .split_whitespace()
+        .enumerate()
+        .map(|(field, list)| {
+            let items = list.split(',');
+            let items = items.filter(|it| !it.is_empty() && (*it != "l" || field == DAY));
+            let items = items.map(|item| match item.split_once('/') {
+                Some((first, step)) if field == WEEKDAY && first.parse::<u8>().is_ok() => {
+                    format!("{first}-7/{step}")
+                }
+                _ => item.to_owned(),
+            });
+            Vec::from_iter(items).join(",")
+        });
+    Vec::from_iter(fields).join(" ")
 }
 
 /// Returns the message that `cron` gives no due times.
@@ -242,6 +294,29 @@ mod tests {
             next_times("TZ=Europe/Paris 30 * * * *", NEW_YEAR + 303 * DAY),
             ["2027-10-31 02:30", "2027-10-31 02:30", "2027-10-31 03:30"]
         );
+    }
+
+    #[test]
+    fn loose_forms_keep_their_times() {
+        for (loose, strict) in [
+            ("0 ? * ? *", "0 * * * *"),
+            ("0, 0 * * 1,L", "0 0 * * 1"),
+            ("0 0 * mon jan", "0 0 * 1 1"),
+            ("5/20 0 * * *", "5,25,45 0 * * *"),
+            ("0 0 * * Mon/2", "0 0 * * 0,1,3,5"),
+            ("0 0 * * sat-sun", "0 0 * * 0,6"),
+        ] {
+            let times = next_times(loose, NEW_YEAR);
+            assert_eq!(times, next_times(strict, NEW_YEAR), "{loose}");
+        }
+        assert_eq!(next_times("0 0 L * *", NEW_YEAR)[0], "2027-01-31 00:00");
+    }
+
+    #[test]
+    fn zones_are_found_in_any_case_and_by_their_old_names() {
+        assert_eq!(timetable("TZ=us/eastern daily").zone(), "US/Eastern");
+        assert_eq!(timetable("daily").zone(), "UTC");
+        assert!(zone_named("Etc/Unknown").is_none() && zone_named("Paris").is_none());
     }
 
     #[test]

@@ -14,7 +14,9 @@ use std::sync::Arc;
 use mortar_sys::RwLock;
 use signal_hook::consts::SIGHUP;
 use signal_hook::iterator::Signals;
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::fmt::writer::BoxMakeWriter;
+use tracing_subscriber::prelude::*;
 
 /// The beginnings of the log targets that a filter may name without a level.
 const TARGETS: [&str; 7] = [
@@ -58,6 +60,12 @@ fn filter_of(level: &str) -> Result<String, String> {
     Ok(directives.collect::<Result<Vec<_>, _>>()?.join(","))
 }
 
+/// Parses `filter`. An empty directive is left out, because it would set the default level.
+fn targets_of(filter: &str) -> Result<Targets, tracing_subscriber::filter::ParseError> {
+    let directives = filter.split(',').filter(|it| !it.is_empty());
+    Vec::from_iter(directives).join(",").parse()
+}
+
 /// Initializes logging to `file`, or to standard error if `None`, and spawns a thread that reopens
 /// the file on SIGHUP. Call it once, after the last fork.
 ///
@@ -71,20 +79,23 @@ pub fn start(level: &str, file: Option<&Path>) -> Result<(), String> {
     // openraft warns about every late message, and h2 about a peer that resumes after a freeze and
     // cancels many calls at once. The registry logs the important cases itself. Naming either crate
     // in `level` enables it again.
-    let filter = EnvFilter::try_new(format!("openraft=off,h2=error,{}", filter_of(level)?))
+    let filter = targets_of(&format!("openraft=off,h2=error,{}", filter_of(level)?))
         .map_err(|error| format!("'{level}' is not a valid log level: {error}"))?;
-    let subscriber = tracing_subscriber::fmt()
-        .with_env_filter(filter)
+    let file = file.map(LogFile::open).transpose()?.map(Arc::new);
+    let writer = match file.clone() {
+        None => BoxMakeWriter::new(io::stderr),
+        Some(file) => BoxMakeWriter::new(move || file.current()),
+    };
+    let lines = tracing_subscriber::fmt::layer()
+        .with_writer(writer)
         .with_target(true)
-        .with_ansi(false)
         // Otherwise a write error on a closed terminal is reported to that same terminal, which
         // panics.
         .log_internal_errors(false);
-    let file = file.map(LogFile::open).transpose()?.map(Arc::new);
-    match file.clone() {
-        None => subscriber.with_writer(io::stderr).init(),
-        Some(file) => subscriber.with_writer(move || file.current()).init(),
-    }
+    tracing_subscriber::registry()
+        .with(lines)
+        .with(filter)
+        .init();
     if file.is_some() {
         log_panics();
     }
@@ -177,6 +188,15 @@ mod tests {
                 .unwrap_err()
                 .contains("use error, warn")
         );
+    }
+
+    #[test]
+    fn later_directive_wins_and_a_stray_comma_changes_nothing() {
+        let targets = targets_of("openraft=off,h2=error,info,openraft=debug,").unwrap();
+        assert!(targets.would_enable("openraft::core", &tracing::Level::DEBUG));
+        assert!(targets.would_enable("brickd", &tracing::Level::INFO));
+        assert!(!targets.would_enable("brickd", &tracing::Level::DEBUG));
+        assert!(!targets.would_enable("h2::proto", &tracing::Level::WARN));
     }
 
     #[test]

@@ -7,7 +7,6 @@
 //! therefore be reachable only from the pool's own network.
 
 mod access_summary;
-pub mod bricks;
 mod capacity;
 mod check;
 mod compat;
@@ -20,12 +19,11 @@ mod force_start;
 mod generations;
 pub mod geo;
 mod heal;
-pub mod health;
 mod job_retries;
 mod job_runner;
 mod lost_set;
 mod move_targets;
-pub mod overview;
+pub(crate) mod overview;
 pub(crate) mod peer_rpc;
 pub(crate) mod peers;
 mod provisioning;
@@ -38,12 +36,11 @@ mod serve;
 mod service;
 mod sessions;
 mod shrink;
-pub mod snapshots;
+pub(crate) mod snapshots;
 mod state_reason;
 mod status;
 mod volume_options;
 mod volumes;
-pub mod wall_clock;
 
 use std::collections::BTreeSet;
 
@@ -51,9 +48,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use brickd_jobs::volume_tree::{PoolAccess, Tree};
-use brickd_options::InvalidOption;
 use brickd_registry::LocalBricks;
 use bytes::Bytes;
+use mortar_admin_common::MESSAGE_BYTES_MAX;
 use mortar_common::PeerId;
 use mortar_net::{Dialer, Token};
 use mortar_proto::SetCall;
@@ -63,23 +60,10 @@ use mortar_proto::registry::{Command, Outcome, Peer, View, Volume};
 use tokio::sync::Semaphore;
 use tonic::transport::Channel;
 
-pub use brickd_registry::check_no_snapshots;
-pub use bricks::BrickSpec;
-pub use disks::{disk_json, plan_json};
 pub use futures::future::BoxFuture;
+pub use mortar_admin_common::{PORT, Refusal, SOCKET_NAME};
 pub use peer_rpc::DirectPeers;
 pub use serve::{ServeError, serve_socket};
-pub use volumes::resolve_brick_hosts;
-
-/// Name of the admin socket in the data directory.
-pub const SOCKET_NAME: &str = "admin.sock";
-/// Default data directory of brickd.
-pub const DATA_DIR: &str = "/var/lib/mortar";
-/// Default TCP port of brickd.
-pub const PORT: u16 = 24017;
-/// Maximum size of a control-plane message. A heal report holds 1000 paths of up to 4 KiB per
-/// brick.
-pub const MESSAGE_BYTES_MAX: usize = 32 << 20;
 
 /// Timeout of one request to a peer or to this host's disks. A frozen peer delays a command by this
 /// long and is then treated as offline.
@@ -93,25 +77,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of concurrent calls to this host's bricks, so that a hung disk cannot exhaust the
 /// thread pool.
 const LOCAL_CALLS_MAX: usize = 16;
-
-/// The error of a failed admin command: a message for the administrator. Nothing was changed,
-/// unless the message says otherwise.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct Refusal(pub String);
-
-impl Refusal {
-    /// Creates a command error from any message or error value.
-    pub fn new(message: impl ToString) -> Self {
-        Refusal(message.to_string())
-    }
-}
-
-impl From<InvalidOption> for Refusal {
-    fn from(invalid: InvalidOption) -> Self {
-        Refusal(invalid.0)
-    }
-}
 
 /// The reason why a proposed registry change was not confirmed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

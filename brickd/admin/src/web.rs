@@ -23,10 +23,11 @@ use mortar_proto::control::{HealAction, RegistryMember, VolumeHealRequest};
 use mortar_proto::registry::VolumeStatus;
 use tokio::sync::Mutex;
 
-use crate::commands::{AdminService, disk_json, plan_json};
+use crate::commands::AdminService;
 use brick_metrics::BrickMetrics;
 use brickd_registry::{LocalBricks, Registry};
 use metrics::HostMetrics;
+use mortar_admin_common::disks::{disk_json, plan_json};
 
 /// The OpenMetrics content type, which Prometheus requests and parses.
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";

@@ -2,8 +2,8 @@
 
 use std::fmt::Write;
 
-use brickd_admin::commands::health::coverage_name;
 use brickd_options::BITROT;
+use mortar_admin_common::health::coverage_name;
 use mortar_proto::control::{BrickHeal, BrickState, HealAction, HealEntry, VolumeHealRequest};
 use serde_json::{Value, json};
 

@@ -4,8 +4,8 @@
 
 mod volume;
 
-use brickd_admin::commands::overview::clients;
-use brickd_admin::commands::resolve_brick_hosts;
+use mortar_admin_common::brick_hosts::resolve_brick_hosts;
+use mortar_admin_common::overview::clients;
 use mortar_proto::control::{ClientState, CopyRole, Empty, VolumeStatusReply};
 use mortar_proto::registry::{Security, VolumeStatus};
 

@@ -3,8 +3,8 @@
 
 use std::fmt::Write;
 
-use brickd_admin::commands::health::listed;
-use brickd_admin::commands::{disk_json, plan_json};
+use mortar_admin_common::disks::{disk_json, plan_json};
+use mortar_admin_common::health::listed;
 use mortar_proto::control::disk_request::What;
 use mortar_proto::control::{DiskNames, DiskReply, DiskReport, DiskRequest};
 use serde_json::{Value, json};

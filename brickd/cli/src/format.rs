@@ -4,7 +4,7 @@ use mortar_proto::data::OperationTimes;
 use mortar_proto::registry::{Volume, VolumeStatus};
 use serde_json::{Value, json};
 
-pub(super) use brickd_admin::commands::health::brick_name;
+pub(super) use mortar_admin_common::health::brick_name;
 pub(super) use mortar_common::values::format_bytes;
 
 /// Returns the volume's status in gluster's wording: "Created", "Started" or "Stopped".

@@ -5,7 +5,7 @@ mod words;
 
 use std::time::Duration;
 
-use brickd_admin::commands::geo::status::{age_secs, stall_of};
+use mortar_admin_common::geo_status::{age_secs, stall_of};
 use mortar_proto::control::VolumeGeoRequest;
 use mortar_proto::control::volume_geo_request::What;
 use mortar_proto::registry::GeoRole::{

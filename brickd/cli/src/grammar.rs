@@ -11,8 +11,8 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use brickd_admin::commands::{DATA_DIR, SOCKET_NAME};
 use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
+use mortar_admin_common::{DATA_DIR, SOCKET_NAME};
 use mortar_net::KeyDir;
 
 pub use disk::DiskCommand;

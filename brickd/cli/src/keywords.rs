@@ -1,7 +1,6 @@
 //! Parsers for gluster's keyword arguments, which follow the volume name.
 
-use brickd_admin::commands::BrickSpec;
-use brickd_admin::commands::bricks::{check_request, check_shape, parse};
+use mortar_admin_common::bricks::{BrickSpec, check_request, check_shape, parse};
 use mortar_common::name::volume_name_error;
 use mortar_common::values;
 use mortar_proto::control::{

@@ -394,7 +394,7 @@ async fn brick(command: BrickCommand, session: &Session<'_>) -> Result<Report, F
         BrickCommand::Stop { brick } => ("stop", brick),
         BrickCommand::Start { brick } => ("start", brick),
     };
-    let spec: brickd_admin::commands::BrickSpec = name.parse()?;
+    let spec: mortar_admin_common::bricks::BrickSpec = name.parse()?;
     let request = mortar_proto::control::BrickName {
         brick: spec.to_string(),
     };

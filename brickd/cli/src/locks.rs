@@ -105,7 +105,7 @@ pub async fn find_mount(
         .0
         .pop()
         .unwrap_or_default();
-    if let Some(why) = brickd_admin::commands::health::sets_without_primary(&status).first() {
+    if let Some(why) = mortar_admin_common::health::sets_without_primary(&status).first() {
         return Err(failed(format!("{why}: bring it back first")));
     }
     let primaries = status

@@ -1,9 +1,9 @@
 //! What `status` and `volume info` say about a volume's snapshots, schedules and geo-replication.
 
-use brickd_admin::commands::geo::status;
-use brickd_admin::commands::health::listed;
-use brickd_admin::commands::snapshots::schedule;
-use brickd_admin::commands::wall_clock::{format_secs, now_secs};
+use mortar_admin_common::geo_status;
+use mortar_admin_common::health::listed;
+use mortar_admin_common::snapshots::schedule;
+use mortar_admin_common::wall_clock::{format_secs, now_secs};
 use mortar_proto::registry::Volume;
 use serde_json::Value;
 
@@ -32,7 +32,7 @@ pub fn lines(volume: &Volume, bytes: Option<u64>) -> Vec<String> {
     let schedules = (!schedules.is_empty()).then(|| format!("Schedules: {schedules}"));
     let sessions = volume.geo_sessions().iter();
     let sessions =
-        sessions.map(|it| format!("Geo-replication: {}", status::summary_of(volume, it)));
+        sessions.map(|it| format!("Geo-replication: {}", geo_status::summary_of(volume, it)));
     snapshots
         .into_iter()
         .chain(schedules)
@@ -49,5 +49,5 @@ pub fn schedules_json(volume: &Volume) -> Vec<Value> {
 /// Returns the geo-replication sessions of `volume`, as `--json` prints them.
 pub fn sessions_json(volume: &Volume) -> Vec<Value> {
     let all = volume.geo_sessions().iter();
-    all.map(|it| status::json_of(volume, it)).collect()
+    all.map(|it| geo_status::json_of(volume, it)).collect()
 }

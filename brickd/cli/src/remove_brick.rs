@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use brickd_admin::commands::BrickSpec;
+use mortar_admin_common::bricks::BrickSpec;
 use mortar_proto::control::{
     BrickHeal, BrickState, HealAction, RemoveBrickStep, VolumeHealRequest, VolumeName,
     VolumeRemoveBrickRequest, VolumeStatusReply,

@@ -7,8 +7,8 @@ mod jobs;
 mod listing;
 mod schedules;
 
-use brickd_admin::commands::snapshots::schedule::with_timestamp;
-use brickd_admin::commands::wall_clock::now_secs;
+use mortar_admin_common::snapshots::schedule::with_timestamp;
+use mortar_admin_common::wall_clock::now_secs;
 use mortar_proto::control::volume_snapshot_request::What;
 use mortar_proto::control::{SnapshotCloneRequest, VolumeSnapshotRequest};
 use mortar_proto::data::FolderList;

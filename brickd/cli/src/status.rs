@@ -3,7 +3,7 @@
 use std::fmt::Write;
 use std::time::Duration;
 
-use brickd_admin::commands::overview::{VolumeOverview, capacity, clients, tls_state};
+use mortar_admin_common::overview::{VolumeOverview, capacity, clients, tls_state};
 use mortar_proto::control::{BrickState, CopyRole, Empty};
 use serde::Serialize;
 use serde_json::{Value, json};

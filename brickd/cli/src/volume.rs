@@ -3,7 +3,7 @@
 
 use std::fmt::Write;
 
-use brickd_admin::commands::health::listed;
+use mortar_admin_common::health::listed;
 use mortar_common::{BrickId, Incarnation, VolumeId};
 use mortar_proto::control::disk_request::What;
 use mortar_proto::control::{
@@ -179,7 +179,7 @@ async fn delete(name: String, words: &[String], session: &Session<'_>) -> Result
     // Without the question, brickd says why it refuses.
     let may_succeed = volume.is_some_and(|it| {
         it.status() != VolumeStatus::VolumeStarted
-            && brickd_admin::commands::check_no_snapshots(it).is_ok()
+            && brickd_registry::check_no_snapshots(it).is_ok()
     });
     if force == Force::No && (may_succeed || session.prompter() != Prompter::Stdin) {
         session.prompter().confirm(&what, DELETE_QUESTION)?;

@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use brickd_admin::commands::health::role_name;
+use mortar_admin_common::health::role_name;
 use mortar_common::{BrickId, Incarnation, SessionId};
 use mortar_proto::control::{BrickState, VolumeStatusReply};
 use mortar_proto::data::LogStatus;

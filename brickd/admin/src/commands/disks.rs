@@ -10,6 +10,8 @@ mod runner;
 mod survey;
 
 use brickd_registry::has_host_name;
+use mortar_admin_common::brick_hosts::resolve_brick_hosts;
+use mortar_admin_common::bricks::BrickSpec;
 use mortar_common::events::{self, Kind};
 use mortar_proto::control::disk_request::What;
 use mortar_proto::control::{DiskReply, DiskRequest, Done, ZoneRequest};
@@ -17,9 +19,7 @@ use mortar_proto::registry::{
     ChangeInventory, Disk, Pause, Peer, SetZone, View, change_inventory, command,
 };
 
-use super::volumes::resolve_brick_hosts;
-use super::{AdminService, BrickSpec, ProposeError, Refusal};
-pub use explain::{disk_json, plan_json};
+use super::{AdminService, ProposeError, Refusal};
 pub(super) use survey::PlannerMemory;
 
 /// Maximum length of a zone's name.

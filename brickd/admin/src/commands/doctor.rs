@@ -7,11 +7,13 @@ use std::time::Duration;
 
 use brickd_options::MountAccess;
 use futures::future::join_all;
+use mortar_admin_common::health::{self, brick_name};
+use mortar_admin_common::overview::VolumeOverview;
+use mortar_admin_common::snapshots::timetable;
 use mortar_proto::control::{BrickState, CopyRole, DoctorReply, Examined, Finding, PeerState};
 use mortar_proto::registry::View;
 
-use super::health::{self, brick_name};
-use super::overview::{PoolOverview, VolumeOverview};
+use super::overview::PoolOverview;
 use super::{AdminService, access_summary, lost_set};
 use network::PeerReport;
 
@@ -292,8 +294,7 @@ fn volume_findings(
         findings.push(hint(&format!("{name}: {issue}"), cure));
     }
     for schedule in known.schedules() {
-        if !schedule.needs_both_days && super::snapshots::timetable::needs_both_days(&schedule.cron)
-        {
+        if !schedule.needs_both_days && timetable::needs_both_days(&schedule.cron) {
             let (job, cron) = (&schedule.name, &schedule.cron);
             findings.push(hint(
                 &format!("{name}: the schedule {job} runs whenever one of the two days in '{cron}' matches, but cron(8) needs both"),

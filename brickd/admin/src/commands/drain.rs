@@ -4,6 +4,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use futures::future::join_all;
+use mortar_admin_common::health::bytes_usable;
 use mortar_common::ids::random_id;
 use mortar_proto::control::BrickState;
 use mortar_proto::data::DiskSpace;
@@ -12,7 +13,6 @@ use mortar_proto::registry::{AllowDirectoryMoves, DrainSet, ReplicaSet, Volume, 
 use mortar_proto::wire::LEVEL_MIGRATIONS;
 
 use super::expand::older_client;
-use super::health::bytes_usable;
 use super::replace::OutgoingBrick;
 use super::{AdminService, Refusal};
 

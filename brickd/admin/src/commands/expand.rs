@@ -2,6 +2,8 @@
 //!
 //! New files and directories are placed in the new sets immediately. Existing data is not moved.
 
+use mortar_admin_common::brick_hosts::resolve_brick_hosts;
+use mortar_admin_common::bricks::{self, BrickSpec};
 use mortar_common::BrickId;
 use mortar_common::placement::{FORMER_LAYOUTS_MAX, Layout};
 use mortar_proto::INTER_SET_MOUNT_POINT;
@@ -16,10 +18,9 @@ use mortar_proto::registry::{
 };
 use mortar_proto::wire::LEVEL_SETS;
 
-use super::bricks::{self, BrickSpec};
 use super::provisioning::{PlannedBrick, Provisioning, new_sets};
 use super::state_reason::reason_of;
-use super::volumes::{resolve_brick_hosts, shares_a_host_in_its_set};
+use super::volumes::shares_a_host_in_its_set;
 use super::{AdminService, Refusal, START_WAIT_MAX};
 
 impl AdminService {

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use mortar_admin_common::health::{LISTED_MAX, brick_name, by_cause, listed};
 use mortar_common::ids::random_id;
 use mortar_proto::control::{BrickState, CopyReason, CopyRole};
 use mortar_proto::registry::command::What;
@@ -11,7 +12,6 @@ use mortar_proto::restore_marks::RestoreMark;
 
 use super::POLL_INTERVAL;
 use super::generations::mask_other_generations;
-use super::health::{LISTED_MAX, brick_name, by_cause, listed};
 use super::state_reason::reason_of;
 use super::{AdminService, Refusal, START_WAIT_MAX};
 

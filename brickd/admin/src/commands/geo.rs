@@ -13,7 +13,6 @@ mod link;
 mod offer;
 mod service;
 mod session;
-pub mod status;
 
 use mortar_common::ids::random_id;
 use mortar_proto::registry::change_snapshots::What;

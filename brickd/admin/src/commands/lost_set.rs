@@ -6,15 +6,16 @@
 
 use std::time::Duration;
 
+use mortar_admin_common::bricks;
+use mortar_admin_common::health::brick_name;
 use mortar_proto::control::{PrepareStep, VolumeReplaceBrickRequest};
 use mortar_proto::registry::{Brick, BrickStatus, ReplicaSet, View, Volume};
 
 use super::POLL_INTERVAL;
-use super::health::brick_name;
 use super::move_targets::choose_move_targets;
 use super::provisioning::{PlannedBrick, Provisioning};
 use super::replace::{OutgoingBrick, recreated_empty_message};
-use super::{AdminService, Refusal, bricks};
+use super::{AdminService, Refusal};
 
 /// Maximum wait for the first new brick of a set to start serving.
 const PRIMARY_WAIT_MAX: Duration = Duration::from_secs(20);

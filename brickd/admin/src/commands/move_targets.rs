@@ -3,12 +3,12 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
 
+use mortar_admin_common::bricks::BrickSpec;
 use mortar_common::BrickId;
 use mortar_proto::control::BrickState;
 use mortar_proto::registry::{Brick, ReplicaSet, View, Volume};
 
 use super::Refusal;
-use super::bricks::BrickSpec;
 use super::provisioning::PlannedBrick;
 
 /// A planned replica, and the existing brick whose disk it will share.

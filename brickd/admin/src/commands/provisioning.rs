@@ -3,6 +3,8 @@
 
 use brickd_store::brick::BRICKS_DIR;
 use futures::future::join_all;
+use mortar_admin_common::bricks::BrickSpec;
+use mortar_admin_common::wall_clock::now_secs;
 use mortar_common::placement::Layout;
 use mortar_common::{BrickId, VolumeId};
 use mortar_proto::control::{PrepareBrickRequest, PrepareStep};
@@ -12,8 +14,6 @@ use mortar_proto::registry::{
     Brick, BrickStatus, Epoch, Limits, Peer, ReplicaSet, View, Volume, VolumeStatus,
 };
 
-use super::bricks::BrickSpec;
-use super::wall_clock::now_secs;
 use super::{AdminService, ProposeError, Refusal};
 
 /// A brick to be provisioned: its location and ids.

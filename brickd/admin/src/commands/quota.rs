@@ -9,6 +9,7 @@ pub(super) mod jobs;
 use std::time::Duration;
 
 use brickd_options::{Access, Options};
+use mortar_admin_common::health::missing_quota_directory;
 use mortar_common::{FsError, Gfid, ProjectId};
 use mortar_proto::control::{QuotaAction, VolumeQuotaRequest};
 use mortar_proto::quota::Resource;
@@ -99,7 +100,7 @@ impl AdminService {
                     return Err(Refusal(format!(
                         "{}: {}",
                         old.path,
-                        missing_directory(name)
+                        missing_quota_directory(name)
                     )));
                 }
                 id = self.update_quota(name, old, Quota::rescan).await?;
@@ -558,15 +559,6 @@ fn detach_claim(quota: &mut Quota) {
     if quota.state() == QuotaState::QuotaDeleting {
         quota.set_state(QuotaState::QuotaActive);
     }
-}
-
-/// Returns the message for a quota of `volume` whose directory was removed (state `missing`), with
-/// the remedy.
-pub(super) fn missing_directory(volume: &str) -> String {
-    format!(
-        "the directory of this quota was removed, so the limit is not enforced, not even in a new \
-         directory of that name: set the limit again, or remove it, with 'mortar volume quota {volume}'"
-    )
 }
 
 fn enabled(volume: &Volume) -> Result<&Quotas, Refusal> {

@@ -1,6 +1,7 @@
 //! `volume rebalance V start|pause|stop`: controls the migration of files from fuller replica sets
 //! to those with more free space.
 
+use mortar_admin_common::wall_clock::now_secs;
 use mortar_common::ids::random_id;
 use mortar_proto::control::VolumeRebalanceRequest;
 use mortar_proto::registry::command::What;
@@ -8,7 +9,6 @@ use mortar_proto::registry::{Rebalance, RebalanceStatus, SetRebalance, VolumeSta
 
 use super::expand::check_client_releases;
 use super::{AdminService, Refusal};
-use crate::commands::wall_clock::now_secs;
 
 impl AdminService {
     pub(super) async fn rebalance(

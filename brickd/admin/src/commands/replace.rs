@@ -13,6 +13,8 @@ mod successor;
 
 use std::time::Duration;
 
+use mortar_admin_common::brick_hosts::resolve_brick_hosts;
+use mortar_admin_common::bricks::{self, BrickSpec};
 use mortar_common::{BrickId, VolumeId};
 use mortar_proto::control::{
     CopyReason, PrepareBrickRequest, PrepareStep, ResetBrickStep, VolumeReplaceBrickRequest,
@@ -24,10 +26,9 @@ use mortar_proto::registry::{
 };
 
 use super::POLL_INTERVAL;
-use super::bricks::{self, BrickSpec};
 use super::provisioning::volume_id_of;
 use super::state_reason::reason_of;
-use super::volumes::{find_brick, resolve_brick_hosts};
+use super::volumes::find_brick;
 use super::{AdminService, ProposeError, Refusal};
 
 /// Maximum wait for a stopped brick to flush its data and close its directory.

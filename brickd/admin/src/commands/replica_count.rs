@@ -5,6 +5,8 @@
 //! removed is stopped first, and its set continues without it, as in [`super::replace`].
 
 use futures::future::join_all;
+use mortar_admin_common::brick_hosts::resolve_brick_hosts;
+use mortar_admin_common::bricks::{self, REPLICA_MAX};
 use mortar_common::BrickId;
 use mortar_proto::control::{
     PrepareStep, RemoveBrickStep, VolumeAddBrickRequest, VolumeRemoveBrickRequest,
@@ -12,10 +14,8 @@ use mortar_proto::control::{
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{ChangeCopies, NewCopy, ReplicaSet, Volume};
 
-use super::bricks::{self, REPLICA_MAX};
 use super::provisioning::{PlannedBrick, Provisioning};
 use super::replace::OutgoingBrick;
-use super::volumes::resolve_brick_hosts;
 use super::{AdminService, ProposeError, Refusal};
 
 impl AdminService {

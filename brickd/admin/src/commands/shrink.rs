@@ -7,6 +7,7 @@
 
 use std::collections::BTreeSet;
 
+use mortar_admin_common::bricks;
 use mortar_proto::control::{PrepareBrickRequest, RemoveBrickStep, VolumeRemoveBrickRequest};
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{Brick, BrickStatus, Limits, MoveSet, ReplicaSet, Volume};
@@ -14,7 +15,7 @@ use mortar_proto::registry::{Brick, BrickStatus, Limits, MoveSet, ReplicaSet, Vo
 use super::provisioning::PlannedBrick;
 use super::replace::OutgoingBrick;
 use super::replica_count::check_no_set_moving;
-use super::{AdminService, Refusal, bricks, compat};
+use super::{AdminService, Refusal, compat};
 
 impl AdminService {
     pub(super) async fn move_set(

@@ -7,13 +7,13 @@ mod lingering;
 mod reconcile;
 mod restore;
 mod restore_job;
-pub mod schedule;
-pub mod space;
+mod schedule;
+mod space;
 mod space_limit;
-pub mod timetable;
 pub(super) mod upkeep;
 
 use futures::future::join_all;
+use mortar_admin_common::snapshots::check_name;
 use mortar_common::FsError;
 use mortar_common::events::{self, Kind};
 use mortar_common::placement::SetIndex;
@@ -27,8 +27,6 @@ use mortar_proto::registry::{
 };
 use prost::Message;
 
-pub use self::create::check_name;
-pub use self::restore::{HAS_OTHER_CONTENT, IS_DAMAGED};
 pub(super) use self::restore_job::explain;
 use super::{AdminService, ProposeError, Refusal};
 
@@ -72,7 +70,7 @@ impl AdminService {
                     due_secs: 0,
                     ..wanted
                 };
-                create::check_name(&wanted.name)?;
+                check_name(&wanted.name)?;
                 self.check_first_snapshot(name, request.force).await?;
                 let note = self.create_snapshot(name, &wanted).await?;
                 events::record(

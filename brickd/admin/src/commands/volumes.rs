@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::fmt::Write;
 use std::time::Duration;
 
-use futures::future::join_all;
+use mortar_admin_common::brick_hosts::resolve_brick_hosts;
+use mortar_admin_common::bricks::{self, BrickSpec};
 use mortar_common::name::volume_name_error;
 use mortar_common::{BrickId, VolumeId};
 use mortar_proto::control::{
@@ -16,7 +17,6 @@ use mortar_proto::registry::{
     SetVolumeStatus, View, Volume, VolumeStatus,
 };
 
-use super::bricks::{self, BrickSpec};
 use super::force_start::is_excluded_by_recovery;
 use super::provisioning::{PlannedBrick, Provisioning};
 use super::state_reason::reason_of;
@@ -25,8 +25,6 @@ use brickd_registry::has_host_name;
 
 /// Maximum wait for stopped bricks to shut down.
 const STOP_WAIT_MAX: Duration = Duration::from_secs(10);
-/// Timeout for resolving a brick's host name.
-const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long `volume stop` waits for the buffered changes of mounts.
 const DRAIN_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
@@ -430,52 +428,4 @@ pub(super) fn shares_a_host_in_its_set(placed: &[(Peer, BrickSpec)], replica: u3
         let hosts: BTreeSet<u64> = set.iter().map(|(peer, _)| peer.id).collect();
         hosts.len() < set.len()
     })
-}
-
-/// Pairs each brick specification with the peer that hosts it, matching by host name first and then
-/// by resolved address. Fails if a host matches no peer, or if its address matches several.
-pub async fn resolve_brick_hosts(
-    peers: &[Peer],
-    specs: Vec<BrickSpec>,
-) -> Result<Vec<(Peer, BrickSpec)>, Refusal> {
-    let mut placed = Vec::with_capacity(specs.len());
-    for spec in specs {
-        let peer = match peers.iter().find(|peer| has_host_name(peer, &spec.host)) {
-            Some(peer) => peer.clone(),
-            None => peer_by_address(peers, &spec.host).await.ok_or_else(|| {
-                Refusal(format!(
-                    "Host {0} is not in 'Peer in Cluster' state: it is not a peer of this pool; \
-                     run 'mortar peer probe {0}' first",
-                    spec.host
-                ))
-            })?,
-        };
-        placed.push((peer, spec));
-    }
-    Ok(placed)
-}
-
-/// Returns the peer that shares a resolved IP address with `host`, or `None` if no peer or more
-/// than one does.
-async fn peer_by_address(peers: &[Peer], host: &str) -> Option<Peer> {
-    let wanted = addresses(host).await;
-    let resolved = peers
-        .iter()
-        .map(|peer| async move { (peer, addresses(&peer.host).await) });
-    let mut found = join_all(resolved)
-        .await
-        .into_iter()
-        .filter(|(_, of_peer)| of_peer.iter().any(|address| wanted.contains(address)));
-    match (found.next(), found.next()) {
-        (Some((peer, _)), None) => Some(peer.clone()),
-        _ => None,
-    }
-}
-
-async fn addresses(host: &str) -> Vec<std::net::IpAddr> {
-    let looked_up = tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host((host, 0)));
-    match looked_up.await {
-        Ok(Ok(found)) => found.map(|address| address.ip()).collect(),
-        Ok(Err(_)) | Err(_) => Vec::new(),
-    }
 }

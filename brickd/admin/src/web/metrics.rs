@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use mortar_admin_common::health::brick_name;
 use mortar_proto::control::{CopyRole, Coverage};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::encoding::text::encode;
@@ -13,7 +14,6 @@ use prometheus_client::registry::{Registry, Unit};
 
 use super::brick_metrics::BrickMetrics;
 use super::latencies;
-use crate::commands::health::brick_name;
 
 /// The metric values of one host.
 pub struct HostMetrics {

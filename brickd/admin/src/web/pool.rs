@@ -2,6 +2,8 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use mortar_admin_common::health::{bytes_usable, role_name};
+use mortar_admin_common::overview::{VolumeOverview, capacity, clients, tls_state};
 use mortar_common::latency::BOUNDS_US;
 use mortar_proto::control::{
     BrickHeal, BrickState, ClientState, PeerState, RegistryStatusReply, Relocations,
@@ -11,8 +13,7 @@ use mortar_proto::quota::{QuotaReport, Resource};
 use mortar_proto::registry::{RebalanceStatus, View, Volume, VolumeStatus};
 use serde_json::{Value, json};
 
-use crate::commands::health::{bytes_usable, role_name};
-use crate::commands::overview::{PoolOverview, VolumeOverview, capacity, clients, tls_state};
+use crate::commands::overview::PoolOverview;
 
 /// Serializes the pool overview as the body of `/pool.json`: `{host, release, time_ms, bounds_us,
 /// problems, peers, volumes}`.

@@ -44,7 +44,7 @@ impl QuotaMetrics {
         let reports = volume.quota_reports(bricks).into_iter();
         self.unenforced.push((
             volume.name.clone(),
-            crate::commands::health::quota_problems(volume).count() as i64,
+            mortar_admin_common::health::quota_problems(volume).count() as i64,
         ));
         // A quota without a directory limits nothing.
         for report in reports.filter(|it| it.quota.state() != QuotaState::QuotaMissing) {

@@ -3,15 +3,14 @@
 
 use std::fmt;
 
+use mortar_admin_common::geo_status;
+use mortar_admin_common::snapshots::schedule;
 use mortar_proto::control::BrickState;
 use mortar_proto::registry::{GeoRole, GeoSession, Snapshot, Volume};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::metrics::MetricType;
 use serde_json::{Value, json};
-
-use crate::commands::geo::status;
-use crate::commands::snapshots::schedule;
 
 /// Maximum number of snapshots whose space the metrics report. The largest are chosen.
 const SERIES_MAX: usize = 10_000;
@@ -68,12 +67,12 @@ const SESSION_GAUGES: [(&str, &str, Gauge); 5] = [
     (
         "geo_behind",
         "Whether the secondary's data is too old, or it has none and the session is not started",
-        |_, it| Some(status::is_behind(it).into()),
+        |_, it| Some(geo_status::is_behind(it).into()),
     ),
     (
         "geo_age_seconds",
         "Age of the secondary's data; absent during the first copy",
-        |_, it| status::age_secs(it),
+        |_, it| geo_status::age_secs(it),
     ),
     (
         "geo_interval_seconds",
@@ -83,7 +82,7 @@ const SESSION_GAUGES: [(&str, &str, Gauge); 5] = [
     (
         "geo_stalled",
         "Whether a geo-replication session cannot advance",
-        |volume, it| Some(status::stall_of(volume, it).is_some().into()),
+        |volume, it| Some(geo_status::stall_of(volume, it).is_some().into()),
     ),
 ];
 
@@ -124,7 +123,7 @@ pub fn sessions_for_page(volume: &Volume) -> Value {
     volume
         .geo_sessions()
         .iter()
-        .map(|it| status::json_of(volume, it))
+        .map(|it| geo_status::json_of(volume, it))
         .collect()
 }
 

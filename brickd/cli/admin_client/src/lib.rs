@@ -4,8 +4,8 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use brickd_admin::commands::{MESSAGE_BYTES_MAX, PORT};
 use hyper_util::rt::TokioIo;
+use mortar_admin_common::{MESSAGE_BYTES_MAX, PORT};
 use mortar_net::{Dialer, KeyDir, root_cause};
 use mortar_proto::control::admin_client::AdminClient;
 use mortar_proto::control::security_client::SecurityClient;
@@ -23,8 +23,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 #[error("{0}")]
 pub struct Failure(pub String);
 
-impl From<brickd_admin::commands::Refusal> for Failure {
-    fn from(refusal: brickd_admin::commands::Refusal) -> Self {
+impl From<mortar_admin_common::Refusal> for Failure {
+    fn from(refusal: mortar_admin_common::Refusal) -> Self {
         Failure(refusal.0)
     }
 }

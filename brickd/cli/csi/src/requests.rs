@@ -115,7 +115,7 @@ impl Pool {
             .collect();
         let port = secret
             .get("port")
-            .map_or(Ok(brickd_admin::commands::PORT), |it| it.trim().parse());
+            .map_or(Ok(mortar_admin_common::PORT), |it| it.trim().parse());
         let port = port.map_err(|_| {
             Status::invalid_argument("'port' in the Secret is not a TCP port number")
         })?;

@@ -1,9 +1,7 @@
 //! The output of `volume geo-replication status` and `config`.
 
-use brickd_admin::commands::geo::status::{
-    age_secs, json_of, pace_of, role_of, stall_of, status_of,
-};
-use brickd_admin::commands::wall_clock::format_time;
+use mortar_admin_common::geo_status::{age_secs, json_of, pace_of, role_of, stall_of, status_of};
+use mortar_admin_common::wall_clock::format_time;
 use mortar_proto::control::volume_snapshot_request::What;
 use mortar_proto::registry::{GeoCost, GeoSession, View, Volume};
 use serde_json::{Value, json};

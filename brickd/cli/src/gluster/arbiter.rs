@@ -1,8 +1,9 @@
 //! GlusterFS's `arbiter` and `thin-arbiter`. An arbiter tells which replica is current. Mortar's registry knows
 //! that, so the arbiter's host only has to be a peer.
 
-use brickd_admin::commands::{BrickSpec, resolve_brick_hosts};
 use brickd_options::ARBITER_KEY;
+use mortar_admin_common::brick_hosts::resolve_brick_hosts;
+use mortar_admin_common::bricks::BrickSpec;
 use mortar_proto::control::VolumeSetRequest;
 use mortar_proto::registry::Volume;
 

@@ -1,6 +1,6 @@
 //! `snapshot delete`, and its question, which says what the deletion frees.
 
-use brickd_admin::commands::snapshots::space::Space;
+use mortar_admin_common::snapshots::space::Space;
 use mortar_proto::control::VolumeSnapshotRequest;
 use mortar_proto::control::volume_snapshot_request::What;
 use mortar_proto::registry::{SnapshotIds, View};

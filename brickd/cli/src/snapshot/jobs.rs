@@ -123,7 +123,7 @@ fn json_of(volume: &Volume, job: &RestoreJob) -> Value {
         "volume": volume.name, "job": job.number, "snapshot": job.source_name,
         "directory": job.path, "state": state_of(job), "progress": job.progress,
         "total": job.total, "message": note_of(volume, job),
-        "damage": job.damage.as_ref().map(brickd_admin::commands::geo::status::json_of_damage),
+        "damage": job.damage.as_ref().map(mortar_admin_common::geo_status::json_of_damage),
     })
 }
 

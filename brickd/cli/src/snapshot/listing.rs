@@ -1,7 +1,7 @@
 //! The output of `snapshot list`, `info` and `status`.
 
-use brickd_admin::commands::snapshots::space::Space;
-use brickd_admin::commands::wall_clock::format_time;
+use mortar_admin_common::snapshots::space::Space;
+use mortar_admin_common::wall_clock::format_time;
 use mortar_proto::data::FolderState;
 use mortar_proto::registry::{Snapshot, View, Volume};
 use serde_json::{Value, json};

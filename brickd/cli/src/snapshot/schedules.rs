@@ -1,8 +1,8 @@
 //! `snapshot schedule`.
 
-use brickd_admin::commands::snapshots::schedule::json_of;
-use brickd_admin::commands::snapshots::timetable::{self, Timetable};
-use brickd_admin::commands::wall_clock::now_secs;
+use mortar_admin_common::snapshots::schedule::json_of;
+use mortar_admin_common::snapshots::timetable::{self, Timetable};
+use mortar_admin_common::wall_clock::now_secs;
 use mortar_common::values;
 use mortar_proto::control::volume_snapshot_request::What;
 use mortar_proto::registry::{Schedule, View, Volume};

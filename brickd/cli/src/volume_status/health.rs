@@ -1,8 +1,8 @@
 //! `mortar volume status --check`: a health check that prints only problems, for scripts and
 //! monitoring.
 
-use brickd_admin::commands::health;
-use brickd_admin::commands::overview::VolumeOverview;
+use mortar_admin_common::health;
+use mortar_admin_common::overview::VolumeOverview;
 use mortar_proto::control::{Empty, HealAction, PeerState, VolumeHealRequest};
 use serde_json::json;
 

@@ -1,13 +1,15 @@
 //! `disk add`: checks file systems, marks them, and enters them in the registry.
 
 use futures::future::join_all;
+use mortar_admin_common::brick_hosts::resolve_brick_hosts;
+use mortar_admin_common::bricks;
+use mortar_admin_common::bricks::BrickSpec;
 use mortar_common::ids::random_id;
 use mortar_proto::control::local_disk_request::What;
 use mortar_proto::control::{DiskNames, DiskState, LocalDiskRequest};
 use mortar_proto::registry::{AddDisks, Disk, Peer, View, change_inventory};
 
-use crate::commands::volumes::resolve_brick_hosts;
-use crate::commands::{AdminService, BrickSpec, ProposeError, Refusal, bricks};
+use crate::commands::{AdminService, ProposeError, Refusal};
 
 /// A disk that is being added.
 struct Candidate {

@@ -2,16 +2,15 @@
 
 use brickd_planner::Survey;
 use futures::future::join_all;
+use mortar_admin_common::health::{self, listed};
 use mortar_proto::control::disk_request::What;
 use mortar_proto::control::{
     DiskReport, DiskRequest, DiskState, Finding, HealAction, Outlook, PlanLine, VolumeHealRequest,
 };
 use mortar_proto::registry::{Brick, Disk, Remains, View};
-use serde_json::{Value, json};
 
 use super::purge::doubt_about;
 use crate::commands::AdminService;
-use crate::commands::health::{self, listed};
 use crate::commands::peer_rpc::unreachable_message;
 
 /// Maximum number of lines of the plan in the report of `doctor`, for each outlook.
@@ -49,45 +48,6 @@ fn report_on(view: &View, disk: &Disk, state: Option<&DiskState>) -> DiskReport 
         bricks: bricks as u32,
         former_bricks: formers.filter(is_on_it).map(|it| it.path.clone()).collect(),
     }
-}
-
-/// Formats a disk as `{name, zone, status, problem, bytes_total, bytes_free, inodes, inodes_free, bricks,
-/// former_bricks, unknown}`. The last two list directories.
-pub fn disk_json(report: &DiskReport) -> Value {
-    let state = report.state.clone().unwrap_or_default();
-    json!({
-        "name": report.name,
-        "zone": Some(&report.zone).filter(|it| !it.is_empty()),
-        "status": report.status,
-        "problem": Some(&state.problem).filter(|it| !it.is_empty()),
-        "bytes_total": state.total.map(|it| it.bytes),
-        "bytes_free": state.free.map(|it| it.bytes),
-        "inodes": state.total.map(|it| it.objects),
-        "inodes_free": state.free.map(|it| it.objects),
-        "bricks": report.bricks,
-        "former_bricks": report.former_bricks,
-        "unknown": state.unknown,
-    })
-}
-
-/// Formats a line of the plan as `{volume, sets, outlook, text, progress: {bytes, bytes_total,
-/// seconds_left}}`. `text` is the whole line.
-pub fn plan_json(line: &PlanLine) -> Value {
-    let progress = line.progress.map(|it| {
-        json!({ "bytes": it.bytes, "bytes_total": it.bytes_total, "seconds_left": it.seconds_left })
-    });
-    json!({
-        "volume": Some(&line.volume).filter(|it| !it.is_empty()),
-        "sets": line.sets,
-        "outlook": match line.outlook() {
-            Outlook::Working => "working",
-            Outlook::Waiting => "waiting",
-            Outlook::Blocked => "blocked",
-            Outlook::Advice => "advice",
-        },
-        "text": line.to_string(),
-        "progress": progress,
-    })
 }
 
 fn line(outlook: Outlook, text: String) -> PlanLine {

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use mortar_admin_common::health::listed;
 use mortar_common::VolumeId;
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{SetMovable, Volume, VolumeStatus};
 
 use super::Mode;
 use super::retire::describe_moves;
-use crate::commands::health::listed;
 use crate::commands::provisioning::{PlannedBrick, Provisioning};
 use crate::commands::{AdminService, Refusal};
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use brickd_registry::obstacle_to_maintenance;
+use mortar_admin_common::wall_clock::now_secs;
 use mortar_common::events::{self, Kind};
 use mortar_common::ids::random_id;
 use mortar_common::values::format_roughly;
@@ -12,7 +13,6 @@ use mortar_proto::registry::{
     EndMaintenance, Maintenance, Peer, StartMaintenance, View, VolumeStatus,
 };
 
-use crate::commands::wall_clock::now_secs;
 use crate::commands::{AdminService, POLL_INTERVAL, Refusal};
 
 /// How long `start` waits for the handovers.

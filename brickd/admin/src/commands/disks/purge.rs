@@ -2,6 +2,7 @@
 
 use brickd_planner::{Change, SetState, Survey};
 use brickd_store::brick::Decider;
+use mortar_admin_common::health::listed;
 use mortar_proto::control::{Deletion, local_disk_request};
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{
@@ -10,7 +11,6 @@ use mortar_proto::registry::{
 
 use super::add::request_of;
 use super::{Mode, Selection, no_such_disk};
-use crate::commands::health::listed;
 use crate::commands::{AdminService, Refusal};
 
 /// What one purge does.

@@ -1,12 +1,12 @@
 //! `disk retire`: marks a disk or a host, whose bricks the planner then moves elsewhere.
 
 use brickd_planner::Relocation;
+use mortar_admin_common::health::{self, listed};
 use mortar_common::values::format_bytes;
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{ChangeInventory, Command, Disk, RetireDisks, View, change_inventory};
 
 use super::{Mode, Selection, no_such_disk};
-use crate::commands::health::{self, listed};
 use crate::commands::{AdminService, Refusal};
 
 /// Returns a sentence about `moves`, and a line for each.

@@ -5,14 +5,15 @@ use std::time::{Duration, Instant};
 
 use brickd_planner::{SetId, Size, Survey, Timers};
 use futures::future::join_all;
+use mortar_admin_common::geo_status;
 use mortar_proto::control::DiskState;
 use mortar_proto::control::local_disk_request::What;
 use mortar_proto::data::DiskSpace;
 use mortar_proto::registry::{GeoSession, View};
 
 use super::add::request_of;
+use crate::commands::AdminService;
 use crate::commands::generations::mask_other_generations;
-use crate::commands::{AdminService, geo};
 
 /// A size is measured again after this long, or after this many times as long as its count took.
 const SIZE_AGE_MIN: Duration = Duration::from_secs(60);
@@ -75,7 +76,7 @@ impl AdminService {
     pub(super) async fn survey(&self, view: &View) -> Survey {
         let (bricks, disks) = tokio::join!(self.brick_states(view, ""), self.disk_states(view));
         let is_late = |it: &GeoSession| {
-            geo::status::is_behind(it)
+            geo_status::is_behind(it)
                 && it
                     .report
                     .as_ref()

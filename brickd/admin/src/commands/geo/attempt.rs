@@ -12,6 +12,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use futures::future::{Either, select};
+use mortar_admin_common::geo_status;
+use mortar_admin_common::wall_clock::now_secs;
 use mortar_common::events::{self, Kind};
 use mortar_common::ids::random_id;
 use mortar_common::{FsError, Gfid};
@@ -33,7 +35,6 @@ use super::expiry::{self, is_unnamed};
 use super::link::{self, Link};
 use crate::commands::job_retries::TICK;
 use crate::commands::snapshots::explain;
-use crate::commands::wall_clock::now_secs;
 use crate::commands::{AdminService, Refusal};
 use brickd_jobs::volume_tree::round::{Base, Progress, Purpose, Round, Suspects, suspects_of};
 use brickd_jobs::volume_tree::snapshot::SnapshotTree;
@@ -199,7 +200,7 @@ impl Attempt<'_> {
             let damage = it.report().damage.filter(|_| it.role() == GeoSecondary);
             it.report = Some(GeoReport {
                 failure: match (failure, damage) {
-                    ("", Some(damage)) => super::status::outdated_files(&damage),
+                    ("", Some(damage)) => geo_status::outdated_files(&damage),
                     (failure, _) => failure.to_owned(),
                 },
                 running,
@@ -639,7 +640,7 @@ impl Attempt<'_> {
                 last: if is_idle { old.last } else { Some(cost) },
                 failure: damage
                     .as_ref()
-                    .map(super::status::outdated_files)
+                    .map(geo_status::outdated_files)
                     .unwrap_or_default(),
                 damage: damage.clone(),
                 running: None,

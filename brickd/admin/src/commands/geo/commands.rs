@@ -1,6 +1,7 @@
 //! The commands of `volume geo-replication`. They change the registry, and [`super::session`] does
 //! the work.
 
+use mortar_admin_common::wall_clock::now_secs;
 use mortar_common::Gfid;
 use mortar_common::events::{self, Kind};
 use mortar_common::ids::random_id;
@@ -19,7 +20,6 @@ use mortar_proto::registry::{
 use super::link::{endpoint, explain};
 use super::session::adopt;
 use crate::commands::job_retries::TICK;
-use crate::commands::wall_clock::now_secs;
 use crate::commands::{AdminService, Refusal};
 use brickd_jobs::volume_tree::Node;
 use brickd_registry::check_primary;

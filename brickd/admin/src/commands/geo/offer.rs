@@ -3,14 +3,15 @@
 
 use std::time::Duration;
 
+use mortar_admin_common::geo_status;
+use mortar_admin_common::overview::capacity;
+use mortar_admin_common::wall_clock::now_secs;
 use mortar_common::ids::random_id;
 use mortar_proto::control::{GeoObject, GeoOffer, GeoOfferRequest};
 use mortar_proto::registry::GeoRole::{GeoDemoted, GeoPrimary, GeoSecondary};
 use mortar_proto::registry::{GeoState, Quota, QuotaState, Round, Snapshot, Volume};
 
 use super::expiry::is_unnamed;
-use crate::commands::overview::capacity;
-use crate::commands::wall_clock::now_secs;
 use crate::commands::{AdminService, Refusal};
 use brickd_jobs::volume_tree::changes::CHANGED_MAX;
 
@@ -53,7 +54,7 @@ impl AdminService {
         let last = match (session.role(), request.role()) {
             // The bricks still have a secondary's fence, so they may be in the middle of a round.
             (GeoPrimary, _) if is_fenced && volume.as_secondary().is_none() => {
-                return Err(Refusal(super::status::lost_role(name)));
+                return Err(Refusal(geo_status::lost_role(name)));
             }
             (GeoPrimary, _) if settings.state() == GeoState::GeoStarted => {
                 brickd_registry::check_primary(&volume)

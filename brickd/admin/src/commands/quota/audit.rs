@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use futures::future::try_join_all;
+use mortar_admin_common::health::{brick_name, missing_quota_directory};
 use mortar_proto::control::{BrickState, CheckAsk, CheckFinding, CheckRequest};
 use mortar_proto::registry::{Brick, Quota, QuotaState, View, Volume};
 
-use crate::commands::health::brick_name;
 use crate::commands::{AdminService, Refusal};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -50,7 +50,7 @@ impl AdminService {
         for quota in &quotas {
             match quota.state() {
                 QuotaState::QuotaMissing => {
-                    findings.push(finding(&quota.path, super::missing_directory(&volume.name)))
+                    findings.push(finding(&quota.path, missing_quota_directory(&volume.name)))
                 }
                 QuotaState::QuotaActive => match self.audit_tags(&volume, quota).await {
                     Ok(found) => findings.extend(found),

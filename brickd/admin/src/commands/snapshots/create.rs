@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
+use mortar_admin_common::wall_clock::now_secs;
 use mortar_common::FsError;
 use mortar_common::ids::random_id;
-use mortar_common::name::NAME_BYTES_MAX;
 use mortar_proto::data::SnapshotAction::{
     SnapshotAbort, SnapshotCut, SnapshotHold, SnapshotPrepare, SnapshotQuiesce, SnapshotSeal,
 };
@@ -13,7 +13,6 @@ use mortar_proto::registry::change_snapshots::What;
 use mortar_proto::registry::{QuotaState, Snapshot, SnapshotIds, SnapshotState, Volume};
 
 use super::{Replies, order};
-use crate::commands::wall_clock::now_secs;
 use crate::commands::{AdminService, ProposeError, Refusal};
 use brickd_jobs::volume_tree::components;
 
@@ -27,22 +26,6 @@ const PROJECTS_MAX: usize = 256;
 const DESCRIPTION_BYTES_MAX: usize = 1024;
 /// Part of the refusal for a lack of space.
 pub(super) const IS_FULL: &str = "is full";
-
-/// Validates the name of a snapshot or a snapshot schedule. The error states the naming rule.
-pub fn check_name(name: &str) -> Result<(), Refusal> {
-    let is_plain = |it: char| it.is_alphanumeric() || "-_.@:+".contains(it);
-    match (1..=NAME_BYTES_MAX).contains(&name.len())
-        && name.chars().all(is_plain)
-        && !name.starts_with(['-', '.'])
-        && !["all", "volume"].contains(&name)
-    {
-        true => Ok(()),
-        false => Err(Refusal(format!(
-            "'{}' is not a valid name: use up to {NAME_BYTES_MAX} bytes of letters, digits and '-_.@:+', begin with neither '-' nor '.', and avoid 'all' and 'volume'",
-            name.escape_debug()
-        ))),
-    }
-}
 
 /// Returns two lists of quota ids for a snapshot of the directory with quota `id`: `id` followed by
 /// the quotas nested in it, and the enclosing quotas. Both are empty if `id` is `None`. Fails if

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use brickd_jobs::volume_tree::changes::CHANGED_MAX;
 use brickd_jobs::volume_tree::diff::DiffError;
+use mortar_admin_common::wall_clock::now_secs;
 use mortar_common::FsError;
 use mortar_common::ids::random_id;
 use mortar_proto::control::{Difference, Done, SnapshotDiffReply, SnapshotDiffRequest};
@@ -17,7 +18,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::explain;
-use crate::commands::wall_clock::now_secs;
 use crate::commands::{AdminService, Refusal};
 
 /// An empty reply shows this often that the comparison is still running.

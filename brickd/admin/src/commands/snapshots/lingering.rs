@@ -4,6 +4,8 @@
 //! The replica sets know which snapshots have been read in the last seconds, and a mount keeps
 //! reading those that its programs use.
 
+use mortar_admin_common::health::{bytes_usable, listed};
+use mortar_admin_common::wall_clock::now_secs;
 use mortar_proto::data::SnapshotAction::SnapshotList;
 use mortar_proto::registry::change_snapshots::What;
 use mortar_proto::registry::{LingerSnapshots, Snapshot, Volume};
@@ -12,8 +14,6 @@ use mortar_proto::wire::LEVEL_HOLDS;
 use mortar_sys::{HashMap, is_planted, now_ms};
 
 use super::{Replies, order};
-use crate::commands::health::bytes_usable;
-use crate::commands::wall_clock::now_secs;
 use crate::commands::{AdminService, Refusal};
 
 /// A snapshot lingers for at most this long.
@@ -60,7 +60,7 @@ impl AdminService {
         self.change_snapshots(name, What::Linger(order)).await?;
         ids.retain(|id| read.iter().all(|it| it.id != *id));
         let note = self.delete_snapshots(name, ids).await?;
-        let names = crate::commands::health::listed(read.iter().map(|it| it.name.clone()));
+        let names = listed(read.iter().map(|it| it.name.clone()));
         let first = read[0].lingering_name();
         Ok(format!(
             "Programs have just read {names}. The space is freed once they are done, after a day, or \

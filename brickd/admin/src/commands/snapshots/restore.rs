@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use brickd_options::{Access, Options};
+use mortar_admin_common::snapshots::{HAS_OTHER_CONTENT, IS_DAMAGED};
 use mortar_common::events::{self, Kind};
 use mortar_common::name::{PRIVATE_DIR, QUARANTINE_DIR, SPLIT_BRAIN_DIR, is_reserved};
 use mortar_common::{FsError, Gfid, history};
@@ -23,13 +24,6 @@ use crate::commands::quota::normalize;
 use crate::commands::{AdminService, ProposeError, Refusal};
 use brickd_jobs::volume_tree::snapshot::SnapshotTree;
 use brickd_jobs::volume_tree::{Node, Tree};
-
-/// Part of the error message when a snapshot is to be copied into a Kubernetes volume that is not
-/// empty. The CSI driver looks for it, also in the replies of older releases.
-pub const HAS_OTHER_CONTENT: &str = "has other content";
-/// Part of the error message when a damaged snapshot is to be restored or copied. The CSI driver
-/// looks for it, also in the replies of older releases.
-pub const IS_DAMAGED: &str = "is damaged";
 
 /// Returns the snapshot that `request` names, and the draft of a job that copies all of it to a
 /// volume's root. Fails if the snapshot is deleted or damaged.

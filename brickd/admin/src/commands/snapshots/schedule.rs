@@ -4,23 +4,19 @@
 //! success. If they expired by age, a wrong clock or a long outage would delete them all.
 //! If a full disk refuses the new one, the oldest expires all the same, unless it is the last. That may be what makes room.
 
+use mortar_admin_common::snapshots::check_name;
+use mortar_admin_common::snapshots::schedule::with_timestamp;
+use mortar_admin_common::snapshots::timetable::{self, Timetable};
+use mortar_admin_common::wall_clock::now_secs;
 use mortar_proto::registry::change_snapshots::What;
-use mortar_proto::registry::{Schedule, Snapshot, SwapSchedule, Volume};
+use mortar_proto::registry::{Schedule, Snapshot, SwapSchedule};
 use mortar_proto::wire::LEVEL_HOLDS;
-use serde_json::{Value, json};
 
-use super::create::{IS_FULL, check_name};
-use super::timetable::{self, Timetable};
-use crate::commands::wall_clock::{format_time, now_secs};
+use super::create::IS_FULL;
 use crate::commands::{AdminService, Refusal};
 
 /// A snapshot that is later than this is named after its real time, at which Samba then shows it.
 const PUNCTUAL_SECS: i64 = 60;
-
-/// Appends a time to a snapshot's name, as GlusterFS does.
-pub fn with_timestamp(name: &str, secs: i64) -> String {
-    format!("{name}_GMT-{}", format_time(secs, "%Y.%m.%d-%H.%M.%S"))
-}
 
 fn name_at(schedule: &Schedule, volume: &str, secs: i64) -> String {
     with_timestamp(&format!("Scheduled-{}-{volume}", schedule.name), secs)
@@ -37,24 +33,6 @@ fn is_for(snapshot: &Snapshot, schedule: &Schedule, volume: &str, due: i64) -> b
 pub(super) fn owed(schedule: &Schedule) -> Option<i64> {
     let due = Timetable::of(schedule).ok()?.last_due(now_secs());
     due.filter(|it| *it != schedule.done_secs)
-}
-
-/// Returns the state of `schedule` in `volume`, as `--json` prints it.
-pub fn json_of(volume: &Volume, schedule: &Schedule) -> Value {
-    let timetable = Timetable::of(schedule).ok();
-    let last = volume
-        .ready_snapshots()
-        .rfind(|it| it.schedule == schedule.name);
-    json!({
-        "name": schedule.name, "cron": schedule.cron, "volume": volume.name,
-        "directory": if schedule.path.is_empty() { "/" } else { &schedule.path },
-        "keep": schedule.keep, "failure": schedule.failure,
-        "time_zone": timetable.as_ref().map(Timetable::zone),
-        "last_secs": last.map(|it| it.created_secs),
-        "next_secs": timetable.and_then(|it| it.next_due(now_secs())),
-        "max_bytes": Some(schedule.bytes_max).filter(|it| *it != 0),
-        "exceeds_limit": schedule.exceeds_limit,
-    })
 }
 
 impl AdminService {

@@ -5,13 +5,13 @@
 
 use std::time::Duration;
 
+use mortar_admin_common::snapshots::space::Space;
+use mortar_admin_common::snapshots::timetable::Timetable;
+use mortar_admin_common::wall_clock::now_secs;
 use mortar_proto::data::FolderList;
 use mortar_proto::registry::change_snapshots::What;
 use mortar_proto::registry::{Schedule, Snapshot, SwapSchedule, Volume};
 
-use super::space::Space;
-use super::timetable::Timetable;
-use crate::commands::wall_clock::now_secs;
 use crate::commands::{AdminService, Refusal};
 
 /// A younger snapshot is never deleted for its space.

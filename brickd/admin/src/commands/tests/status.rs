@@ -161,7 +161,7 @@ fn a_cause_that_many_sets_share_is_stated_once_and_without_destructive_advice() 
         );
         assert_eq!(message.matches("registry quorum").count(), 1);
         assert_eq!(
-            crate::commands::health::problems_of_bricks(&bricks).len(),
+            mortar_admin_common::health::problems_of_bricks(&bricks).len(),
             1
         );
     }

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use brickd_admin::commands::snapshots::{HAS_OTHER_CONTENT, IS_DAMAGED};
+use mortar_admin_common::snapshots::{HAS_OTHER_CONTENT, IS_DAMAGED};
 use mortar_common::ids::random_id;
 use mortar_proto::control::volume_snapshot_request::What;
 use mortar_proto::control::{QuotaAction, RestoreRequest, VolumeQuotaRequest};
@@ -99,7 +99,7 @@ impl Provisioner {
                 "the VolumeSnapshotClass has the unknown parameter '{unknown}': remove it"
             )));
         }
-        let name = match brickd_admin::commands::snapshots::check_name(required(&name, "a name")?) {
+        let name = match mortar_admin_common::snapshots::check_name(required(&name, "a name")?) {
             Ok(()) => name,
             Err(_) => format!("snapshot-{:016x}", xxh3_64(name.as_bytes())),
         };

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use mortar_proto::registry::{Peer, View};
 
-use super::Refusal;
+use crate::Refusal;
 
 /// Maximum length of a brick path in bytes. Paths inside the brick must still fit in PATH_MAX.
 pub const BRICK_PATH_BYTES_MAX: usize = 1024;
@@ -29,7 +29,7 @@ impl fmt::Display for BrickSpec {
 
 impl BrickSpec {
     /// Rewrites an error from the brick's host so that it names the brick as `HOST:/PATH`.
-    pub(super) fn qualify_error(&self, refusal: &Refusal) -> Refusal {
+    pub fn qualify_error(&self, refusal: &Refusal) -> Refusal {
         let (text, name) = (&refusal.0, self.to_string());
         Refusal(match text.contains(&self.path) {
             _ if text.contains(&name) => text.clone(),
@@ -130,7 +130,7 @@ pub fn parse(bricks: &[String]) -> Result<Vec<BrickSpec>, Refusal> {
 /// Returns a split-brain warning if a volume is replicated, has several replica `sets`, and its
 /// pool has exactly two `peers`. Such a volume cannot merge diverged replicas. Returns ""
 /// otherwise.
-pub(super) fn two_peer_warning(sets: u32, replica: u32, peers: usize) -> &'static str {
+pub fn two_peer_warning(sets: u32, replica: u32, peers: usize) -> &'static str {
     match sets > 1 && replica > 1 && peers == 2 {
         true => {
             "\nIf the network between the two hosts is partitioned and both accept writes \
@@ -143,14 +143,14 @@ pub(super) fn two_peer_warning(sets: u32, replica: u32, peers: usize) -> &'stati
 }
 
 /// The error message for two bricks of one replica set on the same host.
-pub(super) const SAME_HOST: &str = "Multiple bricks of a replicate volume are present on the same \
+pub const SAME_HOST: &str = "Multiple bricks of a replicate volume are present on the same \
     server. This setup is not optimal. Bricks should be on different nodes to have best fault \
     tolerant configuration. Use 'force' at the end of the command if you want to override this \
     behavior.";
 
 /// Fails if the path of a new brick equals, contains or is inside the path of another new or
 /// existing brick on the same peer.
-pub(super) fn check_no_overlap(view: &View, bricks: &[(Peer, BrickSpec)]) -> Result<(), Refusal> {
+pub fn check_no_overlap(view: &View, bricks: &[(Peer, BrickSpec)]) -> Result<(), Refusal> {
     for (at, (peer, spec)) in bricks.iter().enumerate() {
         for (other_peer, other) in &bricks[..at] {
             if other_peer.id == peer.id && (spec.path == other.path) {

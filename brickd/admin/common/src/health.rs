@@ -9,6 +9,8 @@ use mortar_proto::control::{
 use mortar_proto::data::LogStatus;
 use mortar_proto::registry::{Brick, Pause, QuotaState, View, Volume, VolumeStatus};
 
+use crate::geo_status;
+
 /// A disk with less than this percentage of its space or inodes free is reported.
 const FREE_PERCENT_MIN: u64 = 10;
 /// Maximum number of names in one message, and of messages that repeat one cause.
@@ -91,7 +93,7 @@ pub fn peer_problem(peer: &PeerState) -> Option<String> {
 
 /// Returns a problem message, with its fix, for each stopped managed volume in `view` that has a
 /// brick which `must_move`.
-pub(super) fn stopped_moves(view: &View, must_move: &dyn Fn(&Brick) -> bool) -> Vec<String> {
+pub fn stopped_moves(view: &View, must_move: &dyn Fn(&Brick) -> bool) -> Vec<String> {
     let waiting = view.volumes.values().filter(|it| {
         it.status() != VolumeStatus::VolumeStarted
             && brickd_options::is_managed(it)
@@ -200,6 +202,15 @@ fn quarantine_problems(status: &VolumeStatusReply) -> Vec<(String, String)> {
     bricks.map(of_brick).collect()
 }
 
+/// Returns the message for a quota of `volume` whose directory was removed (state `missing`), with
+/// the remedy.
+pub fn missing_quota_directory(volume: &str) -> String {
+    format!(
+        "the directory of this quota was removed, so the limit is not enforced, not even in a new \
+         directory of that name: set the limit again, or remove it, with 'mortar volume quota {volume}'"
+    )
+}
+
 /// Returns a problem message, with its fix, for each quota limit of `volume` that is not enforced.
 pub fn quota_problems(volume: &Volume) -> impl Iterator<Item = String> {
     let quotas = volume.quotas.iter().flat_map(|it| it.projects.values());
@@ -209,7 +220,7 @@ pub fn quota_problems(volume: &Volume) -> impl Iterator<Item = String> {
             format!(
                 "{}: {}",
                 it.path.escape_debug(),
-                super::quota::missing_directory(&volume.name)
+                missing_quota_directory(&volume.name)
             )
         })
 }
@@ -218,7 +229,7 @@ pub fn quota_problems(volume: &Volume) -> impl Iterator<Item = String> {
 /// stalled or behind.
 pub fn geo_problems(volume: &Volume) -> impl Iterator<Item = String> {
     let sessions = volume.geo_sessions().iter();
-    sessions.filter_map(|it| super::geo::status::problem_of(volume, it))
+    sessions.filter_map(|it| geo_status::problem_of(volume, it))
 }
 
 /// Returns the problem messages for a volume that is not started, each prefixed with its name. A
@@ -230,8 +241,8 @@ pub fn stopped_volume_problems(status: &VolumeStatusReply) -> Vec<String> {
     let behind = volume
         .geo_sessions()
         .iter()
-        .filter(|it| super::geo::status::is_behind(it));
-    let problems = behind.filter_map(|it| super::geo::status::problem_of(volume, it));
+        .filter(|it| geo_status::is_behind(it));
+    let problems = behind.filter_map(|it| geo_status::problem_of(volume, it));
     problems
         .map(|it| format!("{}: {it}", volume.name))
         .collect()

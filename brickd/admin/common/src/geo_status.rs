@@ -8,7 +8,7 @@ use mortar_proto::registry::{
 };
 use serde_json::{Value, json};
 
-use crate::commands::wall_clock::{format_secs, now_secs};
+use crate::wall_clock::{format_secs, now_secs};
 
 /// By how much the age of a secondary's data may exceed two intervals. The alert has the same rule.
 const LAG_SECS_MAX: u64 = 600;
@@ -29,7 +29,7 @@ pub fn age_secs(session: &GeoSession) -> Option<i64> {
 
 /// Returns the message for the volume `name` when its bricks belong to a geo-replication secondary,
 /// but a rolled-back registry lists it as the primary.
-pub(super) fn lost_role(name: &str) -> String {
+pub fn lost_role(name: &str) -> String {
     format!(
         "the registry is older than the bricks, which were being overwritten: if this volume was \
          the secondary, run 'stop', 'mortar snapshot abort {name} force' and 'demote'"
@@ -37,7 +37,7 @@ pub(super) fn lost_role(name: &str) -> String {
 }
 
 /// Returns the failure message for a transfer that has left out the unreadable objects in `damage`.
-pub(super) fn outdated_files(damage: &Damage) -> String {
+pub fn outdated_files(damage: &Damage) -> String {
     format!(
         "the last round was incomplete, because the primary cannot read {damage}: see 'mortar \
          doctor' there. Everything else is copied, and later rounds try again"

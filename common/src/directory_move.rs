@@ -9,8 +9,8 @@
 //! An entry's lock is one byte of its parent directory. So the set that receives the rename holds the
 //! exclusive lock, and refuses a request that has outlived it.
 //!
-//! Older releases serialize all moves by a lock on the whole root directory. It is taken too if the
-//! volume admits such clients.
+//! While a volume admits old clients, mounts of release 0.5.0 serialize all moves by a lock on the whole
+//! root directory, and verify only one path. Every mount must then take that lock too.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -46,7 +46,7 @@ pub struct Move {
 /// What a lock covers. Locks are taken in this type's order, which prevents deadlock.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum LockTarget {
-    /// The lock of older releases.
+    /// The whole root directory, while the volume admits old clients.
     WholeRoot,
     /// A directory entry.
     Entry {
@@ -93,8 +93,8 @@ pub struct Precautions {
 
 impl Precautions {
     /// Returns the locks to take and the ancestor paths to check so that `moves`, the directory
-    /// moves of one rename, cannot create a cycle. `layout` says whether old clients may be
-    /// mounted.
+    /// moves of one rename, cannot create a cycle. `layout` says whether the root's lock is
+    /// needed.
     pub fn of(moves: Vec<Move>, layout: &Layout) -> Self {
         let mut all = Precautions::default();
         for Move {
@@ -122,7 +122,7 @@ impl Precautions {
                 },
                 LockMode::Exclusive,
             );
-            // Older releases do not respect these locks, but under the root's lock one path suffices.
+            // Under the root's lock one path suffices.
             if !layout.admits_old_clients() {
                 from.truncate(from.len() - common);
                 to.truncate(to.len() - common);

@@ -3,7 +3,7 @@
 //! Entries of the volume's root are linked in [`Gfid::REMOTE`]. Deeper ones are linked in its
 //! subdirectories, the *groups*, by a hash of their parent: one ext4 directory holds only some millions
 //! of names. A link's name ends with its group, so the link stays there when its pointer moves.
-//! Releases up to 0.2.0 used no groups.
+//! A link that release 0.2.0 or older has stored is in no group.
 
 use crate::Gfid;
 use crate::placement::name_hash;

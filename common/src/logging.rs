@@ -3,8 +3,6 @@
 //! SIGHUP reopens the log file, as logrotate expects. It never terminates the process, because
 //! closing a terminal also sends it.
 
-mod compat;
-
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
@@ -39,24 +37,20 @@ pub fn level_named(word: &str) -> Option<&'static str> {
 /// Converts the log level `level` to a tracing-subscriber filter. Rejects a misspelled level,
 /// because tracing-subscriber would take it for a module name, and log nothing.
 fn filter_of(level: &str) -> Result<String, String> {
-    let written = level.split(',').map(str::trim);
-    let directives = written
-        .flat_map(compat::with_current_targets)
-        .map(|directive| {
-            let directive = directive.as_str();
-            let is_target = TARGETS.iter().any(|it| directive.starts_with(it));
-            match (level_named(directive), directive.rsplit_once('=')) {
-                (Some(level), _) => Ok(level.to_owned()),
-                (None, Some((target, level))) => {
-                    Ok(format!("{target}={}", level_named(level).unwrap_or(level)))
-                }
-                (None, None) if is_target || directive.is_empty() => Ok(directive.to_owned()),
-                (None, None) => Err(format!(
-                    "'{}' is not a log level: use error, warn, info, debug or trace",
-                    directive.escape_debug()
-                )),
+    let directives = level.split(',').map(str::trim).map(|directive| {
+        let is_target = TARGETS.iter().any(|it| directive.starts_with(it));
+        match (level_named(directive), directive.rsplit_once('=')) {
+            (Some(level), _) => Ok(level.to_owned()),
+            (None, Some((target, level))) => {
+                Ok(format!("{target}={}", level_named(level).unwrap_or(level)))
             }
-        });
+            (None, None) if is_target || directive.is_empty() => Ok(directive.to_owned()),
+            (None, None) => Err(format!(
+                "'{}' is not a log level: use error, warn, info, debug or trace",
+                directive.escape_debug()
+            )),
+        }
+    });
     Ok(directives.collect::<Result<Vec<_>, _>>()?.join(","))
 }
 
@@ -177,12 +171,8 @@ mod tests {
     #[test]
     fn levels_are_translated_and_typos_refused() {
         assert_eq!(filter_of("WARNING\r").unwrap(), "warn");
-        let filter = filter_of("None,brickd::heal=WARNING,openraft");
+        let filter = filter_of("None,brickd_repair::heal=WARNING,openraft");
         assert_eq!(filter.unwrap(), "off,brickd_repair::heal=warn,openraft");
-        let filter = filter_of("brickd::admin::quota=info,brickd_pool=debug");
-        let expected = "brickd_admin::commands::quota=info,brickd_admin=debug,\
-                        brickd_jobs=debug,brickd_registry=debug";
-        assert_eq!(filter.unwrap(), expected);
         assert!(
             filter_of("wraning")
                 .unwrap_err()

@@ -12,7 +12,6 @@
 mod callbacks;
 mod change_log;
 mod coherence;
-mod compat;
 pub(crate) mod credentials;
 mod distribution;
 mod file_io;
@@ -456,9 +455,6 @@ impl Fs {
     /// Caches the attributes and locations in `reply`.
     fn record_objects(&self, reply: &CallReply) {
         for object in reply.results.iter().flat_map(|result| &result.objects) {
-            if compat::v0_1::is_root_stand_in(&self.router, object) {
-                continue;
-            }
             if let Some(gfid) = object.gfid.filter(|_| object.mode != 0) {
                 self.router.cache_home(gfid, object.home);
             }

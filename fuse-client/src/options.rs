@@ -424,7 +424,7 @@ impl MountOptions {
             Some((key, value)) => (key, Some(value)),
             None => (option, None),
         };
-        // Older releases ignore an option with this prefix, so they can continue such a mount.
+        // This comes first, because other options with this prefix are ignored.
         if key == "x-mortar.takeover-after" {
             let outage = parse_seconds(key, value.unwrap_or_default())?;
             self.takeover_after = (!outage.is_zero()).then_some(outage);

@@ -57,6 +57,12 @@ pub enum ConnectionError {
         /// Human-readable reason for the rejection.
         reason: String,
     },
+    /// The host runs a release with which this client cannot work.
+    #[error("{refusal}")]
+    Incompatible {
+        /// Names both releases, and the host to upgrade.
+        refusal: String,
+    },
     /// The host is at a limit on clients.
     #[error("the connection to {address} was rejected: {reason}")]
     Overloaded {
@@ -97,6 +103,16 @@ impl ConnectionError {
         matches!(self, ConnectionError::Connect { source, .. }
             if source.kind() != io::ErrorKind::ConnectionRefused)
     }
+
+    /// Returns whether a running host has turned this client away, other than by access control.
+    pub fn is_rejection(&self) -> bool {
+        matches!(
+            self,
+            ConnectionError::Refused { .. }
+                | ConnectionError::Incompatible { .. }
+                | ConnectionError::Overloaded { .. }
+        )
+    }
 }
 
 /// Cancellation callback, polled every [`POLL_INTERVAL`] while waiting for a reply. Returning `true` ends
@@ -121,7 +137,7 @@ pub struct Connection {
 /// A reading of a brick's clock, and when it arrived on this host's.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct BrickClock {
-    /// 0 if the brick's release does not report its clock.
+    /// 0 if the brick's message had no reading.
     pub read_ms: u64,
     pub received_ms: u64,
 }
@@ -214,7 +230,7 @@ impl Connection {
     /// Moves this direct connection to the brick `to` of the same host, by a further handshake.
     ///
     /// # Errors
-    /// Fails like [`Connection::open`], and always with a host of an older release.
+    /// Fails like [`Connection::open`].
     pub fn rebind(
         mut self,
         to: &BrickAddress,
@@ -296,7 +312,7 @@ impl Connection {
     }
 
     /// Converts a time on this host's clock to one on the brick's that is not later. Returns `None` if the
-    /// brick's release does not report its clock.
+    /// brick's last message had no reading of its clock.
     pub fn time_at_brick(&self, local_ms: u64) -> Option<NonZeroU64> {
         let read_ms = NonZeroU64::new(self.clock.read_ms)?.get();
         let time_ms = read_ms
@@ -350,8 +366,8 @@ impl Connection {
             return Err(self.refused("the server's first frame is not a handshake".to_owned()));
         }
         let us = ("this client", &hello.version_support());
-        if let Err(sentence) = wire::negotiate(us, (&self.address, &answer.version_support())) {
-            return Err(self.refused(sentence));
+        if let Err(refusal) = wire::negotiate(us, (&self.address, &answer.version_support())) {
+            return Err(ConnectionError::Incompatible { refusal });
         }
         if answer.not_allowed {
             return Err(ConnectionError::NotAllowed {

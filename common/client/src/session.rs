@@ -3,7 +3,6 @@
 
 mod call;
 mod callbacks;
-mod compat;
 mod connections;
 mod establish;
 mod heartbeats;

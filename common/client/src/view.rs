@@ -6,6 +6,7 @@
 mod channels;
 mod credentials;
 mod features;
+mod incompatible_hosts;
 mod lagging_peer;
 mod path_info;
 mod peer_addresses;
@@ -178,6 +179,7 @@ struct Shared {
     /// The volume's `server.root-squash`.
     root_squash: AtomicBool,
     features: features::Features,
+    incompatible: incompatible_hosts::IncompatibleHosts,
     channels: Arc<Channels>,
 }
 
@@ -198,7 +200,7 @@ struct State {
     version: u64,
     /// The last error in fetching the view.
     last_error: Option<String>,
-    /// The last reason for which a host has denied access.
+    /// The last reason for which a host has denied access, or has proved incompatible.
     denial: Option<String>,
     has_asked_all: bool,
     /// The peer whose views the client has last followed.
@@ -249,6 +251,7 @@ impl ViewWatch {
             layout_overdue: tokio::sync::Notify::new(),
             root_squash: AtomicBool::new(false),
             features: Default::default(),
+            incompatible: Default::default(),
             channels: Arc::new(Channels::new(dialer)),
         });
         prepare(&shared);
@@ -283,7 +286,8 @@ impl ViewWatch {
     /// returns the volume's state in it.
     ///
     /// # Errors
-    /// Returns a message if no host sends a view within `timeout`, or if access is denied.
+    /// Returns a message if no host sends a view within `timeout`. Does so as soon as every host
+    /// has been asked if one has denied access, or runs an incompatible release.
     pub fn wait_first(&self, timeout: Duration) -> Result<Volume, String> {
         let deadline = mortar_sys::now() + timeout;
         let mut state = self.shared.lock();

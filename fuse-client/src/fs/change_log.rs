@@ -141,7 +141,7 @@ impl ChangeLog {
             self.warned.call_once(|| {
                 tracing::warn!(
                     "write-behind=full has no effect: turn on the volume option \
-                     performance.write-behind, and upgrade all peers"
+                     performance.write-behind"
                 )
             });
         }

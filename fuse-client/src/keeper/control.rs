@@ -153,7 +153,7 @@ pub fn restart(socket: &Path, program: &File) -> io::Result<()> {
 }
 
 /// Returns whether the mount with the control socket `socket` has `write-behind=full`. Returns
-/// `false` if its supervising process (keeper) does not answer, as one that predates the option.
+/// `false` if its supervising process (keeper) does not answer.
 pub fn is_logging(socket: &Path) -> bool {
     ask(socket, *b"L\0", &[], ANSWER_TIMEOUT).is_ok()
 }

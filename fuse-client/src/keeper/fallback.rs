@@ -23,7 +23,7 @@ pub(super) fn pass(program: &File, command: &mut Command) -> io::Result<()> {
 pub(super) fn inherit() -> Option<File> {
     let value = std::env::var(VARIABLE).ok()?;
     let (descriptor, inode) = value.split_once(' ')?;
-    // A keeper of 0.4.0 hands the variable down without the descriptor.
+    // The variable alone does not prove that the descriptor was inherited.
     let found = std::fs::metadata(format!("/proc/self/fd/{descriptor}")).ok()?;
     let descriptor = descriptor
         .parse()

@@ -18,9 +18,10 @@ use rustix::process::Resource;
 
 use crate::options::WriteBehind;
 
-/// The version of this layout and of the records. It is fixed when the volume is mounted.
+/// The version of this layout and of the records. It is fixed when the volume is mounted, so every
+/// later release must read it.
 const FORMAT: u64 = 1;
-/// That of a mount with change logs. An older release would overlook their loss, and refuses it.
+/// That of a mount with change logs.
 const FORMAT_WITH_LOGS: u64 = 2;
 const LAUNCH_AT: u64 = 4096;
 const CELLS_AT: usize = 4 << 20;

@@ -91,9 +91,6 @@ fn acknowledge(point: &Path) -> Result<(), String> {
         Errno::TIMEDOUT => {
             format!("{at} has changes that it cannot send: try again when the volume responds")
         }
-        Errno::NOTSUP => format!(
-            "the client of {at} is too old for this: unmount the volume, and mount it again"
-        ),
         Errno::PERM => format!("the loss affects other users of {at}: run this as root"),
         Errno::NOTCONN => {
             format!("{at} has no client: mount it again, and repeat the work since the last fsync")
@@ -132,7 +129,7 @@ fn unmount(arguments: &[OsString]) -> ExitCode {
             point.display(),
             UNMOUNT_FLUSH_TIMEOUT.as_secs()
         )],
-        // An older client cannot tell.
+        // Another file system has no such attribute.
         Some(Err(Errno::NOTSUP | Errno::NODATA)) | None => Vec::new(),
         Some(Err(error)) => vec![format!(
             "the client of {} does not respond ({error}), so its last changes may be lost: repeat \

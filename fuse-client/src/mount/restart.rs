@@ -16,7 +16,7 @@ const PARALLEL_MAX: usize = 16;
 /// A keeper may be just starting.
 const CONNECT_ATTEMPTS_MAX: u32 = 20;
 const CONNECT_INTERVAL: Duration = Duration::from_millis(50);
-const WITHOUT_KEEPER: &str = "Its client may be of release 0.3.0 or older, use fuse-loop=fuser, \
+const WITHOUT_KEEPER: &str = "Its client may use fuse-loop=fuser, \
     or belong to a container or another user. To upgrade it, unmount it and mount it again";
 
 /// Handles `--restart`: restarts the client processes of the selected mounts, and returns the exit

@@ -95,7 +95,8 @@ pub struct LeaseCache {
 }
 
 impl LeaseCache {
-    /// Returns `false` if the pool has hosts of a release without leases.
+    /// Returns `false` if the primary grants no leases. One of release 0.5.0 does not until it has
+    /// learned the level of every peer.
     pub fn is_supported(&self) -> bool {
         !self.is_unsupported
     }

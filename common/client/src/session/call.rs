@@ -370,7 +370,7 @@ impl Session {
                     if self.route.primary_and_silence().0 == Some(brick.brick) {
                         self.is_turned_away.store(is_overloaded, Ordering::Relaxed);
                     }
-                    if is_overloaded || matches!(lost, ConnectionError::Refused { .. }) {
+                    if lost.is_rejection() {
                         search.rejected(lost.to_string());
                     }
                     search.failed(brick.brick, lost.to_string());

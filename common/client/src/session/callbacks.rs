@@ -2,8 +2,7 @@
 //! pending lock releases, or to name the session that will hold an open file after the file
 //! migrates to another replica set. The channel also carries the recalls of leases.
 //!
-//! The client long-polls with a keepalive, and the primary sends its callback as the reply. A brick
-//! of an older release replies at once and never sends a callback.
+//! The client long-polls with a keepalive, and the primary sends its callback as the reply.
 //!
 //! A poll holds a connection, so an idle session does not poll. Its lease
 //! has ended, and a primary that needs it sends a summons over the heartbeat stream.
@@ -17,7 +16,6 @@ use mortar_common::placement::SetIndex;
 use mortar_proto::data::{Caller, KeepAlive, Op, ReplyStatus, Request, op, result};
 use mortar_sys::now_ms;
 
-use super::compat::v0_1;
 use super::{Session, WaitPolicy};
 use crate::connection::Connection;
 use crate::lease::{KernelTask, OpenFilter};
@@ -199,7 +197,7 @@ fn run_callback_channel(weak: &Weak<Session>, handler: &dyn CallbackHandler) {
         }
         let has_failed = polled.is_none();
         match polled {
-            Some(Some(callback)) if callback.number > answered.number => {
+            Some(callback) if callback.number > answered.number => {
                 handler.flush_closes();
                 let migration = callback.migration;
                 answered = CallbackResponse {
@@ -207,8 +205,7 @@ fn run_callback_channel(weak: &Weak<Session>, handler: &dyn CallbackHandler) {
                     target_session: migration.map_or(0, |it| session.accept_migration(it, handler)),
                 };
             }
-            Some(Some(_)) => {}
-            Some(None) => v0_1::pause_without_callbacks(&session, began, route_version),
+            Some(_) => {}
             None => {
                 channel = None;
                 pause(&session, began + backoff, route_version);
@@ -225,13 +222,12 @@ fn run_callback_channel(weak: &Weak<Session>, handler: &dyn CallbackHandler) {
 /// the latest one, which may have been handled already. The poll carries `answered`, the response
 /// to the previous callback. Reconnects `channel` if needed.
 ///
-/// Returns `None` if no primary is known or the poll failed, and `Some(None)` if the primary runs
-/// an older release without callbacks.
+/// Returns `None` if no primary is known or the poll failed.
 fn poll_callback(
     session: &Session,
     channel: &mut Option<CallbackConnection>,
     answered: CallbackResponse,
-) -> Option<Option<Callback>> {
+) -> Option<Callback> {
     // An idle session has sent no request that would have followed a new primary.
     let set = session.refresh_set_view().ok()?;
     let (primary, heard_ms_ago) = session.route.primary_and_silence();
@@ -288,13 +284,13 @@ fn poll_callback(
         Some((object.gfid?, to))
     });
     match answer.ok {
-        Some(result::Ok::Count(number)) => Some(Some(Callback { number, migration })),
-        _ => Some(None),
+        Some(result::Ok::Count(number)) => Some(Callback { number, migration }),
+        _ => None,
     }
 }
 
 /// Sleeps until `until`. Returns early if the session closes or the primary changes.
-pub(super) fn pause(session: &Session, until: Instant, route_version: u64) {
+fn pause(session: &Session, until: Instant, route_version: u64) {
     while mortar_sys::now() < until
         && !session.is_closing()
         && session.route.version() == route_version

@@ -58,6 +58,10 @@ impl Session {
         if !was_relayed {
             match Connection::open(dialer, to, &set.volume, session) {
                 Err(lost) if lost.is_unreachable() => problem = Some(lost),
+                Err(ConnectionError::Incompatible { refusal }) => {
+                    self.view.report_incompatible(&refusal);
+                    return Err(ConnectionError::Incompatible { refusal });
+                }
                 outcome => return outcome,
             }
         }

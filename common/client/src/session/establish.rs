@@ -219,7 +219,6 @@ impl Session {
             let progress = (&mut Attempts::default(), &mut BrickSearch::default());
             match self.send_until_processed(incarnation, &mut request, &[], progress, waiting)? {
                 SendOutcome::Replied(reply) => {
-                    // An older release reports neither the silence nor its clock.
                     let outage_ms = match reply.results.first().and_then(|it| it.ok.as_ref()) {
                         Some(result::Ok::Count(reported_ms)) => Some(*reported_ms),
                         _ => None,

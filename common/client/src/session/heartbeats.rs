@@ -1,8 +1,7 @@
 //! Keeps all sessions of a mount alive with one heartbeat stream per host.
 //!
 //! The streams run on the thread of the registry view and share its connection. A session that they
-//! do not cover falls back to `keepalive.rs`: its primary is unreachable or of an older release, or
-//! has lost it.
+//! do not cover falls back to `keepalive.rs`: its primary is unreachable, or has lost it.
 
 use std::collections::{HashMap, HashSet};
 use std::convert::Infallible;
@@ -21,7 +20,6 @@ use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
 use super::Session;
-use super::compat::v0_2::HostsWithoutHeartbeats;
 use super::connections::IdleConnections;
 use super::keepalive::LatencyReports;
 use super::liveness::{Activity, Beat};
@@ -37,7 +35,6 @@ const BUSY_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Debug, Default)]
 pub struct Heartbeats {
     sessions: Mutex<Vec<Weak<Session>>>,
-    pub(super) old_hosts: HostsWithoutHeartbeats,
     /// The connections of its sporadic sessions, at most one to each host.
     pub(super) shared: IdleConnections,
     /// Notified when the mount's activity rises.
@@ -142,11 +139,7 @@ impl Heartbeats {
                 Err(problem) => Err(Status::unavailable(problem)),
             };
             tracing::debug!("the heartbeat stream to {host} ended: {}", ended.message());
-            let delay = self
-                .old_hosts
-                .record_refusal(&host, &ended)
-                .unwrap_or(INTERVAL);
-            sleep_until(began + delay).await;
+            sleep_until(began + INTERVAL).await;
             channels.stagger().await;
         }
     }
@@ -166,7 +159,6 @@ impl Heartbeats {
             .keep_alive(outgoing)
             .await?
             .into_inner();
-        self.old_hosts.remove(host);
         loop {
             let reply = self.next_reply(&mut replies).await?;
             for (sent, report) in sessions.iter().zip(&reply.sessions) {

@@ -66,13 +66,9 @@ impl Session {
     /// keepalives too, because they detect when it is directly reachable again.
     fn needs_keepalives(&self) -> bool {
         let primary = self.route.primary_and_silence().0;
-        let activity = match self.view.heartbeats.get().zip(self.set_view()) {
-            Some((heartbeats, set)) if heartbeats.old_hosts.has_brick_of(&set) => Activity::Busy,
-            Some(_) | None => self.activity(),
-        };
         primary.is_some_and(|it| self.route.is_relayed(it))
             || self.owes_cancellation.load(Ordering::Relaxed)
-            || self.liveness().needs_keepalives(activity, now_ms())
+            || self.liveness().needs_keepalives(self.activity(), now_ms())
     }
 
     /// Spawns the missing keepalive threads if no heartbeat covers this session. They exit when one

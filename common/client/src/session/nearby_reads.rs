@@ -68,7 +68,7 @@ impl Session {
         let Some(permit) = self.permit_for(file, &read) else {
             return Ok(None);
         };
-        let mut request = Request {
+        let request = Request {
             session: incarnation.id(),
             caller: Some(caller),
             ops: vec![op::Op::Read(read).into()],
@@ -77,9 +77,6 @@ impl Session {
             silences: incarnation.silences(),
             ..Request::default()
         };
-        // An older release that has become primary would take a request without it for the end of the lease.
-        self.stamp_lease(&mut request);
-        request.lease.iter_mut().for_each(|it| it.renew = false);
         // An abandoned change may still arrive.
         let is_settled = incarnation.to_cancel().is_empty();
         let reply = is_settled.then(|| self.ask_backup(&choice.set, backup, &request));

@@ -14,7 +14,6 @@ use std::time::Instant;
 use mortar_proto::data::{EpochRef, PageCache, Reply, Request};
 use mortar_sys::{Mutex, MutexGuard};
 
-use super::compat::v0_3;
 use super::{Idempotency, IncarnationNumber};
 use crate::records::Kept;
 use mortar_proto::mount;
@@ -164,8 +163,7 @@ impl PageCaches {
 
 /// Returns whether two reports of one brick describe the same page cache.
 fn is_same_cache(one: &PageCache, other: &PageCache) -> bool {
-    one.name == other.name
-        && (one.mount == other.mount || v0_3::lacks_mount(one) || v0_3::lacks_mount(other))
+    one.name == other.name && one.mount == other.mount
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ impl ViewWatch {
     }
 
     /// Returns whether all bootstrap hosts were asked for the cluster configuration, and one has
-    /// denied access.
+    /// denied access or runs an incompatible release.
     pub fn is_denied(&self) -> bool {
         self.shared.lock().is_denied()
     }

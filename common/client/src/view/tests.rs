@@ -52,6 +52,7 @@ fn address_override_lasts_until_the_peer_advertises_a_new_address() {
         layout_overdue: tokio::sync::Notify::new(),
         root_squash: AtomicBool::new(false),
         features: Default::default(),
+        incompatible: Default::default(),
         channels: Arc::default(),
     };
     let address = || match &shared.lock().volume {
@@ -87,6 +88,7 @@ fn older_view_is_ignored() {
         layout_overdue: tokio::sync::Notify::new(),
         root_squash: AtomicBool::new(false),
         features: Default::default(),
+        incompatible: Default::default(),
         channels: Arc::default(),
     };
     shared.apply_view(&view(2, 9)).unwrap();

@@ -90,7 +90,11 @@ async fn watch_host(shared: &Shared, host: &Host, absent: OnAbsent) -> Result<()
         Err(_) => return Err(format!("{host} accepts connections but does not respond")),
     };
     let us = ("this client", &VersionSupport::ours());
-    wire::negotiate(us, (&host.to_string(), &identity.version_support()))?;
+    if let Err(refusal) = wire::negotiate(us, (&host.to_string(), &identity.version_support())) {
+        shared.incompatible.report(&refusal);
+        shared.lock().denial = Some(refusal.clone());
+        return Err(refusal);
+    }
     let request = WatchViewRequest {
         after_index: 0,
         volume: shared.name.clone(),

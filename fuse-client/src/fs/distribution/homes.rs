@@ -13,7 +13,6 @@ use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, GetAttr, Object, Op, Open, op};
 
 use super::Homes;
-use crate::fs::compat::v0_2;
 use crate::fs::{FsResult, may_have_been_applied};
 
 /// An object in the replica set that stores it.
@@ -76,7 +75,7 @@ impl Homes<'_> {
         }
         let session = self.fs.router.session_with(to)?;
         let reply = session.call_unless_down(&probe(caller, gfid))?;
-        match reply.map(|it| self.presence_in(it)).transpose()? {
+        match reply.map(presence_in).transpose()? {
             Some(Presence::Here(found)) => self.change_home(caller, gfid, from, &found),
             // The report may be outdated, so the set that has the file's state decides.
             Some(Presence::Absent(_)) | None => {
@@ -100,40 +99,9 @@ impl Homes<'_> {
             .router
             .session_with(set)?
             .call(probe(caller, gfid))?;
-        Ok(match self.presence_in(reply)? {
+        Ok(match presence_in(reply)? {
             Presence::Here(found) => Some(found),
             Presence::Absent(_) => None,
-        })
-    }
-
-    /// Returns whether a replica set stores an object, and whether this mount has the object open
-    /// there, according to the set's `reply` to a [`probe`]. Fails if the reply has an error other
-    /// than ESTALE or ENOENT.
-    pub(super) fn presence_in(self, mut reply: CallReply) -> FsResult<Presence> {
-        let first = reply.results.first().and_then(|it| it.objects.first());
-        let object = first.copied().unwrap_or_default();
-        if object.elsewhere {
-            return Ok(Presence::Absent(SetIndex::from_home(object.home)));
-        }
-        match reply.take(0) {
-            Ok(_) if object.mode != 0 => {}
-            Ok(_) | Err(FsError::Stale | FsError::NotFound) => return Ok(Presence::Absent(None)),
-            Err(error) => return Err(error),
-        }
-        let open = match reply.take(1) {
-            Ok(_) => OpenAtTarget::Yes,
-            Err(FsError::Stale | FsError::NotFound) => OpenAtTarget::No,
-            Err(error) => return Err(error),
-        };
-        let is_unfinished = v0_2::is_unfinished_copy(&self.fs.router, &object, open);
-        Ok(match is_unfinished {
-            true => Presence::Absent(None),
-            false => Presence::Here(Located {
-                set: reply.set,
-                object,
-                open,
-                sent_at: reply.sent_at,
-            }),
         })
     }
 
@@ -225,4 +193,31 @@ fn reopen(caller: Caller, gfid: Gfid) -> Call<'static> {
         ..Open::default()
     });
     Call::new(caller, vec![Op { op: Some(open) }], Idempotency::Repeatable)
+}
+
+/// Returns whether a replica set stores an object, and whether this mount has the object open
+/// there, according to the set's `reply` to a [`probe`]. Fails if the reply has an error other
+/// than ESTALE or ENOENT.
+pub(super) fn presence_in(mut reply: CallReply) -> FsResult<Presence> {
+    let first = reply.results.first().and_then(|it| it.objects.first());
+    let object = first.copied().unwrap_or_default();
+    if object.elsewhere {
+        return Ok(Presence::Absent(SetIndex::from_home(object.home)));
+    }
+    match reply.take(0) {
+        Ok(_) if object.mode != 0 => {}
+        Ok(_) | Err(FsError::Stale | FsError::NotFound) => return Ok(Presence::Absent(None)),
+        Err(error) => return Err(error),
+    }
+    let open = match reply.take(1) {
+        Ok(_) => OpenAtTarget::Yes,
+        Err(FsError::Stale | FsError::NotFound) => OpenAtTarget::No,
+        Err(error) => return Err(error),
+    };
+    Ok(Presence::Here(Located {
+        set: reply.set,
+        object,
+        open,
+        sent_at: reply.sent_at,
+    }))
 }

@@ -16,7 +16,7 @@ use mortar_proto::locator::{Candidates, IfDown, Location, Locator, Passes, Reply
 use mortar_proto::{cached_dentry_target, routing_target};
 
 use super::Homes;
-use super::homes::{Presence, probe};
+use super::homes::{Presence, presence_in, probe};
 use crate::fs::FsResult;
 
 /// Whether to look for an object whose former set gives no hint.
@@ -242,7 +242,7 @@ impl Homes<'_> {
         };
         let ask = |set, if_down| {
             let reply = self.fs.router.session_with(set)?.ask(&call, if_down)?;
-            Ok(match reply.map(|it| self.presence_in(it)).transpose()? {
+            Ok(match reply.map(presence_in).transpose()? {
                 Some(Presence::Here(found)) => Reply::Here(found),
                 Some(Presence::Absent(Some(destination))) => Reply::MovedTo(destination),
                 Some(Presence::Absent(None)) => Reply::Lacks,

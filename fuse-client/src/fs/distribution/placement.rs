@@ -89,7 +89,8 @@ impl Placer<'_> {
     }
 
     /// Like [`Placer::new_gfid`], for a file without a name. Returns `None` if the file must stay
-    /// in the replica set of `parent`, because there is no other, or a peer runs an older release.
+    /// in the replica set of `parent`, because there is no other, or the primary does not offer to
+    /// place it. One of release 0.5.0 does not until it has learned the level of every peer.
     pub(in crate::fs) fn new_unnamed_gfid(self, parent: Gfid) -> Option<Gfid> {
         self.fs.router.layout()?;
         let hints = self

@@ -11,7 +11,6 @@ use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, Fsync, op};
 
 use crate::cache::NodeId;
-use crate::fs::compat::v0_4;
 use crate::fs::{Fs, FsResult, InFlight};
 
 /// What a successful sync has found.
@@ -117,7 +116,6 @@ impl Fs {
         let began = mortar_sys::now();
         let mut is_lost = match self.change_op(caller, fsync, Idempotency::Repeatable) {
             Ok(_) => false,
-            Err(error) if v0_4::cannot_sync_special_file(error) => false,
             // Another mount has removed it, unless its replica set has just lost it.
             Err(FsError::Stale) => self.session_of(gfid)?.loss_count().last >= Some(since),
             Err(error) => return Err(error),

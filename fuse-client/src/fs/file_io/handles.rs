@@ -60,7 +60,8 @@ pub struct File {
     pub open_era: u32,
     /// The quota of the file at the open.
     pub project: mortar_common::ProjectId,
-    /// The process that has opened the file; if it is read-only, the thread. An older client has not recorded it.
+    /// The process that has opened the file; if it is read-only, the thread.
+    /// The records of a mount that release 0.4.0 has made may lack it.
     pub opener: Option<u32>,
     /// The service locks of that process, if the file is writable. Every change through the handle needs them.
     pub service_locks: Vec<ServiceLockRef>,

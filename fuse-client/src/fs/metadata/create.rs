@@ -13,7 +13,6 @@ use mortar_proto::data::{self, Caller, Create, GetAttr, Link, ReadLink, op, resu
 use crate::cache::NodeId;
 use crate::fs::InFlight;
 use crate::fs::coherence::syscall_retries::Cause;
-use crate::fs::compat::v0_4;
 use crate::fs::file_io::open::{OpenArgs, OpenOutcome};
 use crate::fs::{Entry, Fs, FsResult, is_unprivileged, may_have_been_applied, target_object};
 use mortar_client::session::{Idempotency, Session};
@@ -185,7 +184,8 @@ impl Fs {
                 let mut create = create_op(gfid);
                 create.session_there = self.remote_session_id(&caller, &create)?;
                 match self.create_open(caller, create) {
-                    Err(error) if v0_4::cannot_place_unnamed_file(error) => {}
+                    // A primary of release 0.5.0 has not yet learned the level of every peer.
+                    Err(FsError::NotSupported) => {}
                     Err(FsError::SetDown) => {
                         // Only the reply of the file's set may be missing.
                         self.abandon_open(Some(gfid));

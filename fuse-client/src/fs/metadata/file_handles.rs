@@ -14,7 +14,6 @@ use mortar_proto::data::search::What;
 use mortar_proto::data::{Caller, GetAttr, Object, Op, Search, op, result};
 
 use crate::cache::NodeId;
-use crate::fs::compat::v0_2;
 use crate::fs::{Entry, Fs, FsResult};
 
 /// Number of searches of all replica sets, or of a directory's parent. One can miss an object that
@@ -151,7 +150,6 @@ fn search(what: What, link_group: u64) -> Search {
 fn found_in(mut reply: CallReply) -> FsResult<Option<Found>> {
     let result = match reply.take(0) {
         Err(FsError::Stale | FsError::NotFound) => return Ok(None),
-        Err(error) if v0_2::cannot_search(error) => return Ok(None),
         result => result?,
     };
     let object = result.objects.first().ok_or(FsError::Io)?;

@@ -13,7 +13,6 @@ use tracing::info;
 
 use crate::cache::{Attrs, NodeId};
 use crate::fs::coherence::syscall_retries::Cause;
-use crate::fs::compat::v0_1;
 use crate::fs::credentials::{in_group, may_list_trusted};
 use crate::fs::{Fs, FsResult, KillSetId, LOSS_XATTR, is_unprivileged};
 use mortar_client::session::Idempotency;
@@ -108,8 +107,7 @@ impl Fs {
         fit_to_buffer(value.ok_or(FsError::NoAttribute)?, buffer_size)
     }
 
-    /// Returns the hosts and brick paths at which `gfid` is stored. Hosts of older releases reply
-    /// ENODATA.
+    /// Returns the hosts and brick paths at which `gfid` is stored.
     fn path_info(&self, caller: Caller, gfid: Gfid) -> FsResult<Bytes> {
         let get = op::Op::Getxattr(GetXattr {
             gfid: Some(gfid),
@@ -124,8 +122,8 @@ impl Fs {
     }
 
     /// Returns an inode's extended attribute names, each NUL-terminated, or only the length of the
-    /// list if `buffer_size` is 0. Answers from the cache where possible. Omits security module
-    /// labels such as SELinux's and, for callers other than root, `trusted.*` names.
+    /// list if `buffer_size` is 0. Answers from the cache where possible. Omits `trusted.*` names
+    /// for callers other than root. The brick omits the labels of security modules such as SELinux.
     pub fn listxattr(
         &self,
         caller: Caller,
@@ -169,9 +167,7 @@ impl Fs {
             }
         };
         let unprivileged = std::cell::LazyCell::new(|| !may_list_trusted(&caller));
-        let is_hidden = |name: &[u8]| {
-            v0_1::is_listed_host_label(name) || name.starts_with(b"trusted.") && *unprivileged
-        };
+        let is_hidden = |name: &[u8]| name.starts_with(b"trusted.") && *unprivileged;
         if names.split_inclusive(|byte| *byte == 0).any(is_hidden) {
             names = names
                 .split_inclusive(|byte| *byte == 0)

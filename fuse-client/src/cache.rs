@@ -17,7 +17,7 @@ pub use xattrs::XattrCache;
 /// A FUSE node ID, by which the kernel identifies an inode.
 ///
 /// `st_ino` must be stable across remounts, so it is the low half of the gfid, which the creator
-/// draws at random. The node ID is the same number, so no second table is needed (and fuser 0.18
+/// draws at random. The node ID is the same number, so no second table is needed (and fuser
 /// has one field for both); 1 is the root of the mount. If two objects share a low half, the
 /// collision is detected and the second is refused with EIO.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]

@@ -10,7 +10,6 @@
 //! | blocked lock requests are interrupted | by FUSE_INTERRUPT | by polling `/proc` for signals |
 //! | flock and fcntl locks | independent | treated as one kind |
 //! | setuid bits are cleared | according to the kernel's flags | by inference from the caller |
-//! | timestamps | any i64 | `i64::MIN` kills a worker thread |
 //! | `O_TMPFILE` | creates an orphan that can be linked later | unsupported |
 //! | locks are free on this mount after close(2) | at once (request order is known) | usually after 2 ms |
 //! | asynchronous direct I/O | concurrent (`ASYNC_DIO`) | serialized |

@@ -1,13 +1,10 @@
 //! The portable FUSE loop, based on the fuser crate. No other module uses that crate.
 //!
-//! It translates fuser's callbacks to [`Request`]s. fuser 0.18 does not expose:
+//! It translates fuser's callbacks to [`Request`]s. Unlike the built-in loop, it does not use:
 //!
 //! - FUSE_INTERRUPT, so a blocked lock request polls `/proc` for the caller's signals instead;
-//! - `lk_flags`, so flock and fcntl locks conflict with each other;
+//! - the kind of a lock, so flock and fcntl locks conflict with each other;
 //! - FATTR_KILL_SUIDGID and FUSE_OPEN_KILL_SUIDGID, so they are inferred from the caller.
-//!
-//! A timestamp of `i64::MIN` seconds panics a fuser thread before the callback runs: the request
-//! never gets a reply and the thread is lost. The built-in loop is therefore the default.
 
 mod adapter;
 mod convert;

@@ -223,7 +223,7 @@ fn settings(options: &MountOptions, view: &ViewWatch) -> Settings {
     };
     let names_timeout = match options.fuse_loop {
         FuseLoop::Own => options.entry_timeout.min(options.attribute_timeout),
-        // fuser cannot return READDIRPLUS entries without attributes.
+        // That loop lists every READDIRPLUS entry with its attributes.
         FuseLoop::Fuser => Duration::ZERO,
     };
     Settings {

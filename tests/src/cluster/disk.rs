@@ -14,9 +14,9 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
 
 use fuser::{
-    BackgroundSession, Config, Errno, FileAttr, FileHandle, FileType, Filesystem, Generation,
-    INodeNo, LockOwner, OpenFlags, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry, ReplyWrite,
-    Request, WriteFlags,
+    Config, Errno, FileAttr, FileHandle, FileType, Filesystem, Generation, INodeNo, LockOwner,
+    OpenFlags, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry, ReplyWrite, Request, Session,
+    SessionUnmounter, WriteFlags,
 };
 
 use crate::simulator::Random;
@@ -190,7 +190,15 @@ fn split_into_blocks(
 pub(super) struct DiskStore {
     dir: PathBuf,
     disks: Arc<Mutex<Vec<Arc<Disk>>>>,
-    _session: BackgroundSession,
+    unmounter: SessionUnmounter,
+}
+
+// Dropping a `BackgroundSession` would wait for seconds while a loop device still has a disk open.
+impl Drop for DiskStore {
+    fn drop(&mut self) {
+        // The cleanup of the cluster may have unmounted it.
+        let _ = self.unmounter.unmount();
+    }
 }
 
 impl DiskStore {
@@ -201,11 +209,14 @@ impl DiskStore {
     pub fn new(dir: &Path) -> Self {
         let disks = Arc::default();
         let served = DiskStoreFs(Arc::clone(&disks));
-        let session = fuser::spawn_mount(served, dir, &Config::default());
+        let mut session =
+            Session::new(served, dir, &Config::default()).expect("mount the disk store");
+        let unmounter = session.unmount_callable();
+        std::thread::spawn(move || session.run());
         DiskStore {
             dir: dir.to_owned(),
             disks,
-            _session: session.expect("mount the disk store"),
+            unmounter,
         }
     }
 

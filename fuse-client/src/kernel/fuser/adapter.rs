@@ -4,18 +4,18 @@ use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::time::SystemTime;
 
 use fuser::{
-    AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, INodeNo,
-    IoctlFlags, KernelConfig, LockOwner, OpenFlags, PollEvents, PollFlags, PollNotifier,
-    RenameFlags, ReplyAttr, ReplyBmap, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
-    ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs,
-    ReplyWrite, ReplyXattr, TimeOrNow, WriteFlags,
+    AccessFlags, CopyFileRangeFlags, Errno, FallocateFlags, FileHandle, FileType, Filesystem,
+    INodeNo, IoctlFlags, KernelConfig, LockOwner, LockType, Mode, OpenFlags, Owner, PollEvents,
+    PollNotifier, RenameFlags, ReplyAttr, ReplyBmap, ReplyCopyFileRange, ReplyCreate, ReplyData,
+    ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek,
+    ReplyOpen, ReplyPoll, ReplyStatfs, ReplyWrite, ReplyXattr, SecurityContext, SetAttr, Whence,
+    WriteFlags, XattrFlags,
 };
 use mortar_proto::data::Caller;
 
-use super::convert::{caller_of, creator, lock_args, open_args, time_change};
+use super::convert::{caller_of, creator, lock_args, mode_of, open_args, time_change};
 use super::responder::Form;
 use crate::cache::NodeId;
 use crate::fs::{AttrChange, KillSetId, ListingDetail, ReadTarget};
@@ -80,28 +80,19 @@ impl Filesystem for Adapter {
         &self,
         req: &fuser::Request,
         ino: INodeNo,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        atime: Option<TimeOrNow>,
-        mtime: Option<TimeOrNow>,
-        _ctime: Option<SystemTime>,
+        changes: SetAttr,
         fh: Option<FileHandle>,
-        _crtime: Option<SystemTime>,
-        _chgtime: Option<SystemTime>,
-        _bkuptime: Option<SystemTime>,
-        _flags: Option<BsdFileFlags>,
+        _kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
         let change = AttrChange {
             handle: fh.map(|handle| handle.0),
-            mode,
-            uid,
-            gid,
-            size,
-            atime: atime.map(time_change),
-            mtime: mtime.map(time_change),
+            mode: changes.mode.map(|mode| mode.bits().into()),
+            uid: changes.uid,
+            gid: changes.gid,
+            size: changes.size,
+            atime: changes.atime.map(time_change),
+            mtime: changes.mtime.map(time_change),
             kill: KillSetId::Unspecified,
         };
         let op = Operation::SetAttr(change);
@@ -117,14 +108,17 @@ impl Filesystem for Adapter {
         req: &fuser::Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        kind: FileType,
+        mode: Mode,
+        umask: Mode,
         rdev: u32,
+        _owner: Owner,
+        _security_contexts: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let op = Operation::MkNod {
             name: name.as_bytes(),
-            mode,
+            mode: mode_of(kind, mode),
             rdev: device_from_kernel(rdev),
         };
         self.serve(creator(req, umask), parent, op, Form::Entry(reply));
@@ -135,13 +129,15 @@ impl Filesystem for Adapter {
         req: &fuser::Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        mode: Mode,
+        umask: Mode,
+        _owner: Owner,
+        _security_contexts: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let op = Operation::MkNod {
             name: name.as_bytes(),
-            mode: libc::S_IFDIR | mode & !libc::S_IFMT,
+            mode: mode_of(FileType::Directory, mode),
             rdev: 0,
         };
         self.serve(creator(req, umask), parent, op, Form::Entry(reply));
@@ -153,6 +149,8 @@ impl Filesystem for Adapter {
         parent: INodeNo,
         link_name: &OsStr,
         target: &Path,
+        _owner: Owner,
+        _security_contexts: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let op = Operation::Symlink {
@@ -197,6 +195,7 @@ impl Filesystem for Adapter {
         newparent: INodeNo,
         newname: &OsStr,
         flags: RenameFlags,
+        _owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         let op = Operation::Rename {
@@ -208,7 +207,14 @@ impl Filesystem for Adapter {
         self.serve(caller_of(req), parent, op, Form::Empty(reply));
     }
 
-    fn open(&self, req: &fuser::Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+    fn open(
+        &self,
+        req: &fuser::Request,
+        ino: INodeNo,
+        flags: OpenFlags,
+        _kill_suid_gid: bool,
+        reply: ReplyOpen,
+    ) {
         let op = Operation::Open(open_args(flags.0));
         self.serve(caller_of(req), ino, op, Form::Open(reply));
     }
@@ -218,15 +224,18 @@ impl Filesystem for Adapter {
         req: &fuser::Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        flags: OpenFlags,
+        _kill_suid_gid: bool,
+        _owner: Owner,
+        _security_contexts: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let op = Operation::Create {
             name: name.as_bytes(),
-            mode,
-            how: open_args(flags),
+            mode: mode_of(FileType::RegularFile, mode),
+            how: open_args(flags.0),
         };
         self.serve(creator(req, umask), parent, op, Form::Create(reply));
     }
@@ -390,14 +399,15 @@ impl Filesystem for Adapter {
         ino: INodeNo,
         name: &OsStr,
         value: &[u8],
-        flags: i32,
+        flags: XattrFlags,
         _position: u32,
+        _kill_sgid: bool,
         reply: ReplyEmpty,
     ) {
         let op = Operation::SetXattr {
             name: name.as_bytes(),
             value,
-            flags: flags as u32,
+            flags: flags.bits() as u32,
             kill_sgid: KillSetId::Unspecified,
         };
         self.serve(caller_of(req), ino, op, Form::Empty(reply));
@@ -441,19 +451,14 @@ impl Filesystem for Adapter {
         lock_owner: LockOwner,
         start: u64,
         end: u64,
-        typ: i32,
-        pid: u32,
+        lock_type: LockType,
         reply: ReplyLock,
     ) {
-        match lock_args(ino, fh, lock_owner, (start, end), typ, pid) {
-            Ok(lock_request) => {
-                let op = Operation::GetLock(lock_request);
-                self.serve(caller_of(req), ino, op, Form::Lock(reply));
-            }
-            Err(error) => reply.error(Errno::from_i32(error.errno())),
-        }
+        let op = Operation::GetLock(lock_args(ino, fh, lock_owner, (start, end), lock_type, 0));
+        self.serve(caller_of(req), ino, op, Form::Lock(reply));
     }
 
+    // fuser also passes flock requests here, with the range of the whole file.
     fn setlk(
         &self,
         req: &fuser::Request,
@@ -462,22 +467,16 @@ impl Filesystem for Adapter {
         lock_owner: LockOwner,
         start: u64,
         end: u64,
-        typ: i32,
+        lock_type: LockType,
         pid: u32,
         sleep: bool,
         reply: ReplyEmpty,
     ) {
-        match lock_args(ino, fh, lock_owner, (start, end), typ, pid) {
-            Ok(lock_request) => {
-                let may_wait = sleep;
-                let op = Operation::SetLock {
-                    lock_request,
-                    may_wait,
-                };
-                self.serve(caller_of(req), ino, op, Form::Empty(reply));
-            }
-            Err(error) => reply.error(Errno::from_i32(error.errno())),
-        }
+        let op = Operation::SetLock {
+            lock_request: lock_args(ino, fh, lock_owner, (start, end), lock_type, pid),
+            may_wait: sleep,
+        };
+        self.serve(caller_of(req), ino, op, Form::Empty(reply));
     }
 
     fn fallocate(
@@ -487,12 +486,12 @@ impl Filesystem for Adapter {
         fh: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
         let op = Operation::Fallocate {
             handle: fh.0,
-            mode: mode as u32,
+            mode: mode.bits() as u32,
             offset,
             len: length,
         };
@@ -504,14 +503,18 @@ impl Filesystem for Adapter {
         req: &fuser::Request,
         ino: INodeNo,
         fh: FileHandle,
-        offset: i64,
-        whence: i32,
+        offset: u64,
+        whence: Whence,
         reply: ReplyLseek,
     ) {
         let op = Operation::Seek {
             handle: fh.0,
-            offset,
-            whence,
+            // fuser has refused the offsets that do not fit.
+            offset: offset as i64,
+            whence: match whence {
+                Whence::Data => libc::SEEK_DATA,
+                Whence::Hole => libc::SEEK_HOLE,
+            },
         };
         self.serve(caller_of(req), ino, op, Form::Lseek(reply));
     }
@@ -527,7 +530,7 @@ impl Filesystem for Adapter {
         offset_out: u64,
         len: u64,
         _flags: CopyFileRangeFlags,
-        reply: ReplyWrite,
+        reply: ReplyCopyFileRange,
     ) {
         let op = Operation::CopyRange {
             handle: fh_in.0,
@@ -537,7 +540,7 @@ impl Filesystem for Adapter {
             to_offset: offset_out,
             len,
         };
-        self.serve(caller_of(req), ino_in, op, Form::Write(reply));
+        self.serve(caller_of(req), ino_in, op, Form::Copy(reply));
     }
 
     fn bmap(&self, _req: &fuser::Request, _ino: INodeNo, _block: u32, _idx: u64, reply: ReplyBmap) {
@@ -563,9 +566,8 @@ impl Filesystem for Adapter {
         _req: &fuser::Request,
         _ino: INodeNo,
         _fh: FileHandle,
-        _ph: PollNotifier,
         _events: PollEvents,
-        _flags: PollFlags,
+        _notifier: Option<PollNotifier>,
         reply: ReplyPoll,
     ) {
         // On ENOSYS the kernel treats all files as ready, which they are, and stops sending POLL.

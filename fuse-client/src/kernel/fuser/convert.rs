@@ -2,18 +2,21 @@
 
 use std::time::UNIX_EPOCH;
 
-use fuser::{FileHandle, INodeNo, LockOwner, TimeOrNow};
-use mortar_proto::data::{Caller, LockKind};
+use fuser::{FileHandle, FileType, INodeNo, LockOwner, Mode, TimeOrNow};
+use mortar_proto::data::{Caller, LockKind, LockType};
 
 use crate::cache::{NodeId, Timestamp};
-use crate::fs::{FsResult, KillSetId, LockRange, LockRequest, OpenArgs, TimeChange};
-use crate::kernel::convert::lock_type_from_kernel;
+use crate::fs::{KillSetId, LockRange, LockRequest, OpenArgs, TimeChange};
+
+/// The id that the kernel sends for a caller without one. It has no rights.
+const NO_ID: u32 = u32::MAX;
+const NANOS_PER_SECOND: u32 = 1_000_000_000;
 
 /// Returns the uid, gid and pid of the process that issued `req`, with a umask of 0.
 pub fn caller_of(req: &fuser::Request) -> Caller {
     Caller {
-        uid: req.uid(),
-        gid: req.gid(),
+        uid: req.uid().unwrap_or(NO_ID),
+        gid: req.gid().unwrap_or(NO_ID),
         pid: req.pid(),
         umask: 0,
     }
@@ -21,15 +24,29 @@ pub fn caller_of(req: &fuser::Request) -> Caller {
 
 /// Returns the uid, gid and pid of the process that issued `req`, together with its `umask`, for
 /// requests that create an inode.
-pub fn creator(req: &fuser::Request, umask: u32) -> Caller {
+pub fn creator(req: &fuser::Request, umask: Mode) -> Caller {
     Caller {
-        umask,
+        umask: umask.bits().into(),
         ..caller_of(req)
     }
 }
 
+/// Returns the `st_mode` of an object of the type `kind` with `permissions`.
+pub fn mode_of(kind: FileType, permissions: Mode) -> u32 {
+    let kind = match kind {
+        FileType::RegularFile => libc::S_IFREG,
+        FileType::Directory => libc::S_IFDIR,
+        FileType::Symlink => libc::S_IFLNK,
+        FileType::NamedPipe => libc::S_IFIFO,
+        FileType::Socket => libc::S_IFSOCK,
+        FileType::CharDevice => libc::S_IFCHR,
+        FileType::BlockDevice => libc::S_IFBLK,
+    };
+    kind | u32::from(permissions.bits())
+}
+
 /// Builds the open options from open(2) `flags`. Whether to clear setuid and setgid is left
-/// unspecified, because fuser does not report it.
+/// unspecified, and so inferred from the caller.
 pub fn open_args(flags: i32) -> OpenArgs {
     let kill = KillSetId::Unspecified;
     OpenArgs { flags, kill }
@@ -37,9 +54,8 @@ pub fn open_args(flags: i32) -> OpenArgs {
 
 /// Builds a lock request from the arguments of fuser's getlk or setlk callback.
 ///
-/// fuser does not say whether a lock is a flock or an fcntl lock, so every lock is requested as an
-/// fcntl (POSIX) lock. As a result, flock and fcntl locks conflict with each other. Guessing the
-/// kind is unsafe: two mounts that guess differently would both get the lock.
+/// Every lock is requested as an fcntl (POSIX) lock, so flock and fcntl locks conflict with each
+/// other.
 ///
 /// A whole-file lock is also marked `may_be_flock`. This makes it conflict with real flock requests
 /// from mounts that do not use fuser.
@@ -48,10 +64,10 @@ pub fn lock_args(
     fh: FileHandle,
     owner: LockOwner,
     range: (u64, u64),
-    typ: i32,
+    lock_type: fuser::LockType,
     pid: u32,
-) -> FsResult<LockRequest> {
-    Ok(LockRequest {
+) -> LockRequest {
+    LockRequest {
         node: NodeId(ino.0),
         handle: fh.0,
         owner: owner.0,
@@ -62,14 +78,15 @@ pub fn lock_args(
             start: range.0,
             end: range.1,
         },
-        lock_type: lock_type_from_kernel(typ)?,
-    })
+        lock_type: match lock_type {
+            fuser::LockType::Read => LockType::LockRead,
+            fuser::LockType::Write => LockType::LockWrite,
+            fuser::LockType::Unlock => LockType::LockUnlock,
+        },
+    }
 }
 
-/// Converts a setattr timestamp from the fuser crate, correcting its bug with times before 1970.
-///
-/// For such a time, fuser 0.18 subtracts the nanoseconds instead of adding them: -1.2 s (-2 s plus
-/// 800 ms) arrives as -2.8 s. This function recovers the kernel's original fields, -2 s and 800 ms.
+/// Converts a setattr timestamp to the kernel's fields, in which -1.2 s is -2 s plus 800 ms.
 pub fn time_change(time: TimeOrNow) -> TimeChange {
     match time {
         TimeOrNow::Now => TimeChange::Now,
@@ -80,11 +97,10 @@ pub fn time_change(time: TimeOrNow) -> TimeChange {
             },
             Err(before) => {
                 let before = before.duration();
+                let whole = before.as_secs() + u64::from(before.subsec_nanos() > 0);
                 Timestamp {
-                    secs: 0i64
-                        .checked_sub_unsigned(before.as_secs())
-                        .unwrap_or(i64::MIN),
-                    nanos: before.subsec_nanos(),
+                    secs: 0i64.checked_sub_unsigned(whole).unwrap_or(i64::MIN),
+                    nanos: (NANOS_PER_SECOND - before.subsec_nanos()) % NANOS_PER_SECOND,
                 }
             }
         }),
@@ -99,30 +115,21 @@ mod tests {
     use crate::kernel::fuser::responder::system_time;
 
     #[test]
-    fn times_before_1970_keep_the_kernels_value() {
-        // The value that fuser 0.18 produces for -2 s plus 800,000,000 ns.
-        let from_fuser = UNIX_EPOCH - Duration::new(2, 800_000_000);
-        let change = time_change(TimeOrNow::SpecificTime(from_fuser));
-        assert_eq!(
-            change,
-            TimeChange::To(Timestamp {
-                secs: -2,
-                nanos: 800_000_000
-            })
-        );
-        let shown = system_time(Timestamp {
+    fn times_keep_the_kernels_value() {
+        let before_1970 = Timestamp {
             secs: -2,
             nanos: 800_000_000,
-        });
-        assert_eq!(shown, UNIX_EPOCH - Duration::new(1, 200_000_000));
-        // Out-of-range times must not panic.
-        system_time(Timestamp {
-            secs: i64::MAX,
-            nanos: 999_999_999,
-        });
-        system_time(Timestamp {
-            secs: i64::MIN,
-            nanos: 999_999_999,
-        });
+        };
+        assert_eq!(
+            system_time(before_1970),
+            UNIX_EPOCH - Duration::from_millis(1_200)
+        );
+        for secs in [i64::MIN, -2, -1, 0, 1, i64::MAX] {
+            for nanos in [0, 1, 999_999_999] {
+                let time = Timestamp { secs, nanos };
+                let change = time_change(TimeOrNow::SpecificTime(system_time(time)));
+                assert_eq!(change, TimeChange::To(time));
+            }
+        }
     }
 }

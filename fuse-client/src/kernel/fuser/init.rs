@@ -9,8 +9,9 @@ use crate::options::ListingAttributes;
 /// background requests. Capabilities that the kernel lacks are logged and skipped. `listing`
 /// selects whether to request READDIRPLUS.
 pub fn negotiate(config: &mut KernelConfig, listing: ListingAttributes) {
-    // No FUSE_ASYNC_DIO: the chunks of one append would arrive concurrently, and fuser does not
-    // expose their order.
+    // With FUSE_ASYNC_DIO, the chunks of one append would arrive concurrently, and fuser does not
+    // expose their order. The flag that FUSE_SETXATTR_EXT adds is inferred from the caller.
+    config.remove_capabilities(InitFlags::FUSE_ASYNC_DIO | InitFlags::FUSE_SETXATTR_EXT);
     let mut wanted = InitFlags::FUSE_ATOMIC_O_TRUNC
         | InitFlags::FUSE_EXPORT_SUPPORT
         | InitFlags::FUSE_PARALLEL_DIROPS

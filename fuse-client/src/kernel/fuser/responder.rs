@@ -6,22 +6,23 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use fuser::{
-    Errno, FileAttr, FileHandle, FileType, FopenFlags, Generation, INodeNo, ReplyAttr, ReplyCreate,
-    ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock,
-    ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr,
+    Errno, FileAttr, FileHandle, FileType, FopenFlags, Generation, INodeNo, ReplyAttr,
+    ReplyCopyFileRange, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty,
+    ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr,
 };
 use mortar_common::FsError;
 use mortar_common::name::NAME_BYTES_MAX;
-use mortar_proto::data::{Lock, StatFs};
+use mortar_proto::data::{Lock, LockType, StatFs};
 
 use crate::cache::{Attrs, NodeId, Timestamp};
 use crate::fs::{AddOutcome, DirSink, Entry, Interrupt, ListedEntry, PageCacheMode};
-use crate::kernel::convert::{device_to_kernel, lock_type_to_kernel};
+use crate::kernel::convert::device_to_kernel;
 use crate::kernel::reply::{BLOCK_BYTES, GENERATION, Reply, Responder};
 
 /// The typed reply object that fuser supplied with a request.
 pub enum Form {
     Attr(ReplyAttr),
+    Copy(ReplyCopyFileRange),
     Create(ReplyCreate),
     Data(ReplyData),
     Directory(ReplyDirectory),
@@ -69,7 +70,8 @@ impl Responder for Form {
             (Form::Xattr(to), Reply::Data(bytes)) => to.data(&bytes),
             (Form::Xattr(to), Reply::Len(len)) => to.size(len),
             (Form::Write(to), Reply::Written(bytes)) => to.written(bytes),
-            (Form::Lseek(to), Reply::Offset(offset)) => to.offset(offset),
+            (Form::Copy(to), Reply::Written(bytes)) => to.copied(bytes.into()),
+            (Form::Lseek(to), Reply::Offset(offset)) => to.offset(offset as u64),
             (Form::Open(to), Reply::Opened { handle, pages }) => {
                 to.opened(FileHandle(handle), page_flags(pages));
             }
@@ -103,6 +105,7 @@ impl Form {
     fn fail(self, errno: Errno) {
         match self {
             Form::Attr(to) => to.error(errno),
+            Form::Copy(to) => to.error(errno),
             Form::Create(to) => to.error(errno),
             Form::Data(to) => to.error(errno),
             Form::Directory(to) => to.error(errno),
@@ -126,15 +129,12 @@ impl DirSink for Form {
         let name = OsStr::from_bytes(entry.name);
         let full = match (self, entry.plus) {
             (Form::Directory(to), _) => to.add(ino, cookie, file_type(entry.kind), name),
-            (Form::DirectoryPlus(to), plus) => {
-                // Node ID 0 makes the kernel look the entry up separately.
-                let type_only = Attrs {
-                    mode: entry.kind,
-                    ..Attrs::default()
-                };
-                let (node, attrs) = plus.unwrap_or((NodeId(0), type_only));
+            (Form::DirectoryPlus(to), Some((node, attrs))) => {
                 let (attr, generation) = (file_attr(node, &attrs), Generation(GENERATION));
-                to.add(ino, cookie, name, &entry.timeout, &attr, generation)
+                to.add(cookie, name, &entry.timeout, &attr, generation)
+            }
+            (Form::DirectoryPlus(to), None) => {
+                to.add_without_attr(ino, cookie, file_type(entry.kind), name)
             }
             _ => true,
         };
@@ -145,11 +145,11 @@ impl DirSink for Form {
     }
 }
 
-/// Sends the reply to a CREATE request. fuser takes a single TTL for both the dentry and the
-/// attributes, so the shorter of the two is used.
+/// Sends the reply to a CREATE request.
 fn reply_created(to: ReplyCreate, entry: &Entry, handle: FileHandle, flags: FopenFlags) {
-    to.created(
-        &entry.attr_timeout.min(entry.entry_timeout),
+    to.created_with_ttls(
+        &entry.attr_timeout,
+        &entry.entry_timeout,
         &file_attr(entry.node, &entry.attrs),
         Generation(GENERATION),
         handle,
@@ -172,8 +172,12 @@ fn reply_statfs(to: ReplyStatfs, sizes: &StatFs) {
 }
 
 fn reply_lock(to: ReplyLock, lock: &Lock) {
-    let typ = lock_type_to_kernel(lock.r#type());
-    to.locked(lock.start, lock.end, typ, lock.pid);
+    let lock_type = match lock.r#type() {
+        LockType::LockRead => fuser::LockType::Read,
+        LockType::LockWrite => fuser::LockType::Write,
+        LockType::LockUnlock => fuser::LockType::Unlock,
+    };
+    to.locked(lock.start, lock.end, lock_type, lock.pid);
 }
 
 fn page_flags(pages: PageCacheMode) -> FopenFlags {

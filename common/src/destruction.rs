@@ -1,7 +1,8 @@
 //! The places at which Mortar frees or overwrites data that no client has asked it to remove.
 //!
-//! Each verifies its precondition directly before it acts, also in the release build. `ARCHITECTURE.md`
-//! lists the preconditions. Each also logs a debug event, by which the simulator measures its coverage.
+//! Each verifies its precondition directly before it acts, also in the release build.
+//! `development/freed-data.md` lists the preconditions. Each also logs a debug event, by which the
+//! simulator measures its coverage.
 
 use std::fmt::Display;
 
@@ -9,7 +10,7 @@ use crate::FsError;
 
 macro_rules! sites {
     ($($name:ident: $data:literal,)*) => {
-        /// One row of the table in `ARCHITECTURE.md`.
+        /// One row of the table in `development/freed-data.md`.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
         pub enum Site {
             $(#[doc = $data] $name,)*
@@ -20,7 +21,7 @@ macro_rules! sites {
             pub const ALL: &[Site] = &[$(Site::$name),*];
 
             /// Returns a description of the data that this place in the code frees or overwrites,
-            /// as listed in `ARCHITECTURE.md`.
+            /// as listed in `development/freed-data.md`.
             pub fn data(self) -> &'static str {
                 match self {
                     $(Site::$name => $data,)*

@@ -216,10 +216,10 @@ impl Scenario {
     }
 }
 
-/// Checks that [`Site`] matches the table in `ARCHITECTURE.md`, and that a scenario reaches each row.
+/// Checks that [`Site`] matches the table in `development/freed-data.md`, and that a scenario reaches each row.
 pub fn check_coverage() -> Result<(), libtest_mimic::Failed> {
-    let architecture = include_str!("../../../ARCHITECTURE.md");
-    let table = architecture
+    let page = include_str!("../../../development/freed-data.md");
+    let table = page
         .lines()
         .skip_while(|it| *it != "| data | code | precondition |");
     let rows = table

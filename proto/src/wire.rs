@@ -27,6 +27,8 @@ pub const OLDEST: u32 = 1;
 /// The highest pool level that this release supports. Level 0 is release 0.1.0, and level 1 adds
 /// reporting the level. The later ones follow.
 pub const LEVEL: u32 = LEVEL_LOGGED_LINKS;
+/// The lowest level of the peers and clients that this release works with: that of release 0.5.0.
+pub const OLDEST_LEVEL: u32 = 35;
 /// New directories inherit their parent's placement policy: `CreateStep.placement`.
 pub const LEVEL_PLACEMENT: u32 = 2;
 /// A volume's replica count can change: the registry command `ChangeCopies`.

@@ -1,7 +1,6 @@
 //! The brickd process: configuration, startup and graceful shutdown.
 
 mod access_control;
-mod compat;
 mod connection_limits;
 mod control_connection;
 mod descriptors;
@@ -11,6 +10,8 @@ mod lock;
 mod opening;
 mod parking;
 mod relay;
+mod start_gate;
+mod stop_signals;
 
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
@@ -22,7 +23,7 @@ use std::time::Duration;
 use brickd_admin::adapters::{AdminPeers, AdminRegistry};
 use brickd_admin::security::SecurityService;
 use brickd_admin::{commands, web};
-use brickd_registry::{LocalBricks, Registry, RegistryConfig, ServiceLockApi, Timing};
+use brickd_registry::{LocalBricks, Registry, RegistryConfig, ServiceLockApi, Timing, upgrade};
 use brickd_replica::core::Timing as ReplicaTiming;
 use brickd_replica::link;
 use clap::builder::TypedValueParser;
@@ -35,6 +36,7 @@ use tracing::info;
 
 use self::connection_limits::ConnectionLimits;
 use self::control_connection::ControlConnection;
+use self::stop_signals::StopSignals;
 use crate::host::BrickHost;
 
 /// Worker threads of the control plane (registry views, administration). Raft has its own.
@@ -193,7 +195,8 @@ pub enum DaemonError {
 }
 
 /// Runs the server until it receives SIGTERM or SIGINT, then shuts it down gracefully. Also starts
-/// logging, clears the process's umask and raises its limit on open files.
+/// logging, clears the process's umask and raises its limit on open files. The server does not start
+/// while a peer or a client of its pool is too old for it.
 ///
 /// # Errors
 /// Fails only during startup.
@@ -212,11 +215,16 @@ pub fn run(config: &Config) -> Result<(), DaemonError> {
     // Otherwise a client that extends a file beyond RLIMIT_FSIZE ends the process, without a log line.
     signal_hook::flag::register(signal_hook::consts::SIGXFSZ, Arc::default())?;
     cpu_latency::set_policy(config.cpu_latency);
-    let server = Server::start(config)?;
+    let lock = lock::acquire(&config.data_dir)?;
+    let mut signals = StopSignals::default();
+    if start_gate::wait(config, &mut signals)?.is_break() {
+        return Ok(());
+    }
+    let server = Server::start_locked(config, lock)?;
     server.serve_admin_socket(config.socket_path());
     warn_if_old_kernel();
     notify_systemd(NotifyState::Ready);
-    wait_for_signal()?;
+    signals.wait()?;
     notify_systemd(NotifyState::Stopping);
     server.stop();
     Ok(())
@@ -236,7 +244,10 @@ pub struct Server {
 impl Server {
     /// Opens the registry and the bricks, and serves the TCP port.
     pub fn start(config: &Config) -> Result<Server, DaemonError> {
-        let lock = lock::acquire(&config.data_dir)?;
+        Self::start_locked(config, lock::acquire(&config.data_dir)?)
+    }
+
+    fn start_locked(config: &Config, lock: lock::DataDirLock) -> Result<Server, DaemonError> {
         let listener = listen::bind(config.listen).map_err(|source| DaemonError::Listen {
             address: config.listen,
             source,
@@ -335,6 +346,10 @@ fn serve_control(
     let local: Arc<dyn LocalBricks> = Arc::clone(host) as Arc<dyn LocalBricks>;
     let (raft, pool) = brickd_registry::services(registry, Arc::clone(&local));
     let metrics = web::metrics_router(registry.clone(), Arc::clone(&local), config.metrics_clients);
+    control.spawn(upgrade::allow_directory_moves(
+        registry.clone(),
+        Arc::clone(&local),
+    ));
     let service = commands::AdminService::new(
         Arc::new(AdminRegistry(registry.clone(), security.clone())),
         Arc::new(AdminPeers(registry.clone())),
@@ -444,15 +459,6 @@ fn notify_systemd(state: NotifyState<'_>) {
     if let Err(error) = sd_notify::notify(&[state]) {
         tracing::warn!("cannot notify systemd: {error}");
     }
-}
-
-fn wait_for_signal() -> Result<(), DaemonError> {
-    let mut signals = signal_hook::iterator::Signals::new([
-        signal_hook::consts::SIGTERM,
-        signal_hook::consts::SIGINT,
-    ])?;
-    signals.forever().next();
-    Ok(())
 }
 
 fn default_host(listen: SocketAddr) -> String {

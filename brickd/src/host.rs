@@ -4,7 +4,6 @@
 mod admission;
 mod authentication;
 mod brick_shutdown;
-mod compat;
 mod cross_set;
 mod definitions;
 mod disks;
@@ -389,7 +388,7 @@ impl BrickHost {
             match running {
                 Some(distributor) => {
                     let replica = distributor.replica();
-                    replica.set_limits(limits_of(volume, self.registry.min_peer_level()));
+                    replica.set_limits(limits_of(volume));
                     self.set_options(volume, replica);
                     self.store_before_layout(volume, brick, distributor.layout_version());
                     distributor.set_generations(&volume.sets);
@@ -505,7 +504,7 @@ impl BrickHost {
         let ports = ports::SetPorts::new(self, &setting);
         let replica = Replica::start(
             setting,
-            limits_of(volume, self.registry.min_peer_level()),
+            limits_of(volume),
             store,
             ports.clone(),
             self.view_of_set(view, volume, set.index, id),

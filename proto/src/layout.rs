@@ -2,8 +2,7 @@
 
 use mortar_common::placement::{Layout, LayoutError, Mobility, PastLayout, SetIndex, SlotRange};
 
-use crate::data::Time;
-use crate::registry::{self, Epoch, Limits, ReplicaSet, Volume};
+use crate::registry::{self, Epoch, ReplicaSet, Volume};
 
 impl Volume {
     /// Returns the peer that runs the volume's background jobs: the host of its first replica set's primary.
@@ -132,59 +131,6 @@ impl Epoch {
     /// Returns whether this epoch lists `brick` as in sync.
     pub fn lists(&self, brick: u64) -> bool {
         self.in_sync.iter().any(|entry| entry.brick == brick)
-    }
-}
-
-impl Limits {
-    /// The longest symlink target that Linux accepts.
-    pub const SYMLINK_BYTES_MAX: u32 = 4_095;
-    /// The latest time that any brick stores, which is in the year 2446.
-    pub const TIME_SECS_MAX: u64 = 0x3_7fff_ffff;
-
-    /// Returns whether a disk with these limits cannot store everything that `other` allows.
-    pub fn is_below(self, other: Limits) -> bool {
-        let mut allowed = other.completed();
-        if allowed.acl_entries == 0 {
-            // The kernel passes no larger ACL to a mount than any disk with the same room for xattrs holds.
-            allowed.acl_entries = self.acl_entries;
-        }
-        allowed.intersect(self.completed()) != allowed
-    }
-
-    /// Returns `time`, or the latest time that all disks store if that is earlier.
-    pub fn clamp_time(self, time: Time) -> Time {
-        let secs = self.completed().time_secs.cast_signed();
-        match time.secs < secs {
-            true => time,
-            false => Time { secs, nanos: 0 },
-        }
-    }
-
-    /// Combines two sets of file system limits, taking the smaller value of each. A limit of 0 means
-    /// unknown and is ignored.
-    #[must_use]
-    pub fn intersect(self, other: Limits) -> Limits {
-        fn smaller<T: Ord + Default>(one: T, other: T) -> T {
-            match one == T::default() || (other != T::default() && other < one) {
-                true => other,
-                false => one,
-            }
-        }
-        Limits {
-            links: smaller(self.links, other.links),
-            xattr_bytes: smaller(self.xattr_bytes, other.xattr_bytes),
-            file_bytes: smaller(self.file_bytes, other.file_bytes),
-            // Peers of older releases combine limits too, and must get the same result.
-            symlink_bytes: match (self.symlink_bytes, other.symlink_bytes) {
-                (0, 0) => 0,
-                _ => smaller(
-                    self.completed().symlink_bytes,
-                    other.completed().symlink_bytes,
-                ),
-            },
-            acl_entries: smaller(self.acl_entries, other.acl_entries),
-            time_secs: smaller(self.time_secs, other.time_secs),
-        }
     }
 }
 

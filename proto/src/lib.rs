@@ -4,7 +4,6 @@
 //! The messages also serve as the domain types; no other crate duplicates them.
 
 mod client;
-mod compat;
 pub mod delegation;
 pub mod frame;
 mod geo;
@@ -12,6 +11,7 @@ mod inventory;
 mod latency;
 pub mod layout;
 pub mod lease;
+mod limits;
 mod listing;
 pub mod locator;
 mod op_class;

@@ -5,9 +5,9 @@ use crate::registry::{ReplicaSet, Volume};
 
 impl Relocations {
     /// Returns whether this replica set has completed the current rebalance of `volume`, rather than
-    /// an earlier one. Older releases do not say which.
+    /// an earlier one.
     pub fn has_completed(&self, volume: &Volume) -> bool {
-        self.is_done && [0, volume.rebalance.unwrap_or_default().id].contains(&self.run_id)
+        self.is_done && self.run_id == volume.rebalance.unwrap_or_default().id
             || volume.sets.iter().any(|set| self.has_drained(set))
     }
 

@@ -1,6 +1,6 @@
 //! Marks in the epoch ancestry of a replica set, at which the set has continued from other disks.
 //!
-//! A mark is stored as an epoch with a primary but no members, so releases that know no marks keep it too.
+//! A mark is stored as an epoch with a primary but no members.
 
 use crate::data::EpochRef;
 use crate::registry::{Epoch, ReplicaSet};

@@ -181,7 +181,8 @@ impl Volume {
 }
 
 impl Schedule {
-    /// Returns whether the schedule has a setting that peers below `LEVEL_HOLDS` would ignore.
+    /// Returns whether the schedule has a time zone, a limit of space, or needs both kinds of day. The
+    /// pool level of stored registry commands depends on this.
     pub fn is_extended(&self) -> bool {
         !self.time_zone.is_empty() || self.needs_both_days || self.bytes_max != 0
     }

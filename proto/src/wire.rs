@@ -2,8 +2,8 @@
 //!
 //! Servers and clients are upgraded one at a time, so different releases must interoperate. Each
 //! side announces the oldest and the newest wire version that it supports, and both use the newest
-//! common one ([`negotiate`]). Version 1 is that of release 0.1.0, which accepts only peers that
-//! announce exactly 1.
+//! common one ([`negotiate`]). All releases so far speak version 1, so the level tells them apart:
+//! a program below [`OLDEST_LEVEL`] is refused.
 //!
 //! Rules for changing the protocol:
 //!
@@ -13,8 +13,8 @@
 //!   version.
 //! - A feature that *all* peers of a pool must understand, such as a registry command, needs a new
 //!   [`LEVEL`]. It is used only once every peer supports that level.
-//! - Increment [`OLDEST`] when support for a version is dropped. Hosts that support nothing newer
-//!   are then rejected with an explanation.
+//! - Increment [`OLDEST`] or [`OLDEST_LEVEL`] when support for a version or a release is dropped.
+//!   Hosts that support nothing newer are then rejected with an explanation.
 
 use crate::Program;
 use crate::control::{Identity, JoinRequest};
@@ -24,11 +24,13 @@ use crate::data::{Hello, Role};
 pub const NEWEST: u32 = 1;
 /// The oldest wire version that this release supports. Sent as `wire_version` in every handshake.
 pub const OLDEST: u32 = 1;
-/// The highest pool level that this release supports. Level 0 is release 0.1.0, and level 1 adds
-/// reporting the level. The later ones follow.
-pub const LEVEL: u32 = LEVEL_LOGGED_LINKS;
-/// The lowest level of the peers and clients that this release works with: that of release 0.5.0.
+/// The highest pool level that this release supports.
+pub const LEVEL: u32 = 35;
+/// The lowest level of the peers and clients that this release works with. It never applies to the
+/// level of a pool, which only registry commands raise.
 pub const OLDEST_LEVEL: u32 = 35;
+/// The first release with [`OLDEST_LEVEL`].
+pub const OLDEST_RELEASE: &str = "0.5.0";
 /// New directories inherit their parent's placement policy: `CreateStep.placement`.
 pub const LEVEL_PLACEMENT: u32 = 2;
 /// A volume's replica count can change: the registry command `ChangeCopies`.
@@ -140,6 +142,11 @@ impl VersionSupport {
         }
     }
 
+    /// Returns whether this release refuses a program with this level.
+    pub fn is_too_old(&self) -> bool {
+        self.level < OLDEST_LEVEL
+    }
+
     fn versions(&self) -> String {
         match (self.oldest, self.newest) {
             (oldest, newest) if oldest == newest => format!("wire version {oldest}"),
@@ -152,8 +159,8 @@ impl VersionSupport {
 /// name, for the error message, and its supported versions.
 ///
 /// # Errors
-/// If there is no common version, or a side announced none, returns a message that names both
-/// releases and the host to upgrade.
+/// If there is no common version, a side announced none, or a side is too old, returns a message
+/// that names the host to upgrade.
 pub fn negotiate(
     one: (&str, &VersionSupport),
     other: (&str, &VersionSupport),
@@ -162,7 +169,17 @@ pub fn negotiate(
     // Version 0 means that the sender announced no version.
     let both_announced = one.1.oldest > 0 && other.1.oldest > 0;
     if both_announced && newest >= one.1.oldest.max(other.1.oldest) {
-        return Ok(newest);
+        return match [(one, other), (other, one)]
+            .into_iter()
+            .find(|it| it.0.1.is_too_old())
+        {
+            Some(((old, support), (new, _))) => Err(format!(
+                "{old} runs Mortar {}, but {new} works only with Mortar {OLDEST_RELEASE} or later: \
+                 upgrade Mortar on {old}",
+                support.release
+            )),
+            None => Ok(newest),
+        };
     }
     let (older, newer) = match one.1.newest <= other.1.newest {
         true => (one, other),
@@ -234,7 +251,7 @@ mod tests {
         let program = Program {
             release: release.to_owned(),
             newest_wire: newest,
-            level: 0,
+            level: LEVEL,
         };
         VersionSupport::from_handshake(oldest, Some(&program))
     }
@@ -248,12 +265,7 @@ mod tests {
 
     #[test]
     fn newest_common_version_is_negotiated() {
-        let first = Hello {
-            wire_version: 1,
-            ..Hello::default()
-        };
-        let first = first.version_support();
-        assert_eq!((first.oldest, first.newest, first.level), (1, 1, 0));
+        let first = speaks(1, 1, "0.5.0");
         assert_eq!(agreed(&first, &VersionSupport::ours()), Some(1));
         assert_eq!(agreed(&first, &speaks(1, 4, "0.5.0")), Some(1));
         assert_eq!(
@@ -291,9 +303,22 @@ mod tests {
         );
     }
 
-    /// Release 0.1.0 compares `wire_version` for equality.
     #[test]
-    fn handshake_announces_version_1_for_the_first_release() {
-        assert_eq!(Hello::new(Role::Link).wire_version, 1);
+    fn a_program_below_the_oldest_level_is_told_to_upgrade() {
+        let ours = VersionSupport::ours();
+        let at = |level| VersionSupport {
+            level,
+            ..speaks(1, 1, "0.4.0")
+        };
+        assert_eq!(agreed(&ours, &at(OLDEST_LEVEL)), Some(1));
+        assert_eq!(agreed(&ours, &at(OLDEST_LEVEL - 1)), None);
+        assert_eq!(
+            negotiate(("gfs01", &ours), ("gfs02", &at(27))).unwrap_err(),
+            "gfs02 runs Mortar 0.4.0, but gfs01 works only with Mortar 0.5.0 or later: upgrade \
+             Mortar on gfs02"
+        );
+        let without_program = VersionSupport::from_handshake(1, None);
+        let refusal = negotiate(("gfs02", &without_program), ("gfs01", &ours)).unwrap_err();
+        assert!(refusal.starts_with("gfs02 runs Mortar 0.1.0"), "{refusal}");
     }
 }

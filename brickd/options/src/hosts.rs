@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 use mortar_proto::registry::Volume;
-use mortar_proto::wire;
 use wildmatch::WildMatch;
 
 use super::{ACCESS_KEYS, AUTH_ALLOW, AUTH_REJECT, InvalidOption, Spec};
@@ -62,19 +61,16 @@ impl HostList {
         }
     }
 
-    /// Returns the feature level (op-version) that peers need in order to parse the host list
-    /// `text`.
-    pub fn level_of(text: &str) -> u32 {
-        let is_recent = |entry: &Entry| match entry {
+    /// Returns whether the host list `text` has a negation, parentheses, or a wildcard pattern that is
+    /// no network prefix. The pool level of stored registry commands depends on this.
+    pub fn has_extended_syntax(text: &str) -> bool {
+        let is_extended = |entry: &Entry| match entry {
             Entry::Not(_) => true,
             Entry::Pattern(pattern) => network_prefix(pattern).is_none(),
             Entry::All | Entry::Network { .. } | Entry::Name(_) => false,
         };
-        let has_recent = |list: HostList| list.0.iter().any(is_recent);
-        match text.contains('(') || text.parse().is_ok_and(has_recent) {
-            true => wire::LEVEL_OPTIONS,
-            false => wire::LEVEL_ACCESS,
-        }
+        let has_extended = |list: HostList| list.0.iter().any(is_extended);
+        text.contains('(') || text.parse().is_ok_and(has_extended)
     }
 
     /// Returns the list's wildcard patterns that can never match an IP address, such as `300.*`.
@@ -161,8 +157,7 @@ fn invalid_entry(text: &str) -> InvalidOption {
     InvalidOption(format!("'{text}' is not a valid host: expected {SYNTAX}"))
 }
 
-/// Returns the text before the `*` of an address pattern such as `10.0.*`. That is the only kind of
-/// wildcard pattern that every release can parse.
+/// Returns the text before the `*` of an address pattern such as `10.0.*`.
 fn network_prefix(pattern: &str) -> Option<&str> {
     let prefix = pattern.strip_suffix('*')?;
     (prefix.ends_with(['.', ':']) && !prefix.contains(['*', '?'])).then_some(prefix)
@@ -351,14 +346,11 @@ mod tests {
     }
 
     #[test]
-    fn new_syntax_needs_every_peer_to_know_it() {
-        let level = HostList::level_of;
-        assert_eq!(
-            level("*,10.0.*,fd00:*,10.0.0.0/8,gfs01"),
-            wire::LEVEL_ACCESS
-        );
+    fn extended_syntax_is_recognized() {
+        let is_extended = HostList::has_extended_syntax;
+        assert!(!is_extended("*,10.0.*,fd00:*,10.0.0.0/8,gfs01"));
         for text in ["10.*.*.*", "10.1*", "10.0.0.?", "gfs01,!gfs02", "/(gfs01)"] {
-            assert_eq!(level(text), wire::LEVEL_OPTIONS, "{text}");
+            assert!(is_extended(text), "{text}");
         }
         let refusal = "/dir(10.0.0.7)".parse::<HostList>().unwrap_err().0;
         assert!(refusal.contains("subdirectory"), "{refusal}");

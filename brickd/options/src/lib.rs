@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use mortar_common::placement::policy::PlacementPolicy;
 use mortar_proto::registry::Volume;
-use mortar_proto::wire;
 
 pub use hosts::{HostList, MountAccess};
 pub use names::{Assignment, assign, find, stored_key};
@@ -167,8 +166,7 @@ const REBAL_MIN_FILE_SIZE: Spec = Spec {
          file leaves behind a directory entry that points to its new replica set.",
 };
 
-/// The option with which a nearly full replica set migrates files by itself. Setting it needs no pool
-/// level: it has no effect until all peers support it.
+/// The option with which a nearly full replica set migrates files by itself.
 const SPILL_FILES: Spec = Spec {
     key: "cluster.spill-files",
     kind: Kind::Switch,
@@ -341,18 +339,6 @@ pub const TABLE: &[Spec] = &[
 /// The access-control options.
 const ACCESS_KEYS: [&str; 2] = [AUTH_ALLOW.key, AUTH_REJECT.key];
 
-/// Returns the feature level (op-version) that all peers need before the volume option `key` may be
-/// set to `value`. Older peers would ignore or misread the setting.
-pub fn level_of(key: &str, value: &str) -> u32 {
-    match key {
-        key if key == ROOT_SQUASH.key => wire::LEVEL_SERVICES,
-        key if key == READ_ONLY.key => wire::LEVEL_OPTIONS,
-        key if key == MANAGED.key => wire::LEVEL_DISKS,
-        key if ACCESS_KEYS.contains(&key) => HostList::level_of(value),
-        _ => 0,
-    }
-}
-
 /// The owner and group that the root directory is to have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RootOwner {
@@ -370,11 +356,6 @@ impl RootOwner {
         let (uid, gid) = (id(&OWNER_UID), id(&OWNER_GID));
         uid.or(gid).map(|_| RootOwner { uid, gid })
     }
-}
-
-/// Returns whether `server.root-squash` is on, which maps root on clients to the user `nobody`.
-pub fn squashes_root(volume: &Volume) -> bool {
-    value(volume, &ROOT_SQUASH) == 1
 }
 
 /// Returns whether `cluster.spill-files` is on, which lets a nearly full replica set migrate files

@@ -5,11 +5,6 @@ use mortar_common::values;
 use super::InvalidOption;
 use super::hosts::{self, HostList};
 
-/// The size units that every release parses.
-const PORTABLE_BYTE_UNITS: [&str; 11] = [
-    "", "b", "k", "kb", "kib", "m", "mb", "mib", "g", "gb", "gib",
-];
-
 /// The numeric value of `never`.
 pub(super) const NEVER: u64 = u64::MAX;
 
@@ -88,25 +83,18 @@ impl Spec {
     }
 
     /// Validates `text` and returns the form to store. That is `text` itself where possible, so that
-    /// configuration tools find what they have set. Other spellings are converted, because older
-    /// releases would use the default instead.
+    /// configuration tools find what they have set.
     ///
     /// # Errors
     /// Same as [`Spec::parse`].
     pub fn stored_form(&self, text: &str) -> Result<String, InvalidOption> {
-        let (number, text) = (self.parse(text)?, text.trim());
-        let unit = text.trim_start_matches(|it: char| it.is_ascii_digit());
-        let is_portable = match self.kind {
-            Kind::Keyword(_) => return Ok(values::keyword(text)),
-            Kind::Hosts if text.eq_ignore_ascii_case("all") => return Ok("*".to_owned()),
-            Kind::Hosts if text.eq_ignore_ascii_case("none") => return Ok("none".to_owned()),
-            Kind::Switch | Kind::Hosts | Kind::SecondsOrNever => true,
-            Kind::Seconds | Kind::Percent | Kind::Count => matches!(unit, "" | "s" | "%"),
-            Kind::Bytes => PORTABLE_BYTE_UNITS.contains(&values::keyword(unit).as_str()),
-        };
-        Ok(match is_portable {
-            true => text.to_owned(),
-            false => number.to_string(),
+        self.parse(text)?;
+        let text = text.trim();
+        Ok(match self.kind {
+            Kind::Keyword(_) => values::keyword(text),
+            Kind::Hosts if text.eq_ignore_ascii_case("all") => "*".to_owned(),
+            Kind::Hosts if text.eq_ignore_ascii_case("none") => "none".to_owned(),
+            _ => text.to_owned(),
         })
     }
 

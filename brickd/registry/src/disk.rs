@@ -14,9 +14,10 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use mortar_sys::Mutex;
+use redb::backends::InMemoryBackend;
 use redb::{
-    Database, DatabaseError, ReadableDatabase, ReadableTable, StorageError, TableDefinition,
-    TableError,
+    Database, DatabaseError, ReadableDatabase, ReadableTable, StorageBackend, StorageError,
+    TableDefinition, TableError,
 };
 use tokio::sync::oneshot;
 
@@ -149,12 +150,7 @@ impl Disk {
     pub fn open(path: &Path) -> Result<(Self, Stored), String> {
         let file = mortar_common::private::file().read(true).open(path);
         let file = PreallocatedFile::new(file.map_err(|error| error.to_string())?);
-        let database = Database::builder()
-            .set_cache_size(CACHE_BYTES)
-            // Otherwise redb verifies its checksums only after a crash.
-            .set_check_integrity_on_open(true)
-            .create_with_backend(file.map_err(|error| error.to_string())?)
-            .map_err(describe_open_error)?;
+        let database = open_database(file.map_err(|error| error.to_string())?)?;
         let stored = read(&database)?;
         let (queue, writes) = sync_channel(QUEUE_MAX);
         let instance = Arc::new(AtomicU64::new(1));
@@ -231,6 +227,30 @@ impl Disk {
             drop(thread.join());
         }
     }
+}
+
+/// Returns the contents of the database at `path`, and leaves the file as it is. redb writes when it
+/// opens a database, so it gets a copy in memory. A missing file has no contents.
+pub fn read_only(path: &Path) -> Result<Stored, String> {
+    let copy = InMemoryBackend::new();
+    let copied = std::fs::read(path).and_then(|bytes| {
+        copy.set_len(bytes.len() as u64)?;
+        copy.write(0, &bytes)
+    });
+    match copied {
+        Ok(()) => read(&open_database(copy)?),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Stored::default()),
+        Err(error) => Err(error.to_string()),
+    }
+}
+
+fn open_database(backend: impl StorageBackend) -> Result<Database, String> {
+    Database::builder()
+        .set_cache_size(CACHE_BYTES)
+        // Otherwise redb verifies its checksums only after a crash.
+        .set_check_integrity_on_open(true)
+        .create_with_backend(backend)
+        .map_err(describe_open_error)
 }
 
 fn describe_open_error(error: DatabaseError) -> String {

@@ -78,7 +78,6 @@ struct GenerationReport {
     host: String,
     pool: u64,
     generation: u64,
-    /// 0 if not reported.
     generation_id: u64,
     /// The peer is an active member of a generation that has quorum.
     is_active: bool,
@@ -286,16 +285,11 @@ async fn query_generation(host: &str, channel: Channel) -> Option<GenerationRepo
     let mut client = PoolClient::new(channel);
     let queried = async {
         let identity = client.identify(Empty {}).await.ok()?.into_inner();
-        // Older releases report the generation only in the status reply.
-        let generation = match identity.generation {
-            0 => client.status(Empty {}).await.ok()?.get_ref().generation,
-            generation => generation,
-        };
         Some(GenerationReport {
             peer: identity.peer,
             host: host.to_owned(),
             pool: identity.pool,
-            generation,
+            generation: identity.generation,
             generation_id: identity.generation_id,
             is_active: identity.goes_on,
         })
@@ -355,11 +349,7 @@ impl GenerationTracker {
     fn record_reports(&self, mine: &PoolMeta, reports: &[GenerationReport]) {
         let mut apart = self.peers_in_other_generations.lock();
         for answer in reports {
-            let is_mine = match answer.generation_id {
-                0 => answer.generation == mine.generation,
-                id => id == mine.generation_id,
-            };
-            match answer.pool == mine.pool && !is_mine {
+            match answer.pool == mine.pool && answer.generation_id != mine.generation_id {
                 true => apart.insert(answer.peer),
                 false => apart.remove(&answer.peer),
             };
@@ -451,8 +441,7 @@ mod tests {
             report(4, 6, 2, 71),
         ];
         tracker.record_reports(&mine(2), &others);
-        // Older releases report only the generation number.
-        tracker.record_reports(&mine(2), &[report(5, 5, 1, 0), report(6, 5, 2, 0)]);
+        tracker.record_reports(&mine(2), &[report(5, 5, 1, 69), report(6, 5, 2, MINE)]);
         assert_eq!(
             tracker
                 .peers_in_other_generations()

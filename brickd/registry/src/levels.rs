@@ -2,30 +2,28 @@
 //! release does not support.
 //!
 //! Every release has a level ([`wire::LEVEL`]) and advertises it in every handshake. A registry
-//! command requires the level of the release that introduced it ([`level_of`]) and is proposed only
+//! command requires the level of the release that introduced it (`state/command_levels.rs`) and is proposed only
 //! if every member has that level. Applying it raises the pool level (`View.level`), and hosts
 //! below the pool level cannot join. Features other than commands, such as formats exchanged
 //! between peers, call [`Registry::require_level`] first.
 //!
 //! An offline member keeps the level it last reported. A new member's record includes its level
 //! (`Peer.level`), so all peers learn both together. Each peer polls the members whose level is
-//! below its own, since they may have been upgraded, and those that joined through an older
-//! release.
+//! below its own or unknown, since they may have been upgraded.
+//!
+//! A member below [`wire::OLDEST_LEVEL`] takes no part in Raft: it gets no messages, and its own are
+//! dropped ([`LocalPeer::check_member_level`]). So it neither votes nor counts towards a quorum.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use brickd_options as options;
-use mortar_proto::control::Empty;
 use mortar_proto::control::pool_client::PoolClient;
-use mortar_proto::registry::command::What;
-use mortar_proto::registry::{
-    ChangeQuotas, ChangeSecurity, ChangeSnapshots, Command, Peer, change_quotas, change_security,
-    change_snapshots,
-};
+use mortar_proto::control::{Empty, Identity};
+use mortar_proto::registry::Peer;
 use mortar_proto::wire::{self, VersionSupport};
 use mortar_sys::{Mutex, MutexGuard};
+use tonic::transport::Channel;
 
 use super::disk::{Completion, Disk, Key, Put, Stored, to_json};
 use super::error::RegistryError;
@@ -33,126 +31,14 @@ use super::network::address;
 use super::node::Node;
 use super::{LocalPeer, Registry};
 
-/// Timeout of a level query, in milliseconds.
-const QUERY_TIMEOUT_MS: u64 = 500;
+/// Timeout of a level query.
+const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval for polling members whose level is below this peer's, in milliseconds.
 const POLL_MS: u64 = 5000;
 /// Polling interval while some member's level is unknown, in milliseconds.
 const UNKNOWN_POLL_MS: u64 = 500;
 /// Maximum number of peers whose level is recorded; a pool has fewer.
 const KNOWN_MAX: usize = 256;
-
-/// Returns the feature level (like GlusterFS's op-version) that every peer must support before
-/// `command` may be proposed.
-///
-/// When adding a command, or a field that changes a command's meaning, raise [`wire::LEVEL`] and
-/// return the new value for it.
-pub fn level_of(command: &Command) -> u32 {
-    match &command.what {
-        Some(What::SetOptions(command)) => {
-            let options = command.options.iter();
-            let levels = options.map(|(key, value)| options::level_of(key, value));
-            levels.max().unwrap_or(0)
-        }
-        None
-        | Some(
-            What::PutPeer(_)
-            | What::RemovePeer(_)
-            | What::CreateVolume(_)
-            | What::SetVolumeStatus(_)
-            | What::DeleteVolume(_)
-            | What::ResetOptions(_)
-            | What::ChangeEpoch(_)
-            | What::SetBrickStatus(_)
-            | What::FoundPool(_)
-            | What::NewGeneration(_)
-            | What::ReplaceBrick(_),
-        ) => 0,
-        Some(
-            What::ChangeInventory(_)
-            | What::ChangeMembers(_)
-            | What::SetMovable(_)
-            | What::ForgetBrick(_),
-        ) => wire::LEVEL_DISKS,
-        Some(What::ChangeSnapshots(it)) => level_of_snapshots(it),
-        Some(What::SetSnapshotSettings(_)) => wire::LEVEL_SNAPSHOTS,
-        Some(What::AllowFileMoves(_)) => wire::LEVEL_SPILL,
-        Some(What::RollForward(_)) => wire::LEVEL_REVISIONS,
-        Some(What::ChangeQuotas(ChangeQuotas {
-            what: Some(change_quotas::What::Swap(swap)),
-            ..
-        })) if swap.may_nest => wire::LEVEL_NESTED_QUOTAS,
-        Some(What::ChangeQuotas(_)) => wire::LEVEL_QUOTA,
-        Some(What::ChangeSecurity(ChangeSecurity {
-            what: Some(change_security::What::Revoke(_)),
-        })) => wire::LEVEL_REVOCATIONS,
-        Some(What::ChangeSecurity(ChangeSecurity {
-            what:
-                Some(
-                    change_security::What::IssueToken(_)
-                    | change_security::What::RevokeToken(_)
-                    | change_security::What::RetireClient(_)
-                    | change_security::What::Enroll(_),
-                ),
-        })) => wire::LEVEL_ENROLLMENT,
-        Some(What::ChangeSecurity(_)) => wire::LEVEL_TLS,
-        Some(What::ChangeCopies(_)) => wire::LEVEL_COPIES,
-        Some(What::AddSets(_) | What::SetRebalance(_)) => wire::LEVEL_SETS,
-        Some(What::MoveSet(command)) if command.replaces != 0 => wire::LEVEL_MIGRATIONS,
-        Some(What::MoveSet(_)) => wire::LEVEL_MOVES,
-        Some(What::SetAdminAllow(command)) => options::HostList::level_of(&command.hosts.join(",")),
-        Some(What::TakeClaim(_) | What::EndClaim(_)) => wire::LEVEL_SERVICES,
-        Some(What::FenceLayout(_) | What::GiveUpSet(_) | What::AdoptDefinition(_)) => {
-            wire::LEVEL_RECOVERY
-        }
-        Some(What::AddMisplaced(_) | What::SetSoleSync(_)) => wire::LEVEL_INTEGRITY,
-        Some(
-            What::SetOldClients(_)
-            | What::AllowDirectoryMoves(_)
-            | What::DrainSet(_)
-            | What::RetireSet(_)
-            | What::RaiseGeneration(_)
-            | What::MoveRoot(_),
-        ) => wire::LEVEL_MIGRATIONS,
-    }
-}
-
-fn level_of_snapshots(command: &ChangeSnapshots) -> u32 {
-    use change_snapshots::What;
-    match &command.what {
-        Some(What::Hold(_) | What::Release(_) | What::Linger(_)) => wire::LEVEL_HOLDS,
-        Some(What::Begin(new)) if new.deleted_secs != 0 || new.due_secs != 0 => wire::LEVEL_HOLDS,
-        Some(What::Schedule(swap)) if swap.new.as_ref().is_some_and(|it| it.is_extended()) => {
-            wire::LEVEL_HOLDS
-        }
-        Some(What::Session(_)) => wire::LEVEL_GEO,
-        Some(What::Begin(new)) if new.round.is_some_and(|it| it.is_incomplete) => {
-            wire::LEVEL_DIGESTS
-        }
-        Some(What::Mirror(swap)) if swap.new.as_ref().is_some_and(|it| it.damage.is_some()) => {
-            wire::LEVEL_DIGESTS
-        }
-        Some(What::Begin(new)) if new.divides_folders => wire::LEVEL_DIVIDED_FOLDERS,
-        Some(What::Mirror(swap)) if swap.new.as_ref().is_some_and(|it| it.takes_over) => {
-            wire::LEVEL_DIVIDED_FOLDERS
-        }
-        Some(What::DiscardClone(_)) => wire::LEVEL_DIVIDED_FOLDERS,
-        None
-        | Some(
-            What::Begin(_)
-            | What::Commit(_)
-            | What::Delete(_)
-            | What::Activate(_)
-            | What::Deactivate(_)
-            | What::Correct(_)
-            | What::Schedule(_)
-            | What::HardLimit(_)
-            | What::BeginMirror(_)
-            | What::Mirror(_)
-            | What::AbortMirror(_),
-        ) => wire::LEVEL_SNAPSHOTS,
-    }
-}
 
 /// The levels last reported by other peers. Persisted lazily, with the next database write.
 #[derive(Clone)]
@@ -172,7 +58,8 @@ impl Levels {
         }
     }
 
-    fn record(&self, peer: u64, level: u32) {
+    /// Records that `peer` has reported `level`.
+    pub fn record(&self, peer: u64, level: u32) {
         let mut known = self.known();
         let old = known.get(&peer).copied();
         if old == Some(level) || old.is_none() && known.len() >= KNOWN_MAX {
@@ -255,6 +142,35 @@ impl LocalPeer {
         })
     }
 
+    /// Returns the latest known level of the member `id`.
+    pub(super) fn known_level(&self, node: &Node, id: u64) -> Option<u32> {
+        let reported = node.levels.known().get(&id).copied();
+        reported.or_else(|| node.levels.of(&self.peer(id)?))
+    }
+
+    /// Checks that the member `id` may take part in Raft. Asks it at `address`, unless it is known
+    /// to be recent enough. The error is the reason for dropping a message.
+    pub(super) async fn check_member_level(
+        &self,
+        node: &Node,
+        id: u64,
+        address: &str,
+    ) -> Result<(), String> {
+        if self.known_level(node, id) >= Some(wire::OLDEST_LEVEL) {
+            return Ok(());
+        }
+        let channel = self.raft_connections.to_address(address)?;
+        let identity = identify(channel, QUERY_TIMEOUT).await;
+        let identity = identity.ok_or_else(|| format!("{address} has not reported its release"))?;
+        if identity.peer != id {
+            self.raft_connections.report_wrong_peer(address);
+            return Err(format!("another peer answers at {address}"));
+        }
+        let (theirs, ours) = (identity.version_support(), VersionSupport::ours());
+        node.levels.record(id, theirs.level);
+        wire::negotiate((&self.local().host, &ours), (address, &theirs)).map(drop)
+    }
+
     /// Returns `peer` with its feature level (op-version) set to the latest known value, or 0 if
     /// unknown. The local peer gets this release's level. Used for the member list sent to a
     /// joining host.
@@ -286,10 +202,7 @@ impl LocalPeer {
     async fn query_levels(&self, node: &Node, peers: &[Peer]) {
         let queries = peers.iter().map(|peer| async move {
             let channel = self.connections.channel(peer).ok()?;
-            let limit = Duration::from_millis(QUERY_TIMEOUT_MS);
-            let mut client = PoolClient::new(channel);
-            let answer = tokio::time::timeout(limit, client.identify(Empty {})).await;
-            let greeting = answer.ok()?.ok()?.into_inner();
+            let greeting = identify(channel, QUERY_TIMEOUT).await?;
             if greeting.peer != peer.id {
                 self.connections.report_wrong_peer(&address(peer));
             }
@@ -300,6 +213,13 @@ impl LocalPeer {
         });
         futures::future::join_all(queries).await;
     }
+}
+
+/// Returns the identity of the host at `channel`, or `None` if it does not reply within `limit`.
+pub async fn identify(channel: Channel, limit: Duration) -> Option<Identity> {
+    let mut client = PoolClient::new(channel);
+    let answer = tokio::time::timeout(limit, client.identify(Empty {})).await;
+    Some(answer.ok()?.ok()?.into_inner())
 }
 
 /// Periodically queries the feature level (op-version) of members whose level is unknown or lower

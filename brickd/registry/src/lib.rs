@@ -44,8 +44,10 @@ mod service_locks;
 mod state;
 mod state_machine;
 mod status;
+mod stored_members;
 mod transport;
 mod types;
+pub mod upgrade;
 mod view_stream;
 
 use std::collections::BTreeSet;
@@ -89,14 +91,13 @@ pub use state::{
     definition, revisions,
 };
 pub use state::{check_no_snapshots, obstacle_to_maintenance, quotas_disabled};
+pub use stored_members::StoredMembers;
 
 /// Number of worker threads that run Raft. A second worker would be woken by every timer and
 /// message. No task may block while a Raft node runs.
 const THREADS: usize = 1;
 /// Name of the registry database in the data directory.
 const FILE: &str = "registry.redb";
-/// Names of the registry's files in the data directory.
-pub const FILES: [&str; 2] = [FILE, identity::FILE];
 
 /// Host-specific settings of the registry.
 #[derive(Clone, Debug)]

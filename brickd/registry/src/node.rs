@@ -198,10 +198,7 @@ impl Node {
     /// Handles a Raft RPC from another peer and returns the serialized reply.
     pub async fn handle_rpc(&self, rpc: Rpc, body: &[u8]) -> io::Result<Vec<u8>> {
         let raft = &self.raft;
-        let vote_request = || {
-            let message: VoteMessage = from_json(body)?;
-            io::Result::Ok(message.into_request(raft.metrics().borrow_watched().vote))
-        };
+        let vote_request = || from_json::<VoteMessage>(body).map(Into::into);
         match rpc {
             Rpc::Vote => {
                 let reply = raft.vote(vote_request()?).await;

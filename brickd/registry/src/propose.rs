@@ -17,8 +17,8 @@ use tonic::{Request, Status};
 
 use super::LocalPeer;
 use super::error::RegistryError;
-use super::levels::level_of;
 use super::node::Node;
+use super::state::level_of;
 use super::types::Change;
 
 /// Timeout of a proposal or barrier, in milliseconds, excluding the final count of reachable

@@ -1,6 +1,6 @@
 //! The JSON bodies of those Raft RPCs whose wire format is not the one of openraft's own types.
 //!
-//! Peers of all releases exchange these, whichever version of openraft they run.
+//! Peers of different releases exchange these, whichever version of openraft they run.
 
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, VoteRequest};
 use serde::{Deserialize, Serialize};
@@ -12,10 +12,7 @@ use super::types::{LogId, SnapshotMeta, Types, Vote};
 pub struct VoteMessage {
     vote: Vote,
     last_log_id: Option<LogId>,
-    /// Whether a leader has asked the candidate to succeed it. Voters then ignore that leader's lease.
-    #[serde(default)]
-    leadership_transfer: bool,
-    /// The vote of that leader. Older peers neither send nor read it.
+    /// The vote of a leader that has asked the candidate to succeed it. Voters then ignore its lease.
     #[serde(default)]
     leadership_transfer_from: Option<Vote>,
 }
@@ -25,25 +22,17 @@ impl From<VoteRequest<Types>> for VoteMessage {
         VoteMessage {
             vote: request.vote,
             last_log_id: request.last_log_id,
-            leadership_transfer: request.leadership_transfer_from.is_some(),
             leadership_transfer_from: request.leadership_transfer_from,
         }
     }
 }
 
-impl VoteMessage {
-    /// Converts this message to openraft's vote request. `own` is the receiving voter's current
-    /// vote.
-    ///
-    /// A leadership transfer that names no leader is assumed to come from the leader in `own`. If
-    /// it came from an earlier leader, the cost is one election: no read of the registry relies on
-    /// the leader's lease.
-    pub fn into_request(self, own: Vote) -> VoteRequest<Types> {
-        let assumed = self.leadership_transfer.then_some(own);
+impl From<VoteMessage> for VoteRequest<Types> {
+    fn from(message: VoteMessage) -> Self {
         VoteRequest {
-            vote: self.vote,
-            last_log_id: self.last_log_id,
-            leadership_transfer_from: self.leadership_transfer_from.or(assumed),
+            vote: message.vote,
+            last_log_id: message.last_log_id,
+            leadership_transfer_from: message.leadership_transfer_from,
         }
     }
 }
@@ -94,25 +83,22 @@ pub struct SnapshotMessage {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{from_str, json, to_string, to_value};
+    use serde_json::{from_str, to_string};
 
     use super::*;
 
     const VOTE: &str = r#"{"leader_id":{"term":2,"node_id":1},"committed":false}"#;
 
     #[test]
-    fn older_peers_take_part_in_a_transfer_of_leadership() {
-        let leader = Vote::new_committed(1, 3);
-        for is_transfer in [false, true] {
-            let old = format!(
-                r#"{{"vote":{VOTE},"last_log_id":null,"leadership_transfer":{is_transfer}}}"#
-            );
-            let request = from_str::<VoteMessage>(&old).unwrap().into_request(leader);
-            let from = is_transfer.then_some(leader);
-            assert_eq!(request.leadership_transfer_from, from);
-            let sent = to_value(VoteMessage::from(request)).unwrap();
-            assert_eq!(sent["leadership_transfer"], json!(is_transfer));
-        }
+    fn vote_requests_keep_their_format() {
+        let fields =
+            format!(r#""vote":{VOTE},"last_log_id":null,"leadership_transfer_from":{VOTE}"#);
+        // Release 0.5.0 adds a flag.
+        let received = format!(r#"{{{fields},"leadership_transfer":true}}"#);
+        let request = VoteRequest::from(from_str::<VoteMessage>(&received).unwrap());
+        assert_eq!(request.leadership_transfer_from, Some(Vote::new(2, 1)));
+        let sent = to_string(&VoteMessage::from(request)).unwrap();
+        assert_eq!(sent, format!("{{{fields}}}"));
     }
 
     #[test]

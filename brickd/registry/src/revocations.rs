@@ -174,16 +174,12 @@ impl LocalPeer {
 }
 
 /// Fetches the security policy of the host at `channel`. The policy is empty if the host has none,
-/// runs a release without this request, or does not know this peer.
+/// or does not know this peer.
 async fn query_policy(channel: Channel) -> Result<Policy, String> {
     let mut client = SecurityClient::new(channel);
     match tokio::time::timeout(QUERY_TIMEOUT, client.get_policy(Empty {})).await {
         Ok(Ok(reply)) => Ok(reply.into_inner()),
-        Ok(Err(status))
-            if [Code::Unimplemented, Code::PermissionDenied].contains(&status.code()) =>
-        {
-            Ok(Policy::default())
-        }
+        Ok(Err(status)) if status.code() == Code::PermissionDenied => Ok(Policy::default()),
         Ok(Err(status)) => Err(status.message().to_owned()),
         Err(_elapsed) => Err("no reply".to_owned()),
     }

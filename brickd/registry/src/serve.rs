@@ -74,6 +74,24 @@ impl RaftService {
         query.await.map_err(status)
     }
 
+    /// Fails unless the sender of `message` is recent enough to take part in Raft. A query for its
+    /// level completes even if the sender cancels its RPC.
+    async fn check_sender(&self, node: &Arc<Node>, message: &RaftMessage) -> Result<(), Status> {
+        let known = self.registry.inner.known_level(node, message.from);
+        if message.level != 0 && known != Some(message.level) {
+            node.levels.record(message.from, message.level);
+        }
+        if known.unwrap_or(0).max(message.level) >= wire::OLDEST_LEVEL {
+            return Ok(());
+        }
+        let (node, from, address) = (Arc::clone(node), message.from, message.address.clone());
+        let check = self.registry.run(move |inner| async move {
+            let checked = inner.check_member_level(&node, from, &address).await;
+            checked.map_err(RegistryError::Refused)
+        });
+        check.await.map_err(status)
+    }
+
     async fn handle_rpc(
         &self,
         rpc: Rpc,
@@ -102,6 +120,7 @@ impl RaftService {
         if let Some(at) = detached {
             return Err(detached_status(at));
         }
+        self.check_sender(&node, &message).await?;
         if !node.rollback_gate.has_reply_from(message.from) {
             self.query_sender(&node, message.address).await?;
         }
@@ -114,9 +133,9 @@ impl RaftService {
             body,
             from: message.to,
             to: message.from,
-            address: String::new(),
             pool: pool.pool,
             generation_id: pool.generation_id,
+            ..RaftMessage::default()
         }))
     }
 }

@@ -2,6 +2,7 @@
 //! the same state: no clock, randomness or I/O. A rejected command returns a message and changes
 //! nothing.
 
+mod command_levels;
 pub mod definition;
 mod drain;
 pub mod geo;
@@ -29,8 +30,8 @@ use mortar_proto::registry::{
 use serde::{Deserialize, Serialize};
 
 use super::host_names::same_host;
-use super::levels::level_of;
 use super::types::Change;
+pub use command_levels::level_of;
 pub use maintenance::obstacle_to_maintenance;
 pub use quotas::quotas_disabled;
 use replace::SetData;
@@ -544,8 +545,8 @@ fn set_brick_status(view: &mut View, command: &SetBrickStatus) -> Result<(), Str
 /// change succeeds. The old epoch moves to the set's bounded ancestry, followed by any epochs that
 /// the proposer created without quorum.
 fn change_epoch(view: &mut View, command: &ChangeEpoch) -> Result<(), String> {
-    // The registries of older releases would not record it, and then differ.
-    let tracks_members = view.level >= mortar_proto::wire::LEVEL_DISKS;
+    // A log that is replayed from below this level must give the state that it gave before.
+    let tracks_members = view.level >= command_levels::DISKS;
     let volume = volume_mut(view, &command.volume)?;
     let name = volume.name.clone();
     let set = volume

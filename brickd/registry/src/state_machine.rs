@@ -15,6 +15,7 @@ use super::disk::{Completion, Disk, Key, Put, Stored, from_json, to_json};
 use super::service_locks::is_stale_expiry;
 use super::state::State;
 use super::types::{LogId, Snapshot, SnapshotMeta, StoredMembership, Types};
+use super::upgrade::with_complete_limits;
 
 /// The applied state, shared between Raft, which updates it, and its readers.
 ///
@@ -72,7 +73,7 @@ impl AppliedState {
         // Switch under the channel's lock, so that the predecessor cannot publish afterwards.
         self.views.send_if_modified(|last| {
             self.newest.store(false, Ordering::SeqCst);
-            let view = next.state().view.clone();
+            let view = next.view_to_publish();
             let changed = **last != view;
             if changed {
                 *last = Arc::new(view);
@@ -87,8 +88,12 @@ impl AppliedState {
         self.publish();
     }
 
+    fn view_to_publish(&self) -> View {
+        with_complete_limits(self.state().view.clone())
+    }
+
     fn publish(&self) {
-        let view = self.state().view.clone();
+        let view = self.view_to_publish();
         self.views.send_if_modified(|last| {
             let changed = **last != view && self.newest.load(Ordering::SeqCst);
             if changed {

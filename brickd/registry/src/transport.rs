@@ -7,6 +7,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use mortar_proto::control::RaftMessage;
 use mortar_proto::control::raft_client::RaftClient;
+use mortar_proto::wire;
 use tonic::Code;
 use tonic::metadata::MetadataMap;
 
@@ -64,6 +65,7 @@ impl Transport for GrpcTransport {
             to: to.id,
             pool: self.pool.pool,
             generation_id: self.pool.generation_id,
+            level: wire::LEVEL,
         };
         let channel = self.connections.to_address(&to.address);
         let (pool, rollback_gate) = (self.pool.clone(), self.rollback_gate.clone());
@@ -72,6 +74,7 @@ impl Transport for GrpcTransport {
             if !rollback_gate.is_open() {
                 return Err(TransportError::Failed(ROLLBACK_CHECK_PENDING.to_owned()));
             }
+            check_level(&registry, &to).await?;
             let mut client = RaftClient::new(channel.map_err(TransportError::Failed)?)
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)
                 .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -107,6 +110,16 @@ impl Transport for GrpcTransport {
         }
         .boxed()
     }
+}
+
+/// Fails unless the member `to` is recent enough to vote, and to acknowledge entries.
+async fn check_level(registry: &Weak<LocalPeer>, to: &Target) -> Result<(), TransportError> {
+    let running = registry.upgrade().and_then(|it| Some((it.node()?, it)));
+    let Some((node, registry)) = running else {
+        return Err(TransportError::Failed("Raft is not running".to_owned()));
+    };
+    let checked = registry.check_member_level(&node, to.id, &to.address).await;
+    checked.map_err(TransportError::Failed)
 }
 
 /// Extracts from a gRPC error's metadata the log index at which this peer was detached. Returns

@@ -140,16 +140,13 @@ impl ConnectionLimits {
     }
 }
 
-/// Identifies a mount by its process, or by its session if it is of an older release.
+/// Identifies a mount by its process.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 struct ClientKey(u64);
 
 impl ClientKey {
     fn of(hello: &Hello) -> Self {
-        ClientKey(match hello.from_incarnation {
-            0 => hello.session,
-            process => process,
-        })
+        ClientKey(hello.from_incarnation)
     }
 }
 

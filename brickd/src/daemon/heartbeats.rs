@@ -124,14 +124,21 @@ impl Client {
             return Ok(None);
         };
         if self.previous_reply_ms == 0 {
-            self.hello = heartbeat.hello.take().unwrap_or_default();
+            let status = |refusal| match refusal {
+                AccessDenied::NotAllowed(why) => Status::permission_denied(why),
+                AccessDenied::Unrecognized(why) => Status::unavailable(why),
+            };
+            // A heartbeat without sessions has no handshake.
+            if let Some(hello) = heartbeat.hello.take() {
+                self.host
+                    .check_release(&hello, self.endpoints.0)
+                    .map_err(status)?;
+                self.hello = hello;
+            }
             // A change of the caller's rights closes the connection.
             self.host
                 .privilege(&self.caller.principal(), &self.hello)
-                .map_err(|refusal| match refusal {
-                    AccessDenied::NotAllowed(why) => Status::permission_denied(why),
-                    AccessDenied::Unrecognized(why) => Status::unavailable(why),
-                })?;
+                .map_err(status)?;
             self.caller.set_client(self.endpoints.0, &self.hello);
         }
         self.admit().await?;

@@ -15,7 +15,6 @@ use mortar_net::Socket;
 use mortar_net::tls::Protocol;
 use mortar_proto::data::{Hello, Role};
 use mortar_proto::frame::{self, FrameError, Kind};
-use mortar_proto::wire::{self, VersionSupport};
 use mortar_sys::net::{Listener, SocketOption, TcpStream};
 use tracing::{debug, info};
 
@@ -166,15 +165,7 @@ fn serve(
     let caller = host
         .authenticator()
         .register(transport, move || drop(shutter.shutdown(Shutdown::Both)));
-    let us = (host.name(), VersionSupport::ours());
     let address = connection.tcp().peer_addr()?.ip();
-    let them = match hello.role() {
-        Role::Client => format!("the client {address}"),
-        _ => format!("the peer {address}"),
-    };
-    if let Err(refusal) = wire::negotiate((&us.0, &us.1), (&them, &hello.version_support())) {
-        return refuse(&mut connection, host, refusal);
-    }
     let principal = caller.principal();
     let privilege = match host.admit(&principal, &hello, &connection) {
         Ok(privilege) => privilege,

@@ -6,10 +6,11 @@ use std::path::Path;
 
 use mortar_common::private;
 
-use super::{DaemonError, compat};
+use super::DaemonError;
+use crate::host::ROOT_NAMES;
 
 /// Name of the lock file in the data directory.
-pub(super) const LOCK: &str = "brickd.lock";
+const LOCK: &str = "brickd.lock";
 
 /// Exclusive lock on the data directory, held for the lifetime of the process.
 pub struct DataDirLock {
@@ -25,7 +26,7 @@ pub fn acquire(data_dir: &Path) -> Result<DataDirLock, DaemonError> {
     };
     private::directory(data_dir).map_err(failed)?;
     private::restrict(data_dir).map_err(failed)?;
-    compat::v0_2::restrict_own_files(data_dir).map_err(failed)?;
+    brickd_registry::upgrade::restrict_files(data_dir, &[LOCK, ROOT_NAMES]).map_err(failed)?;
     let mut file = private::file()
         .read(true)
         .truncate(false)

@@ -18,10 +18,11 @@ use mortar_common::{BrickId, PeerId};
 use mortar_net::Socket;
 use mortar_proto::data::{Hello, Role};
 use mortar_proto::registry::View;
+use mortar_proto::wire::{self, VersionSupport};
 use mortar_sys::Mutex;
 use tracing::{info, warn};
 
-use super::{BrickHost, compat};
+use super::BrickHost;
 
 /// Minimum interval between log lines about denials for the same caller.
 const DENIAL_LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -76,7 +77,7 @@ pub enum AccessDenied {
     /// The caller's claimed identity is wrong or not yet known.
     #[error("{0}")]
     Unrecognized(String),
-    /// An access list set by the administrator excludes the caller.
+    /// An access list set by the administrator excludes the caller, or its release is incompatible.
     #[error("{0}")]
     NotAllowed(String),
 }
@@ -183,11 +184,9 @@ impl BrickHost {
         let endpoints = endpoints_of(connection)
             .map_err(|error| AccessDenied::Unrecognized(error.to_string()))?;
         let access = Access::Data(role, &hello.volume);
-        let admitted = self.privilege(caller, hello).and_then(|privilege| {
-            self.may(access, who, endpoints, &view)?;
-            compat::v0_3::check_secondary_support(hello, &view)?;
-            compat::v0_1::check_root_squash_support(self, hello, endpoints, &view)
-                .map(|()| privilege)
+        let admitted = self.check_release(hello, endpoints.0).and_then(|()| {
+            let privilege = self.privilege(caller, hello)?;
+            self.may(access, who, endpoints, &view).map(|()| privilege)
         });
         // A peer that has just joined knows no other peers yet. They will retry, so do not log.
         let knows_others = !view.peers.is_empty();
@@ -205,6 +204,18 @@ impl BrickHost {
             Ok(_) | Err(_) => {}
         }
         admitted
+    }
+
+    /// Checks that this release works with the program that has sent `hello` from `address`. The
+    /// denial is final, so that the applications of a mount get an error instead of waiting.
+    pub fn check_release(&self, hello: &Hello, address: IpAddr) -> Result<(), AccessDenied> {
+        let them = match hello.role() {
+            Role::Client => format!("the client {address}"),
+            _ => format!("the peer {address}"),
+        };
+        let (ours, theirs) = (VersionSupport::ours(), hello.version_support());
+        let version = wire::negotiate((&self.name(), &ours), (&them, &theirs));
+        version.map(drop).map_err(AccessDenied::NotAllowed)
     }
 
     /// Returns whether a connection with these remote and local addresses comes from a host of the pool.

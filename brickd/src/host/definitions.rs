@@ -13,7 +13,6 @@ use brickd_store::brick::Brick;
 use mortar_common::BrickId;
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{self as reg, RollForward, View, Volume, VolumeStatus};
-use mortar_proto::wire::LEVEL_REVISIONS;
 use tracing::{debug, info};
 
 use super::BrickHost;
@@ -72,7 +71,7 @@ impl BrickHost {
             let Some(volume) = stored.volumes.keys().find_map(|it| view.volumes.get(it)) else {
                 return true;
             };
-            if self.is_later_revision(&stored, volume) {
+            if revisions::continues(&stored, volume) {
                 self.roll_forward(&stored, &volume.name)
             } else if volume.restored.is_some() && definition::is_later(&stored, view, volume) {
                 self.commit(What::AdoptDefinition(stored)).is_ok()
@@ -96,7 +95,7 @@ impl BrickHost {
         }
         self.adopt_revocations(brick);
         let is_ahead = |it: View| {
-            self.is_later_revision(&it, volume) || definition::has_lost_quotas(&it, view, volume)
+            revisions::continues(&it, volume) || definition::has_lost_quotas(&it, view, volume)
         };
         if stored(brick).is_ok_and(is_ahead) {
             // This succeeds once the registry has a quorum.
@@ -150,7 +149,7 @@ impl BrickHost {
         let needs_none = |it: &View| {
             definition::is_same(it, &current)
                 || definition::is_later(it, &view, volume)
-                || self.is_later_revision(it, volume)
+                || revisions::continues(it, volume)
         };
         let old = stored(brick).ok();
         if old.as_ref().is_some_and(needs_none) {
@@ -194,7 +193,7 @@ impl BrickHost {
         self.check_still_secured(brick)?;
         let stored = match stored(brick) {
             Ok(stored)
-                if self.is_later_revision(&stored, volume)
+                if revisions::continues(&stored, volume)
                     && self.roll_forward(&stored, &volume.name) =>
             {
                 return Ok(DefinitionStatus::Replaced);
@@ -235,10 +234,6 @@ impl BrickHost {
              volume's configuration that each brick stores)"
         );
         Ok(DefinitionStatus::Replaced)
-    }
-
-    fn is_later_revision(&self, stored: &View, volume: &Volume) -> bool {
-        revisions::continues(stored, volume) && self.registry.min_peer_level() >= LEVEL_REVISIONS
     }
 
     /// Proposes to update the registry's `volume` from `stored`, a later definition found in a

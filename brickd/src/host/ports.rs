@@ -17,7 +17,7 @@ use mortar_proto::data::{self, EpochRef, Hello, Op, link_message};
 use mortar_proto::frame::FrameError;
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{
-    AddMisplaced, AllowFileMoves, ChangeEpoch, Command, Epoch, Misplaced, MoveRoot, Peer,
+    AddMisplaced, AllowDirectoryMoves, ChangeEpoch, Command, Epoch, Misplaced, MoveRoot, Peer,
     RaiseGeneration, ReplicaSet, SetOldClients, View, Volume,
 };
 use mortar_proto::service_locks::ServiceLockStanding;
@@ -305,10 +305,14 @@ impl VolumePorts for SetPorts {
     }
 
     fn allow_file_moves(&self) -> Result<(), String> {
-        let now = mortar_sys::wall_clock().duration_since(SystemTime::UNIX_EPOCH);
-        self.commit(What::AllowFileMoves(AllowFileMoves {
+        let view = self.host.upgrade().map(|it| it.registry.view());
+        let volume = view.as_ref().and_then(|it| it.volumes.get(&self.volume));
+        // A new layout version would make the `add-brick` fail.
+        if volume.is_some_and(|it| it.layout_fenced) {
+            return Err(format!("the layout of volume {} is changing", self.volume));
+        }
+        self.commit(What::AllowDirectoryMoves(AllowDirectoryMoves {
             volume: self.volume.clone(),
-            since_secs: now.map_or(0, |it| it.as_secs() as i64),
         }))
     }
 

@@ -8,8 +8,6 @@ use brickd_store::brick::{Brick, BrickIdentity, Reserve};
 use mortar_common::destruction::Site;
 use mortar_common::{BrickId, VolumeId};
 use mortar_proto::control::{PrepareBrickReply, PrepareBrickRequest, PrepareStep};
-use mortar_proto::registry::Limits;
-use mortar_proto::wire::LEVEL_REFUSALS;
 use tracing::info;
 
 use super::{BrickHost, reserve_from_options};
@@ -61,16 +59,7 @@ impl BrickHost {
             PrepareStep::PrepareCheck => Brick::check(path, request.force).and_then(|limits| {
                 let beside = (!request.beside.is_empty()).then(|| Path::new(&request.beside));
                 beside.map_or(Ok(()), |beside| Brick::check_same_file_system(path, beside))?;
-                // The registries of older releases would drop the other limits, and then differ.
-                Ok(Some(match self.registry.min_peer_level() {
-                    LEVEL_REFUSALS.. => limits,
-                    _ => Limits {
-                        links: limits.links,
-                        xattr_bytes: limits.xattr_bytes,
-                        file_bytes: limits.file_bytes,
-                        ..Limits::default()
-                    },
-                }))
+                Ok(Some(limits))
             }),
             PrepareStep::PrepareMake => {
                 Brick::initialize(path, &identity, request.force).map(|()| None)

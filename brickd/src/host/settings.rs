@@ -9,7 +9,6 @@ use mortar_common::{BrickId, VolumeId};
 use mortar_proto::registry::{
     self as reg, Limits, RebalanceStatus, ReplicaSet, View, Volume, VolumeStatus,
 };
-use mortar_proto::wire::LEVEL_OPTIONS;
 use tracing::error;
 
 /// Returns the volume's layout (the mapping of hash slots to replica sets), or `None` if the volume
@@ -25,12 +24,9 @@ pub(super) fn layout_of(volume: &Volume) -> Option<Layout> {
 }
 
 /// Returns the file system limits, such as the xattr size, that the primaries of `volume` enforce.
-/// `level` is the feature level (op-version) that all peers support.
-pub(super) fn limits_of(volume: &Volume, level: u32) -> Limits {
-    let mut limits = volume.limits.unwrap_or_default().completed();
-    if level >= LEVEL_OPTIONS {
-        limits.xattr_bytes = brickd_store::xattr_size::xattr_room(limits.xattr_bytes);
-    }
+pub(super) fn limits_of(volume: &Volume) -> Limits {
+    let mut limits = volume.limits.unwrap_or_default();
+    limits.xattr_bytes = brickd_store::xattr_size::xattr_room(limits.xattr_bytes);
     limits
 }
 

@@ -11,8 +11,8 @@ use mortar_proto::security::ALL_VOLUMES;
 /// The denial of a caller whose key is not registered.
 pub const UNKNOWN_KEY: &str = "this host's key is not registered in the pool: run 'mortar token' \
                                here, and 'mortar client add' on a peer";
-const NO_KEY: &str = "this pool requires TLS: run 'mortar token' on this host, with Mortar 0.3 or \
-                      later, and 'mortar client add' on a peer; or run 'mortar enroll'";
+const NO_KEY: &str = "this pool requires TLS: run 'mortar token' on this host, and \
+                      'mortar client add' on a peer; or run 'mortar enroll'";
 
 /// The identity of a caller.
 #[derive(Clone, PartialEq, Debug)]

@@ -169,17 +169,7 @@ impl LocalPeer {
         let mut client = PoolClient::new(channel.clone());
         let answer = tokio::time::timeout(limit, client.identify(Empty {})).await;
         match answer {
-            Ok(Ok(greeting)) => {
-                let mut greeting = greeting.into_inner();
-                if greeting.generation == 0 && greeting.pool != 0 {
-                    // Older releases report the generation only in the status reply.
-                    let status = tokio::time::timeout(limit, client.status(Empty {})).await;
-                    if let Ok(Ok(status)) = status {
-                        greeting.generation = status.get_ref().generation;
-                    }
-                }
-                Ok((channel, greeting))
-            }
+            Ok(Ok(greeting)) => Ok((channel, greeting.into_inner())),
             Ok(Err(status)) => refused(format!(
                 "Probe returned with Transport endpoint is not connected: no brickd answers on \
                  {host} port {port} ({}); start it there, or open the port",

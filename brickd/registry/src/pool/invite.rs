@@ -193,11 +193,9 @@ impl LocalPeer {
         let reply = send_join_request(channel, request).await?;
         let (peer, note) = match reply.peer {
             Some(peer) if reply.refusal.is_empty() => {
-                // An older release echoes only the fields that it knows.
-                let level = greeting.version_support().level;
                 let notes = revoked.into_iter().chain([reply.note]);
                 let notes = Vec::from_iter(notes.filter(|it| !it.is_empty()));
-                (Peer { level, ..peer }, notes.join(". "))
+                (peer, notes.join(". "))
             }
             _ if reply.refusal.is_empty() => {
                 return refused(format!(
@@ -517,7 +515,7 @@ fn refuse_clone<T>(host: &str, original: &str) -> Result<T, RegistryError> {
 }
 
 /// Asks the probed peer, in a dry run, whether it would accept the join `request`. Fails with the
-/// peer's reason if not. A peer that is too old to support dry runs passes.
+/// peer's reason if not.
 ///
 /// The dry run sends the maximum pool generation (number of registry recoveries). This avoids a
 /// refusal for too low a generation, which the local peer can still raise before the real join.
@@ -529,9 +527,9 @@ async fn check_would_join(channel: Channel, request: JoinRequest) -> Result<(), 
         ..request
     };
     let reply = send_join_request(channel, ask).await?;
-    match reply.judged && !reply.refusal.is_empty() {
-        true => refused(reply.refusal),
-        false => Ok(()),
+    match reply.refusal.is_empty() {
+        true => Ok(()),
+        false => refused(reply.refusal),
     }
 }
 

@@ -22,7 +22,6 @@ use mortar_proto::registry::{Peer, ServiceLock, View, VolumeStatus};
 use mortar_proto::service_locks::{ServiceLockPass, ServiceLockStanding};
 use mortar_sys::now_ms;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use tonic::Code;
 
 use super::super::error::RegistryError;
 use super::super::{LocalPeer, Registry};
@@ -107,7 +106,7 @@ impl LocalPeer {
 
     /// Makes every peer with a primary refuse the changes of earlier holders of the lock that
     /// `successor` has been granted. Waits a bounded time for each peer. The reply names the hosts
-    /// that still execute such a change, or are too old to refuse them.
+    /// that still execute such a change.
     pub(super) async fn fence_former_holders(
         self: &Arc<Self>,
         successor: &ServiceLock,
@@ -132,7 +131,6 @@ impl LocalPeer {
         };
         for reply in futures::future::join_all(calls).await.into_iter().flatten() {
             all.busy_hosts.extend(reply.busy_hosts);
-            all.old_hosts.extend(reply.old_hosts);
         }
         all
     }
@@ -144,15 +142,8 @@ impl LocalPeer {
         loop {
             if let Ok(channel) = self.connections.channel(peer) {
                 let mut client = ClaimsClient::new(channel);
-                match client.fence_on_peer(successor.clone()).await {
-                    Ok(reply) => return reply.into_inner(),
-                    Err(status) if status.code() == Code::Unimplemented => {
-                        return FormerHoldersReply {
-                            old_hosts: vec![peer.host.clone()],
-                            ..FormerHoldersReply::default()
-                        };
-                    }
-                    Err(_) => {}
+                if let Ok(reply) = client.fence_on_peer(successor.clone()).await {
+                    return reply.into_inner();
                 }
             }
             sleep(RETRY_PAUSE).await;

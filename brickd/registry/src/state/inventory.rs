@@ -6,7 +6,6 @@ use mortar_proto::registry::change_inventory::What;
 use mortar_proto::registry::{
     ChangeInventory, Disk, Inventory, Pause, PeerSettings, RetireDisks, View, Volume,
 };
-use mortar_proto::wire::LEVEL_DISKS;
 
 use super::super::host_names::has_host_name;
 use super::maintenance;
@@ -147,7 +146,7 @@ pub(super) fn remove_peer(view: &mut View, peer: u64) {
 
 /// Keeps the planner from acting on a registry that may be older than the bricks.
 pub(super) fn pause_after_recovery(view: &mut View) {
-    if view.level < LEVEL_DISKS || mortar_sys::is_planted("plan-after-recovery") {
+    if view.level < super::command_levels::DISKS || mortar_sys::is_planted("plan-after-recovery") {
         return;
     }
     let formers = view.volumes.values_mut();

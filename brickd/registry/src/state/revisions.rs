@@ -5,7 +5,8 @@
 //! changed, after a recovery or a restore, and if a release without revisions wrote one,
 //! [`super::definition`] merges what it can.
 //!
-//! Peers begin their lists when they are upgraded. So no command may depend on a list when it is applied.
+//! In a pool from before the lists, each peer has begun its own at a different time. So no command may
+//! depend on a list when it is applied.
 
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{RollForward, View, Volume};

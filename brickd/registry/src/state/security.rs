@@ -188,7 +188,7 @@ fn set_rights(
         let quota = view
             .volumes
             .get(volume)
-            .and_then(|it| match view.level >= mortar_proto::wire::LEVEL_HOLDS {
+            .and_then(|it| match view.level >= super::command_levels::HOLDS {
                 true => it.quotas_as_primary(),
                 false => it.quotas.as_ref(),
             })
@@ -218,8 +218,8 @@ fn key_of(security: &Security, name: &str) -> Result<String, String> {
 pub(super) fn remove_client(security: &mut Security, key: &str) {
     if let Some(client) = security.clients.remove(key) {
         security.stamps.remove(key);
-        // All peers must reach the same state, and older releases retire no key. A token shows that
-        // every peer has `LEVEL_ENROLLMENT`.
+        // Every release must derive the same state from a log. Before the first enrollment token, that
+        // state has no retired key.
         if !security.enrollment_tokens.is_empty() && client.token != key {
             retire_token(security, key.to_owned());
         }

@@ -48,8 +48,8 @@ pub(super) fn add_sets(view: &mut View, command: &AddSets) -> Result<(), String>
     if volume.former_layouts.len() >= FORMER_LAYOUTS_MAX {
         if !volume.moves_directories {
             return Err(format!(
-                "volume {name} can be expanded more than {FORMER_LAYOUTS_MAX} times only after all \
-                 peers and clients are upgraded to this release"
+                "volume {name} can be expanded more than {FORMER_LAYOUTS_MAX} times only after a \
+                 rebalance: run 'mortar volume rebalance {name} start'"
             ));
         }
         // The later layouts are only hints.

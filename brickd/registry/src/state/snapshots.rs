@@ -80,7 +80,6 @@ pub(super) fn change(view: &mut View, command: &ChangeSnapshots) -> Result<(), S
         }
         What::Linger(order) => {
             check_deletion(view, &volume, &order.ids)?;
-            // Clients of 0.4.0 show every active snapshot.
             update(&order.ids, &|it| {
                 (it.deleted_secs, it.is_active) = (order.deleted_secs, false)
             })

@@ -39,8 +39,14 @@ fn move_quota(view: &View, volume: &str, old: &Quota, root: Gfid) -> Result<comm
     };
     new.rescan();
     let (old, new) = (Some(old.clone()), Some(new));
-    let may_nest = view.level >= mortar_proto::wire::LEVEL_NESTED_QUOTAS;
-    let swap = change(volume, What::Swap(SwapQuota { old, new, may_nest }));
+    let swap = change(
+        volume,
+        What::Swap(SwapQuota {
+            old,
+            new,
+            may_nest: true,
+        }),
+    );
     let what = Some(swap.clone());
     let refusal = apply(&mut view.clone(), &Command { what }).refusal;
     refusal.is_empty().then_some(swap).ok_or(refusal)

@@ -1,7 +1,6 @@
 //! Tests for changing a volume's replica count and for moving a replica set.
 
 use mortar_proto::registry::{ChangeCopies, MoveSet, NewCopy};
-use mortar_proto::wire::LEVEL_MOVES;
 
 use super::*;
 
@@ -140,7 +139,7 @@ fn a_set_moves_with_all_its_replicas() {
         volume.old_and_new_bricks(set),
         (&[10, 11][..], &[77, 78][..])
     );
-    assert_eq!((volume.replica, view.level), (2, LEVEL_MOVES));
+    assert_eq!((volume.replica, view.level), (2, command_levels::MOVES));
     let end = change(&[], &[10, 11]);
     assert_rejected(&mut view, &end, "is still in sync");
     set_in_sync(&mut view, &[77, 78]);

@@ -84,11 +84,6 @@ install -D -m 644 -t "$doc_dir" "$here"/../README.md "$here"/../CHANGELOG.md "$h
 (cd "$here/.." && find docs -type f) | while read -r page; do
     install -D -m 644 "$here/../$page" "$doc_dir/$page"
 done
-# Earlier releases installed the pages under other names.
-while read -r old new; do
-    echo "See [$new]($new)." >"$doc_dir/docs/$old"
-    chmod 644 "$doc_dir/docs/$old"
-done <"$here/moved-pages"
 install -D -m 644 -t "$doc_dir/packaging" "$here/README.md" "$here/Dockerfile" "$here/compose.yml"
 for examples in kubernetes monitoring; do
     install -D -m 644 -t "$doc_dir/packaging/$examples" "$here/$examples"/*

@@ -69,8 +69,7 @@ groups:
           summary: "Volume {{ $labels.volume }} has files in split-brain"
           description: "'mortar volume heal {{ $labels.volume }} info split-brain' lists them."
       - alert: MortarDiskNearlyFull
-        # Hosts of 0.3.0 and older do not export the reserve.
-        expr: (mortar_brick_disk_free_bytes - mortar_brick_disk_reserved_bytes or mortar_brick_disk_free_bytes) / (mortar_brick_disk_size_bytes > 0) < 0.1
+        expr: (mortar_brick_disk_free_bytes - mortar_brick_disk_reserved_bytes) / (mortar_brick_disk_size_bytes > 0) < 0.1
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -116,7 +115,7 @@ groups:
           description: "Deleting its snapshots that are older than a day would not be enough. See 'mortar snapshot status volume {{ $labels.volume }}'."
 
       - alert: MortarSnapshotsFillDisk
-        expr: min by (pool, volume) ((mortar_brick_disk_free_bytes - mortar_brick_disk_reserved_bytes or mortar_brick_disk_free_bytes) / (mortar_brick_disk_size_bytes > 0)) < 0.15 and sum by (pool, volume) (mortar_snapshot_bytes) > 0.01 * min by (pool, volume) (mortar_brick_disk_size_bytes > 0)
+        expr: min by (pool, volume) ((mortar_brick_disk_free_bytes - mortar_brick_disk_reserved_bytes) / (mortar_brick_disk_size_bytes > 0)) < 0.15 and sum by (pool, volume) (mortar_snapshot_bytes) > 0.01 * min by (pool, volume) (mortar_brick_disk_size_bytes > 0)
         for: 10m
         labels: { severity: warning }
         annotations:

@@ -53,10 +53,6 @@ impl commands::Registry for AdminRegistry {
         self.0.peers_in_other_generations()
     }
 
-    fn min_peer_level(&self) -> u32 {
-        self.0.min_peer_level()
-    }
-
     fn leader(&self) -> Option<(PeerId, u64)> {
         self.0.leader()
     }

@@ -9,7 +9,6 @@
 mod access_summary;
 mod capacity;
 mod check;
-mod compat;
 mod cut_over;
 mod disks;
 mod doctor;
@@ -37,7 +36,6 @@ mod service;
 mod sessions;
 mod shrink;
 pub(crate) mod snapshots;
-mod state_reason;
 mod status;
 mod volume_options;
 mod volumes;
@@ -114,9 +112,6 @@ pub trait Registry: Send + Sync + 'static {
     /// forced `registry recover`. Each recovery starts a new registry generation. These peers must
     /// be probed again to rejoin.
     fn peers_in_other_generation(&self) -> BTreeSet<u64>;
-    /// Returns the lowest feature level (op-version) among the other peers. An unknown level counts
-    /// as 0.
-    fn min_peer_level(&self) -> u32;
     /// Returns the registry's leader as far as this peer knows, and its term.
     fn leader(&self) -> Option<(PeerId, u64)>;
     /// Returns the number of the registry's voters, or 0 while they change.

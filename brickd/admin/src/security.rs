@@ -20,7 +20,6 @@ use mortar_proto::registry::{
     AddClient, Authority, ChangeSecurity, ChangeSnapshots, Client, Command, Policy,
     RotateAuthority, Security, SetRights, change_snapshots, command,
 };
-use mortar_proto::wire::LEVEL_ENROLLMENT;
 use mortar_proto::wire::LEVEL_HOLDS;
 use tonic::{Request, Response, Status};
 
@@ -93,7 +92,7 @@ impl SecurityService {
     }
 
     /// Raises the pool level if `what` confines a client on a secondary of geo-replication. Only from
-    /// that level on do all peers know the quotas that a promotion installs.
+    /// that level on does the state machine accept the quotas that a promotion installs.
     async fn prepare_confinement(&self, what: &What) -> Result<(), Refusal> {
         let client = match what {
             What::AddClient(it) => it.client.as_ref().map(|it| &it.rights),
@@ -280,17 +279,7 @@ impl Service for SecurityService {
 
     async fn remove_client(&self, request: Request<ClientName>) -> RpcResult<Done> {
         let name = request.into_inner().name;
-        // A removal must also work during an upgrade.
-        let level = self
-            .registry
-            .view()
-            .level
-            .max(self.registry.min_peer_level());
-        let what = match level >= LEVEL_ENROLLMENT {
-            true => What::RetireClient(name),
-            false => What::RemoveClient(name),
-        };
-        done(self.change(what).await)
+        done(self.change(What::RetireClient(name)).await)
     }
 
     async fn issue_token(&self, request: Request<IssueTokenRequest>) -> RpcResult<Done> {

@@ -85,9 +85,7 @@ async fn status(name: &str, session: &Session<'_>) -> Result<Report, Failure> {
 fn describe(text: &mut String, brick: &BrickState, damaged: &[&HealEntry]) {
     let _ = writeln!(text, "\nBrick: {}", brick_name(&brick.host, &brick.path));
     let Some(state) = brick.checksums else {
-        return text.push_str(
-            "Checksums: unknown, because the brick is offline or runs an older release\n",
-        );
+        return text.push_str("Checksums: unknown, because the brick is offline\n");
     };
     let doubt = match state.is_in_doubt {
         true => "; recently changed files are being verified after an unclean stop",

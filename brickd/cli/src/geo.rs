@@ -285,7 +285,7 @@ impl Command<'_> {
 
     async fn create(&self, token: Option<String>) -> Result<Report, Failure> {
         let other = self.other.rsplit("::").next().unwrap_or_default();
-        let token = token.ok_or_else(|| Failure(format!("Mortar needs a token instead of ssh keys: on the secondary, with Mortar 0.4 or later, run 'mortar volume geo-replication {other} accept HOST::{}', and add --token here", self.name)))?;
+        let token = token.ok_or_else(|| Failure(format!("Mortar needs a token instead of ssh keys: on the secondary, run 'mortar volume geo-replication {other} accept HOST::{}', and add --token here", self.name)))?;
         let token = match token.as_str() {
             "-" => crate::enrollment::read_token("-".as_ref())?
                 .trim()

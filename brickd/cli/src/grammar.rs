@@ -104,7 +104,6 @@ pub enum Mode {
 }
 
 /// The top-level subcommands.
-// The aliases are abbreviations that were unambiguous in an earlier release.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Command {
     /// Add, remove and list peers, the hosts of the pool
@@ -142,7 +141,6 @@ pub enum Command {
     /// Diagnose common problems and suggest a fix for each
     Doctor,
     /// Show live throughput and latency of volumes and clients, until Ctrl-C
-    #[command(aliases = ["t", "to"])]
     Top {
         /// Volume name [default: all]
         name: Option<String>,
@@ -232,7 +230,6 @@ pub enum Command {
         words: Vec<String>,
     },
     /// Print a shell completion script
-    #[command(alias = "c")]
     Completions {
         /// The shell to generate completions for
         shell: Shell,

@@ -14,7 +14,6 @@
 mod bench;
 mod bitrot;
 mod check;
-mod compat;
 mod consequences;
 mod disk;
 mod doctor;

@@ -30,7 +30,7 @@ pub async fn run(name: &str, words: &[String], session: &Session<'_>) -> Result<
         ["info", "incremental"] | ["info", "incremental", "peek"] => Some(INTERVAL),
         [verb @ ("start" | "stop")] => {
             query_status(Some(name), session).await?;
-            // Exporters read a profile only if these options are on. An older pool refuses them.
+            // Exporters read a profile only if these options are on.
             let (volume, keys, mut client) = (
                 name.to_owned(),
                 SWITCHES.map(str::to_owned),

@@ -116,26 +116,25 @@ async fn run_with_lock(lock: &Lock, global: &Global) -> Result<ExitCode, Failure
                 continue;
             }
         };
-        let service = match Service::start(&lock.holder.command, lock.holder.ttl, service_lock) {
-            Ok(service) => service,
-            Err(error) => {
-                renewer.release().await;
-                return Err(Failure(format!(
-                    "cannot start the supervisor process for the command: {error}"
-                )));
-            }
-        };
+        let service =
+            match Service::start(&lock.holder.command, lock.holder.ttl, Some(service_lock)) {
+                Ok(service) => service,
+                Err(error) => {
+                    renewer.release().await;
+                    return Err(Failure(format!(
+                        "cannot start the supervisor process for the command: {error}"
+                    )));
+                }
+            };
         has_run = true;
         let exit = service.run(&mut signals, &mut renewer).await;
-        if let Some(service_lock) = service_lock {
-            for mount in writeback::wait(service_lock, &renewer).await {
-                print_status(&format!(
-                    "{}: a file that the command has opened on {} is still open; writes to it \
+        for mount in writeback::wait(service_lock, &renewer).await {
+            print_status(&format!(
+                "{}: a file that the command has opened on {} is still open; writes to it \
                      fail once the lock is released",
-                    lock.name,
-                    mount.display()
-                ));
-            }
+                lock.name,
+                mount.display()
+            ));
         }
         match exit {
             ServiceExit::Exited(status) => {
@@ -156,8 +155,8 @@ async fn run_with_lock(lock: &Lock, global: &Global) -> Result<ExitCode, Failure
 
 /// The outcome of fencing the former holders of a lock.
 enum Takeover {
-    /// The command may start. Its own changes are tied to this service lock, if the pool supports that.
-    Complete(Option<ServiceLockRef>),
+    /// The command may start. Its own changes are tied to this service lock.
+    Complete(ServiceLockRef),
     /// It must not start, for this reason.
     Failed(String),
 }
@@ -167,16 +166,10 @@ enum Takeover {
 /// lease with which this process holds the lock, and `renewer` renews that lease.
 async fn take_over(pool: &PoolClient, lock: &Lock, id: u64, renewer: &LockRenewer) -> Takeover {
     let deadline = lock.wait.map(|wait| Instant::now() + wait);
-    let warn = |hosts: &str| {
-        print_status(&format!(
-            "{}: warning: late writes of a former holder are not refused until Mortar is upgraded on {hosts}",
-            lock.name
-        ));
-    };
     let mut last_reported = String::new();
     loop {
         let reply = pool.fence_former_holders(&lock.name, id).await;
-        if let Ok(Some(reply)) = &reply
+        if let Ok(reply) = &reply
             && reply.busy_hosts.is_empty()
         {
             unfenced_mounts::warn(&lock.name, reply.pool).await;
@@ -185,18 +178,15 @@ async fn take_over(pool: &PoolClient, lock: &Lock, id: u64, renewer: &LockRenewe
             return Takeover::Failed("the lock could not be renewed before the start".to_owned());
         }
         let why = match reply {
-            Ok(None) => {
-                warn("all peers");
-                return Takeover::Complete(None);
-            }
-            Ok(Some(reply)) if reply.busy_hosts.is_empty() => {
-                if !reply.old_hosts.is_empty() {
-                    warn(&reply.old_hosts.join(", "));
-                }
+            Ok(reply) if !reply.old_hosts.is_empty() => format!(
+                "a former holder cannot be fenced: upgrade Mortar on {}",
+                reply.old_hosts.join(", ")
+            ),
+            Ok(reply) if reply.busy_hosts.is_empty() => {
                 let pool = reply.pool;
-                return Takeover::Complete(Some(ServiceLockRef { pool, id }));
+                return Takeover::Complete(ServiceLockRef { pool, id });
             }
-            Ok(Some(reply)) => format!(
+            Ok(reply) => format!(
                 "a change of the former holder is still in progress on {}",
                 reply.busy_hosts.join(", ")
             ),

@@ -67,8 +67,7 @@ impl AdminService {
         let disk = self.send_prepare(peer, check).await?;
         let Some(available) = disk.room else {
             return Err(Refusal(format!(
-                "{0} does not report the free space at {path}: create its parent directory, or \
-                 upgrade Mortar on {0}",
+                "{} does not report the free space at {path}: create its parent directory",
                 peer.host
             )));
         };
@@ -258,7 +257,7 @@ impl AdminService {
             };
             let page = self.check_page_on(&peer, request).await?;
             let more = page.taken.ok_or_else(|| {
-                Refusal(format!("{} runs a release that cannot count", peer.host))
+                Refusal(format!("{} does not report the space in use", peer.host))
             })?;
             count.taken.bytes += more.bytes;
             count.taken.objects += more.objects;

@@ -43,8 +43,6 @@ const RECHECK_BATCH: usize = 256;
 const SUSPECTS_MAX: usize = 10_000;
 /// Maximum number of findings listed in a report.
 const FINDINGS_MAX: usize = 1_000;
-const RELEASE_CHANGED: &str =
-    "a brick was restarted with a different Mortar release during the check: run the check again";
 /// Maximum number of link-count passes: the first covers all objects in suspect hash cells, the
 /// others only the remaining mismatches.
 const LINK_COUNT_PASSES_MAX: usize = 4;
@@ -109,7 +107,6 @@ impl AdminService {
                 admin: self,
                 volume: name,
                 scans: sides,
-                order: CheckOrder::CheckByAge,
                 bricks,
                 layout: &layout,
                 report: &mut report,
@@ -224,8 +221,6 @@ struct Check<'a> {
     admin: &'a AdminService,
     volume: &'a str,
     scans: Vec<BrickScan>,
-    /// The order in which all bricks list their objects.
-    order: CheckOrder,
     bricks: Vec<String>,
     layout: &'a Layout,
     report: &'a mut VolumeCheckReply,
@@ -247,7 +242,7 @@ impl Check<'_> {
     /// accumulates each brick's totals. Returns the gfids that appear inconsistent, for a recheck.
     /// Mismatches beyond `SUSPECTS_MAX` are added directly to the report instead.
     async fn scan_replicas(&mut self) -> Result<BTreeSet<Gfid>, Refusal> {
-        let mut merge = PageMerger::new(self.scans.len(), self.order);
+        let mut merge = PageMerger::new(self.scans.len(), CheckOrder::CheckByAge);
         let mut cursors: Vec<Option<CheckCursor>> = vec![None; self.scans.len()];
         let mut suspects = BTreeSet::new();
         loop {
@@ -259,16 +254,6 @@ impl Check<'_> {
                 self.request_page(*side, CheckAsk::CheckWalk, cursors[*side].clone(), &[])
             });
             let pages = try_join_all(requests).await?;
-            if pages.iter().any(|page| page.order() != self.order) {
-                if self.order == CheckOrder::CheckByGfid || cursors.iter().any(Option::is_some) {
-                    return Err(Refusal(RELEASE_CHANGED.to_owned()));
-                }
-                // One brick runs an older release, so restart in gfid order. None of these pages
-                // has been used yet.
-                self.order = CheckOrder::CheckByGfid;
-                merge = PageMerger::new(self.scans.len(), self.order);
-                continue;
-            }
             for (side, page) in needs_page.iter().zip(pages) {
                 let scan = &mut self.scans[*side];
                 scan.links.add(&page);
@@ -540,7 +525,7 @@ impl Check<'_> {
             ask: ask.into(),
             after,
             gfids: gfids.to_vec(),
-            order: self.order.into(),
+            order: CheckOrder::CheckByAge.into(),
             ..CheckRequest::default()
         };
         self.admin.check_page_on(&side.peer, request).await

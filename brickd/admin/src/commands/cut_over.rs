@@ -11,12 +11,10 @@ use mortar_common::ids::{GfidGenerator, is_before, later};
 use mortar_proto::control::{PrepareBrickReply, PrepareBrickRequest, PrepareStep};
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{Brick, FenceLayout, Volume, VolumeStatus};
-use mortar_proto::wire::LEVEL_RECOVERY;
 
 use super::{AdminService, Refusal};
 
-/// Minimum lead of the cut-over over this host's clock. In a pool with older peers it is the only
-/// protection.
+/// Minimum lead of the cut-over over this host's clock.
 const LEAD_US: u64 = 2_000_000;
 /// Maximum lead of the cut-over over this host's clock. Gfid timestamps are comparable only within
 /// 17 years, and old objects need part of that range.
@@ -39,8 +37,8 @@ impl AdminService {
     /// later than the newest existing gfid.
     ///
     /// Blocks file creation in the volume, then queries the bricks for their newest gfid. On
-    /// success, creation stays blocked. Both steps are skipped if the volume has one replica set or
-    /// a peer runs an older release; the time is then just slightly in the future.
+    /// success, creation stays blocked. Both steps are skipped if the volume has one replica set;
+    /// the time is then just slightly in the future.
     pub(super) async fn choose_cut_over(&self, volume: &Volume) -> Result<CutOver, Refusal> {
         let former = volume.former_layouts.iter().map(|former| former.until_us);
         let now_us = GfidGenerator::clock_us();
@@ -48,7 +46,7 @@ impl AdminService {
         let mut layout_version = volume.layout_version;
         // In a volume with one replica set, existing objects stay in that set whatever their
         // timestamps.
-        if !volume.is_distributed() || self.has_peer_below(LEVEL_RECOVERY).await {
+        if !volume.is_distributed() {
             return Ok(CutOver {
                 from_us,
                 layout_version,
@@ -76,15 +74,6 @@ impl AdminService {
             from_us: from_us?,
             layout_version,
         })
-    }
-
-    /// Returns whether any other reachable peer reports a feature level (op-version) below `level`.
-    pub(super) async fn has_peer_below(&self, level: u32) -> bool {
-        let view = self.registry.view();
-        let others = view.peers.values().filter(|peer| !self.is_local(peer));
-        let identities = join_all(others.map(|peer| self.identify(peer))).await;
-        let mut identities = identities.into_iter().flatten();
-        identities.any(|identity| identity.version_support().level < level)
     }
 
     async fn set_layout_fence(

@@ -10,29 +10,14 @@ use mortar_proto::control::BrickState;
 use mortar_proto::data::DiskSpace;
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{AllowDirectoryMoves, DrainSet, ReplicaSet, Volume, VolumeStatus};
-use mortar_proto::wire::LEVEL_MIGRATIONS;
 
-use super::expand::older_client;
 use super::replace::OutgoingBrick;
 use super::{AdminService, Refusal};
 
 impl AdminService {
-    /// Returns whether directories of `volume` may migrate between replica sets. True if that is
-    /// already enabled, or if no reachable peer and no mounted client is too old for it.
-    pub(super) async fn can_move_directories(&self, volume: &Volume) -> bool {
-        if volume.moves_directories {
-            return true;
-        }
-        let states = self.brick_states(&self.registry.view(), &volume.name).await;
-        older_client(states.values(), LEVEL_MIGRATIONS).is_none()
-            && !self.has_peer_below(LEVEL_MIGRATIONS).await
-    }
-
-    /// Enables the migration of directories between the replica sets of `volume`, unless a
-    /// reachable peer or a mounted client is too old for it. Once it is enabled, older clients are
-    /// refused.
+    /// Enables the migration of directories between the replica sets of `volume`.
     pub(super) async fn allow_directory_moves(&self, volume: &Volume) -> Result<(), Refusal> {
-        if !volume.moves_directories && self.can_move_directories(volume).await {
+        if !volume.moves_directories {
             let volume = volume.name.clone();
             self.propose(What::AllowDirectoryMoves(AllowDirectoryMoves { volume }))
                 .await?;

@@ -6,20 +6,16 @@ use mortar_admin_common::brick_hosts::resolve_brick_hosts;
 use mortar_admin_common::bricks::{self, BrickSpec};
 use mortar_common::BrickId;
 use mortar_common::placement::{FORMER_LAYOUTS_MAX, Layout};
-use mortar_proto::INTER_SET_MOUNT_POINT;
 use mortar_proto::control::{
-    BrickState, ClientState, CopyReason, HealAction, PrepareStep, VolumeAddBrickRequest,
-    VolumeHealRequest,
+    BrickState, CopyReason, HealAction, PrepareStep, VolumeAddBrickRequest, VolumeHealRequest,
 };
 use mortar_proto::layout::to_ranges;
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{
     AddSets, Rebalance, RebalanceStatus, SetRebalance, Volume, VolumeStatus,
 };
-use mortar_proto::wire::LEVEL_SETS;
 
 use super::provisioning::{PlannedBrick, Provisioning, new_sets};
-use super::state_reason::reason_of;
 use super::volumes::shares_a_host_in_its_set;
 use super::{AdminService, Refusal, START_WAIT_MAX};
 
@@ -170,14 +166,14 @@ impl AdminService {
 }
 
 /// Checks from the brick `states` that replica sets can be added to `volume`: no replica is in
-/// split-brain, and no mounted client is too old.
+/// split-brain.
 fn check_expandable<'a>(
     volume: &Volume,
-    states: impl Iterator<Item = &'a BrickState> + Clone,
+    mut states: impl Iterator<Item = &'a BrickState>,
 ) -> Result<(), Refusal> {
     let name = &volume.name;
-    let is_split = |it: &BrickState| reason_of(it) == CopyReason::ReasonSplitBrain;
-    if states.clone().any(is_split) {
+    let is_split = |it: &BrickState| it.reason() == CopyReason::ReasonSplitBrain;
+    if states.any(is_split) {
         // Objects created in the new sets would lose their directory entries if the other replica
         // were chosen later. Also, only a volume with a single set is merged file by file.
         return Err(Refusal(format!(
@@ -185,79 +181,19 @@ fn check_expandable<'a>(
              split-brain')"
         )));
     }
-    check_client_releases(states)
-}
-
-/// Fails if any brick in `states` reports a mounted client whose release is too old for `add-brick`
-/// and rebalance.
-pub(super) fn check_client_releases<'a>(
-    states: impl Iterator<Item = &'a BrickState>,
-) -> Result<(), Refusal> {
-    match older_client(states, LEVEL_SETS) {
-        Some(client) => Err(Refusal(format!(
-            "{}:{} is mounted by a client that does not support volume expansion (Mortar {}): \
-             unmount it, upgrade Mortar on {}, and mount it again",
-            client.host, client.mount_point, client.release, client.host
-        ))),
-        None => Ok(()),
-    }
-}
-
-/// Returns a mounted client whose feature level (op-version) is below `level`, if the brick
-/// `states` list one.
-pub(super) fn older_client<'a>(
-    states: impl Iterator<Item = &'a BrickState>,
-    level: u32,
-) -> Option<&'a ClientState> {
-    // A replica that a client never connected to does not know the client's release. The primary
-    // does.
-    let known =
-        |it: &&ClientState| it.mount_point != INTER_SET_MOUNT_POINT && !it.release.is_empty();
-    states
-        .flat_map(|it| &it.clients)
-        .filter(known)
-        .find(|it| it.level < level)
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use mortar_proto::registry::ReplicaSet;
 
     #[test]
-    fn expansion_needs_current_clients_and_no_split_brain() {
-        let volume = |sets| Volume {
-            name: "v01".to_owned(),
-            sets: vec![ReplicaSet::default(); sets],
-            ..Volume::default()
-        };
-        let state = |level, mount_point: &str| BrickState {
-            clients: vec![ClientState {
-                host: "gfs05".to_owned(),
-                mount_point: mount_point.to_owned(),
-                level,
-                release: "0.1.0".to_owned(),
-                ..ClientState::default()
-            }],
-            ..BrickState::default()
-        };
-        let check = |sets, state: BrickState| {
-            check_expandable(&volume(sets), [state].iter()).map_err(|refusal| refusal.0)
-        };
-        assert_eq!(check(1, state(LEVEL_SETS, "/mnt")), Ok(()));
-        assert_eq!(check(1, state(0, INTER_SET_MOUNT_POINT)), Ok(()));
-        let mut unknown = state(0, "/mnt");
-        unknown.clients[0].release.clear();
-        assert_eq!(check(1, unknown), Ok(()));
-        let old = check(1, state(0, "/mnt")).unwrap_err();
-        assert!(old.contains("gfs05:/mnt") && old.contains("0.1.0"), "{old}");
-        let mut split = state(LEVEL_SETS, "/mnt");
-        split.set_reason(CopyReason::ReasonSplitBrain);
-        assert!(
-            check(1, split.clone())
-                .unwrap_err()
-                .contains("is in split-brain")
-        );
-        assert!(check(2, split).unwrap_err().contains("is in split-brain"));
+    fn expansion_needs_no_split_brain() {
+        let check = |state: &BrickState| check_expandable(&Volume::default(), [state].into_iter());
+        let mut state = BrickState::default();
+        assert_eq!(check(&state), Ok(()));
+        state.set_reason(CopyReason::ReasonSplitBrain);
+        assert!(check(&state).unwrap_err().0.contains("is in split-brain"));
     }
 }

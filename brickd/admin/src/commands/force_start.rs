@@ -12,7 +12,6 @@ use mortar_proto::restore_marks::RestoreMark;
 
 use super::POLL_INTERVAL;
 use super::generations::mask_other_generations;
-use super::state_reason::reason_of;
 use super::{AdminService, Refusal, START_WAIT_MAX};
 
 /// Maximum wait for running bricks to elect a primary. Replicas that started together take over one
@@ -58,7 +57,7 @@ pub(super) fn add_advice(volume: &Volume, bricks: &mut [BrickState], quorum: Quo
         return;
     }
     let awaits_answering_peers = |brick: &BrickState| match quorum {
-        Quorum::Reachable => reason_of(brick) == CopyReason::ReasonRegistry,
+        Quorum::Reachable => brick.reason() == CopyReason::ReasonRegistry,
         Quorum::Slow => true,
         Quorum::Missing => false,
     };
@@ -72,7 +71,7 @@ pub(super) fn add_advice(volume: &Volume, bricks: &mut [BrickState], quorum: Quo
     let waits = |brick: &&mut BrickState| {
         brick.role() == CopyRole::CopyWaiting
             && !is_excluded_by_recovery(brick)
-            && reason_of(brick) != CopyReason::ReasonUnknownBrick
+            && brick.reason() != CopyReason::ReasonUnknownBrick
             && !awaits_answering_peers(brick)
     };
     let split = bricks.iter_mut().filter(is_unserved);
@@ -129,7 +128,7 @@ fn was_never_in_sync(volume: &Volume, brick: u64) -> bool {
 
 /// Returns whether the brick is fenced because of a split-brain.
 fn is_split(brick: &BrickState) -> bool {
-    reason_of(brick) == CopyReason::ReasonSplitBrain
+    brick.reason() == CopyReason::ReasonSplitBrain
 }
 
 /// Returns the advice on resolving a split-brain in favor of the brick `host:path`: the command,

@@ -14,7 +14,6 @@ use mortar_proto::registry::{Peer, View, Volume, VolumeStatus};
 use tokio::time::{Instant, sleep};
 
 use super::peer_rpc::brick_hosts;
-use super::state_reason::reason_of;
 use super::volumes::find_brick;
 use super::{AdminService, Refusal};
 
@@ -106,7 +105,7 @@ impl AdminService {
             let states = self.brick_states(&view, &volume.name).await;
             if states
                 .values()
-                .any(|state| reason_of(state) == CopyReason::ReasonSplitBrain)
+                .any(|state| state.reason() == CopyReason::ReasonSplitBrain)
             {
                 return Err(Refusal(format!(
                     "Volume {0} is in split-brain as a whole, so a single file cannot be chosen: \
@@ -130,7 +129,7 @@ impl AdminService {
             states.retain(|id, _| volume.set_of(*id) == set);
             let needs_source_choice = |state: &BrickState| {
                 let of_this = state.id == request.brick_id;
-                match reason_of(state) {
+                match state.reason() {
                     CopyReason::ReasonSplitBrain => true,
                     CopyReason::ReasonUnknownBrick => of_this,
                     CopyReason::ReasonInDetail
@@ -241,7 +240,7 @@ impl AdminService {
 /// primary.
 fn is_merging<'a>(volume: &Volume, states: impl Iterator<Item = &'a BrickState> + Clone) -> bool {
     let fenced =
-        |it: &BrickState| reason_of(it) == CopyReason::ReasonSplitBrain && !it.is_ahead_of_restore;
+        |it: &BrickState| it.reason() == CopyReason::ReasonSplitBrain && !it.is_ahead_of_restore;
     let serves = |state: &BrickState| state.role() == CopyRole::CopyPrimary;
     merges_split_brain(volume) && states.clone().any(fenced) && states.clone().any(serves)
 }

@@ -1,4 +1,4 @@
-//! Chooses the disks for a replica set that moves, or is recreated, beside the bricks of other sets.
+//! Chooses the disks for a lost replica set that is recreated beside the bricks of other sets.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
@@ -116,16 +116,13 @@ fn check_host_spread(
 }
 
 /// Returns the (host, device) pairs of the disks that hold the bricks of `set`.
-pub(super) fn disks_of(
-    set: &ReplicaSet,
-    states: &HashMap<u64, BrickState>,
-) -> BTreeSet<(String, String)> {
+fn disks_of(set: &ReplicaSet, states: &HashMap<u64, BrickState>) -> BTreeSet<(String, String)> {
     let states = set.bricks.iter().filter_map(|id| states.get(id));
     states.map(disk_of).collect()
 }
 
 /// Returns the (host, device) pair that identifies a brick's disk.
-pub(super) fn disk_of(brick: &BrickState) -> (String, String) {
+fn disk_of(brick: &BrickState) -> (String, String) {
     (brick.host.clone(), brick.device.clone())
 }
 

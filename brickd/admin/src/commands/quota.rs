@@ -18,9 +18,7 @@ use mortar_proto::registry::{
     ChangeQuotas, Command, Limit, Quota, QuotaState, Quotas, SwapQuota, View, Volume, VolumeStatus,
     command,
 };
-use mortar_proto::wire::LEVEL_NESTED_QUOTAS;
 
-use super::compat;
 use super::{AdminService, REGISTRY_TIMEOUT, Refusal};
 use brickd_jobs::volume_tree::{Node, Tree, components, is_set_aside};
 use brickd_registry::{apply, quotas_disabled};
@@ -298,20 +296,9 @@ impl AdminService {
             refreshed.push(self.refresh(volume, old).await?);
         }
         let owned = path.to_owned();
-        let (parent, is_empty) = self
-            .with_tree(volume, path, move |tree| {
-                Ok((tree.quota_above(&owned)?, tree.is_empty(root)?))
-            })
+        let parent = self
+            .with_tree(volume, path, move |tree| tree.quota_above(&owned))
             .await?;
-        let may_nest = !is_empty
-            || enabled(volume)?
-                .projects
-                .values()
-                .any(|it| it.overlaps(path));
-        if may_nest && self.registry.view().level < LEVEL_NESTED_QUOTAS {
-            // The recorded paths show whether this quota needs that level.
-            self.refresh_all(&volume.name).await?;
-        }
         let missing = refreshed
             .into_iter()
             .find(|it| it.path == path && it.state() == QuotaState::QuotaMissing);
@@ -405,7 +392,7 @@ impl AdminService {
         if old.state() == QuotaState::QuotaDeleting || volume.restore_of(old).is_some() {
             return Ok(new);
         }
-        let mut new = self
+        let new = self
             .with_tree(volume, &old.path, move |tree| {
                 let Some(path) = tree.path_of(new.root(), &new.path)? else {
                     new.set_state(QuotaState::QuotaMissing);
@@ -427,9 +414,6 @@ impl AdminService {
                 Ok(Quota { path, ..new })
             })
             .await?;
-        if new.parent != old.parent && compat::v0_3::must_keep_quota_parent(self).await {
-            new.parent = old.parent;
-        }
         self.update_quota(&volume.name, old.clone(), |it| it.clone_from(&new))
             .await?;
         Ok(new)

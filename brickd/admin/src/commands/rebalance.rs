@@ -7,7 +7,6 @@ use mortar_proto::control::VolumeRebalanceRequest;
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{Rebalance, RebalanceStatus, SetRebalance, VolumeStatus};
 
-use super::expand::check_client_releases;
 use super::{AdminService, Refusal};
 
 impl AdminService {
@@ -30,7 +29,6 @@ impl AdminService {
                 if runs && !volume.is_rebalanced(states.values()) {
                     return Err(Refusal(format!("Rebalance on {name} is already started")));
                 }
-                check_client_releases(states.values())?;
                 if volume.sets.len() > 1 {
                     self.allow_directory_moves(&volume).await?;
                 }

@@ -27,7 +27,6 @@ use mortar_proto::registry::{
 
 use super::POLL_INTERVAL;
 use super::provisioning::volume_id_of;
-use super::state_reason::reason_of;
 use super::volumes::find_brick;
 use super::{AdminService, ProposeError, Refusal};
 
@@ -318,7 +317,7 @@ impl AdminService {
         loop {
             let states = self.brick_states_on(peer, &outgoing.volume.name).await;
             let runs = states.unwrap_or_default().iter().any(|state| {
-                let ends = reason_of(state) == CopyReason::ReasonStopping;
+                let ends = state.reason() == CopyReason::ReasonStopping;
                 state.id == outgoing.brick.id && (state.online || ends)
             });
             if !runs {

@@ -194,7 +194,7 @@ impl AdminService {
     }
 }
 
-/// Fails if a replica set of `volume` is being moved by `remove-brick start`. Guards operations
+/// Fails if a replica set of `volume` is being moved to other disks. Guards operations
 /// that need the same number of bricks in every set.
 pub(super) fn check_no_set_moving(volume: &Volume) -> Result<(), Refusal> {
     let name = &volume.name;

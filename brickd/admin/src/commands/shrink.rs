@@ -1,9 +1,9 @@
-//! `volume remove-brick V BRICK… start|stop|commit`: chooses how to free the bricks of a replica
-//! set.
+//! `volume remove-brick V BRICK… start|stop|commit`: frees the bricks of a replica set.
 //!
-//! The set is normally drained (`drain.rs`). If a peer or client cannot follow a drain, the whole
-//! set moves to other disks instead ([`compat::v0_2`]). This module also has the steps that such a
-//! move shares with `replace-brick` and with the removal of a lost set.
+//! The set is drained (`drain.rs`). The registry may also hold a *move* of a whole set, which has
+//! given it a second group of replicas on other disks. No command starts one, but `commit` and
+//! `stop` end it. This module also has the steps that such a move shares with `replace-brick` and
+//! with the removal of a lost set.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,7 @@ use mortar_proto::registry::{Brick, BrickStatus, Limits, MoveSet, ReplicaSet, Vo
 use super::provisioning::PlannedBrick;
 use super::replace::OutgoingBrick;
 use super::replica_count::check_no_set_moving;
-use super::{AdminService, Refusal, compat};
+use super::{AdminService, Refusal};
 
 impl AdminService {
     pub(super) async fn move_set(
@@ -42,12 +42,10 @@ impl AdminService {
                 "replica set {} of volume {} is already being removed: 'status' shows the progress",
                 set.index, volume.name
             ))),
-            RemoveBrickStep::RemoveStart => match check_no_set_moving(&volume).is_ok()
-                && self.can_move_directories(&volume).await
-            {
-                true => self.start_drain(&volume, set).await,
-                false => compat::v0_2::start_set_move(self, &volume, set).await,
-            },
+            RemoveBrickStep::RemoveStart => {
+                check_no_set_moving(&volume)?;
+                self.start_drain(&volume, set).await
+            }
             RemoveBrickStep::RemoveStop if is_drain => self.stop_drain(&volume, set).await,
             RemoveBrickStep::RemoveStop => self.stop_move(&volume, set).await,
             RemoveBrickStep::RemoveCommit if set.replaced != 0 => {
@@ -56,9 +54,7 @@ impl AdminService {
             RemoveBrickStep::RemoveCommit if is_drain => {
                 self.commit_drain(&volume, set, &named).await
             }
-            RemoveBrickStep::RemoveCommit => {
-                compat::v0_2::commit_set_move(self, &volume, set, &named).await
-            }
+            RemoveBrickStep::RemoveCommit => self.commit_set_move(&volume, set, &named).await,
             RemoveBrickStep::RemoveCopies => Err(Refusal::new("specify start, stop or commit")),
         }
     }
@@ -112,6 +108,38 @@ impl AdminService {
             ))
         })?;
         Ok(checked.limits.unwrap_or_default())
+    }
+
+    /// Completes the move of the replica set `set` by removing its old bricks, `outgoing`. Fails unless
+    /// the new bricks are in sync.
+    async fn commit_set_move(
+        &self,
+        volume: &Volume,
+        set: &ReplicaSet,
+        outgoing: &[OutgoingBrick],
+    ) -> Result<String, Refusal> {
+        self.move_target_names(volume, set)?;
+        let (_, new) = volume.old_and_new_bricks(set);
+        let is_out_of_sync = |id: &u64| !set.is_in_sync(*id);
+        let missing: Vec<u64> = new.iter().copied().filter(is_out_of_sync).collect();
+        if !missing.is_empty() {
+            return Err(Refusal(format!(
+                "the data has not been fully copied to {} yet: 'status' shows the progress",
+                self.brick_names(volume, &missing).join(" and ")
+            )));
+        }
+        self.check_undamaged(volume, set).await?;
+        let left = self.remove_replicas_from_set(volume, set, outgoing).await?;
+        let freed: Vec<String> = outgoing.iter().map(|it| it.spec.to_string()).collect();
+        let are = if freed.len() == 1 { "is" } else { "are" };
+        let message = format!(
+            "{} {are} no longer in use. The old data has not been deleted.",
+            freed.join(" and ")
+        );
+        Ok(match left.is_empty() {
+            true => message,
+            false => format!("{message} {left}"),
+        })
     }
 
     /// Cancels the move of `set`, or the replacement of one of its bricks, by removing the new

@@ -19,7 +19,6 @@ use mortar_proto::registry::{
 
 use super::force_start::is_excluded_by_recovery;
 use super::provisioning::{PlannedBrick, Provisioning};
-use super::state_reason::reason_of;
 use super::{AdminService, POLL_INTERVAL, Refusal, START_WAIT_MAX, access_summary};
 use brickd_registry::has_host_name;
 
@@ -113,7 +112,7 @@ impl AdminService {
                 volume: provisioning.name.clone(),
                 are_admitted: false,
             };
-            // Older peers refuse this. Directory renames then also take the root's lock.
+            // The volume works even if this fails. Directory renames then take the root's lock.
             let _ = self.propose(What::SetOldClients(command)).await;
         }
         let message = created_message(provisioning.set_count(), replica);
@@ -229,8 +228,7 @@ impl AdminService {
     /// can be unmounted. Ignores unreachable hosts and gives up silently after `STOP_WAIT_MAX`.
     async fn wait_stopped(&self, volume: &str, is_selected: impl Fn(u64) -> bool) {
         let still_runs = |state: &BrickState| {
-            is_selected(state.id)
-                && (state.online || reason_of(state) == CopyReason::ReasonStopping)
+            is_selected(state.id) && (state.online || state.reason() == CopyReason::ReasonStopping)
         };
         let stopped = async {
             loop {

@@ -9,7 +9,6 @@ use std::time::Duration;
 use mortar_proto::control::{SecureRequest, SecurityReport};
 use mortar_proto::registry::change_security::What;
 use mortar_proto::registry::{BeginSecurity, RequireTls, View};
-use mortar_proto::wire::LEVEL_TLS;
 
 use super::SecurityService;
 use super::peers::POLL_INTERVAL;
@@ -30,10 +29,6 @@ impl SecurityService {
             .security
             .is_none()
         {
-            self.registry
-                .require_level(LEVEL_TLS)
-                .await
-                .map_err(Refusal::new)?;
             let peer_keys = self
                 .all_reports()
                 .await?
@@ -109,14 +104,7 @@ fn keyless_clients(reports: &[SecurityReport], view: &View) -> BTreeSet<String> 
                 .volumes
                 .values()
                 .find(|it| it.id == client.volume)
-                .map(|it| {
-                    let release = if client.process == 0 {
-                        "; upgrade Mortar and mount again"
-                    } else {
-                        ""
-                    };
-                    format!("{} (volume {}{release})", client.address, it.name)
-                }),
+                .map(|it| format!("{} (volume {})", client.address, it.name)),
         })
         .collect()
 }

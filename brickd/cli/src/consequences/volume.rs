@@ -4,7 +4,6 @@ use mortar_common::values;
 use mortar_proto::registry::Volume;
 
 use super::{Consequence, ask, list, mounts, name_of, of_stopping, security};
-use crate::gluster::arbiter::Rewritten;
 use crate::grammar::VolumeCommand;
 use crate::keywords::strs;
 use crate::locks::find_mount;
@@ -118,25 +117,9 @@ pub(super) async fn of(command: &VolumeCommand, session: &Session<'_>) -> Option
             ),
             _ => None,
         },
-        VolumeCommand::AddBrick { name, words } => {
-            let volume = volume(name).await?;
-            let rewritten = Rewritten::for_volume(words, &volume)
-                .ok()
-                .filter(|it| !it.adds_no_replica())?;
-            let request = crate::keywords::add_brick(&rewritten.words).ok()?;
-            let is_first_change = volume.former_layouts.is_empty()
-                && volume.rebalance.is_none()
-                && !volume.moves_directories;
-            (is_first_change && [0, volume.replica].contains(&request.replica))
-                .then(|| of_ban("volume add-brick", &volume, "0.1.0"))
-        }
-        VolumeCommand::Rebalance { name, words, .. } if words.first()? == "start" => {
-            of_migration("volume rebalance", &volume(name).await?)
-        }
-        VolumeCommand::RemoveBrick { name, words, .. } => {
+        VolumeCommand::RemoveBrick { words, .. } => {
             let bricks = Vec::from_iter(words.iter().filter(|it| it.contains(":/")).cloned());
             match words.last()?.as_str() {
-                "start" => of_migration("volume remove-brick start", &volume(name).await?),
                 "commit" => ask(
                     "volume remove-brick commit",
                     format!("These bricks leave the volume for good: {}.", list(bricks)),
@@ -170,6 +153,7 @@ pub(super) async fn of(command: &VolumeCommand, session: &Session<'_>) -> Option
             )
         }
         VolumeCommand::Create { .. }
+        | VolumeCommand::AddBrick { .. }
         | VolumeCommand::Grow { .. }
         | VolumeCommand::Info { .. }
         | VolumeCommand::List
@@ -215,20 +199,4 @@ fn of_option(key: &str, text: &str) -> Option<String> {
         }
         _ => return None,
     })
-}
-
-fn of_migration(what: &'static str, volume: &Volume) -> Option<Consequence> {
-    (volume.sets.len() > 1 && !volume.moves_directories)
-        .then(|| of_ban(what, volume, "0.2.0 or older"))
-}
-
-fn of_ban(what: &'static str, volume: &Volume, release: &str) -> Consequence {
-    let text = format!(
-        "Clients of Mortar {release} that are not mounted now can be shut out of {} until they are upgraded.",
-        volume.name
-    );
-    match volume.has_no_old_clients {
-        true => Consequence::Warning(text + " None has used this volume."),
-        false => Consequence::Question(what, text),
-    }
 }

@@ -93,7 +93,6 @@ pub enum PoolCommand {
     /// Replace the CA of a secured pool, after a peer or a backup has left your control
     RotateCa,
     /// Print a new token for the status page and the metrics of a secured pool; the old one ends
-    #[command(aliases = ["w", "we", "web", "web-"])]
     WebToken,
     /// Print the CA certificate for browsers and Prometheus, which vouches only for the pool's hosts
     WebCa,

@@ -73,7 +73,6 @@ pub enum SnapshotCommand {
         name: String,
     },
     /// Return a stopped volume, or a directory, to the state of a snapshot. What it replaces is kept
-    #[command(aliases = ["r", "re"])]
     Restore {
         /// Name of the snapshot
         name: String,

@@ -97,27 +97,19 @@ impl PoolClient {
     }
 
     /// Makes the primary bricks reject file system changes from earlier holders of the lock `name`.
-    /// `id` is the lease with which this process now holds the lock. Returns `None` if the
-    /// contacted peer's release does not support this.
+    /// `id` is the lease with which this process now holds the lock.
     pub async fn fence_former_holders(
         &self,
         name: &str,
         id: u64,
-    ) -> Result<Option<FormerHoldersReply>, Failure> {
+    ) -> Result<FormerHoldersReply, Failure> {
         let service_lock = ServiceLock {
             id,
             name: name.to_owned(),
             ..ServiceLock::default()
         };
         let fence = async |client: &mut ClaimsClient<Channel>| {
-            match client.fence_former_holders(service_lock.clone()).await {
-                Ok(reply) => Ok(reply.map(Some)),
-                // In a secured pool, an older release denies the methods that it does not know.
-                Err(it) if matches!(it.code(), Code::Unimplemented | Code::PermissionDenied) => {
-                    Ok(Response::new(None))
-                }
-                Err(status) => Err(status),
-            }
+            client.fence_former_holders(service_lock.clone()).await
         };
         let mut patient = PoolClient {
             timeout: FENCE_TIMEOUT,

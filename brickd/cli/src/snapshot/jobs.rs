@@ -16,7 +16,7 @@ use crate::format::{escape_controls, format_bytes, table};
 use crate::gluster::xml::Element;
 use crate::prompt::Prompter;
 use crate::session::Session;
-use crate::{Failure, Report, compat, print_status};
+use crate::{Failure, Report, print_status};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The command stops waiting for a job that has been stalled for this long.
@@ -326,12 +326,6 @@ pub async fn clone(
         return Err(Failure(done.message));
     }
     let last = follow(&clone, job, wait, session).await?;
-    if state_of(&last.1) == "failed"
-        && last.1.is_aborted
-        && compat::v0_4::delete_failed_clone(&clone, session).await
-    {
-        return Err(Failure(escape_controls(&last.1.refusal).to_string()));
-    }
     let report = conclude(
         &last,
         &format!("snapshot clone: success: Clone {clone} created successfully"),

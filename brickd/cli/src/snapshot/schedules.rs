@@ -133,11 +133,7 @@ async fn add(
     let next = next.ok_or_else(|| Failure(timetable::invalid(&schedule.cron)))?;
     schedule.keep = count_of(keep, &times)?;
     let (count, next, zone) = (schedule.keep, times.format(next), times.zone());
-    let what = match schedule.is_extended() {
-        true => What::AddExtendedSchedule(schedule),
-        false => What::AddSchedule(schedule),
-    };
-    send(session, volume, what).await?;
+    send(session, volume, What::AddExtendedSchedule(schedule)).await?;
     crate::print_status(&format!(
         "It keeps {count} snapshots, and takes the first at {next} ({zone})."
     ));

@@ -188,10 +188,7 @@ fn rebalance_is_completed_only_when_every_set_has_completed_this_run() {
         });
         fake.run("volume status gv0").ok()
     };
-    // An older release reports no id.
-    for run_id in [7, 0] {
-        assert!(status_with(Some(run_id)).contains(": completed"));
-    }
+    assert!(status_with(Some(7)).contains(": completed"));
     for report in [Some(6), None] {
         assert!(status_with(report).contains(": in progress"), "{report:?}");
     }

@@ -25,8 +25,7 @@ const COUNTED_MAX: usize = 1 << 20;
 /// What a job does if a read of its snapshot fails with EIO.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum OnDamage {
-    /// The job fails. This is needed while some peer runs a release that cannot record an
-    /// incomplete result.
+    /// The job fails, because its caller has no use for an incomplete result.
     Fail,
     /// The job copies everything else, and reports the damaged objects.
     Continue,

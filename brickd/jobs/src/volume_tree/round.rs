@@ -37,7 +37,6 @@ use self::misfits::{Misfit, Place};
 pub use self::sparing::{Suspects, suspects_of};
 use super::changes::{CHANGED_MAX, Changed};
 use super::claims::CLAIM_XATTR;
-use super::damage::OnDamage;
 use super::editing::is_user_xattr;
 use super::removal::Fate;
 use super::snapshot::{Header, READS_MAX, SnapshotTree};
@@ -101,8 +100,6 @@ pub struct Round {
     pub target: Tree,
     /// The target's newest snapshot.
     pub shown: Option<SnapshotTree>,
-    /// Whether a file that the source cannot read fails the round.
-    pub on_damage: OnDamage,
     /// The objects to compare although neither site has changed them, because one was damaged.
     pub suspects: Suspects,
     /// The round's status.

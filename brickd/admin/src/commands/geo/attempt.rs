@@ -388,7 +388,6 @@ impl Attempt<'_> {
             shown: volume
                 .shown_round()
                 .map(|it| SnapshotTree::new(target.clone(), it)),
-            on_damage: self.admin.on_damage(),
             suspects,
             progress: self.progress.clone(),
         };
@@ -582,7 +581,7 @@ impl Attempt<'_> {
                 .await?;
         let is_resync_due = settings.resync > self.session.report().resync;
         let has_compared_all = suspects.is_none();
-        let source = || link.tree(&wanted, &self.progress, self.admin.on_damage());
+        let source = || link.tree(&wanted, &self.progress);
         self.progress.cost.lock().total_bytes = offer.total_bytes;
         if !is_idle {
             if is_copy && is_resync_due && has_compared_all {
@@ -599,7 +598,7 @@ impl Attempt<'_> {
                         .collect();
                     Some((
                         Base {
-                            tree: link.tree(&theirs, &self.progress, self.admin.on_damage()),
+                            tree: link.tree(&theirs, &self.progress),
                             changed,
                         },
                         (*own_base?).clone(),

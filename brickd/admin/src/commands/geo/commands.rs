@@ -427,8 +427,8 @@ impl AdminService {
         if token.authority != fingerprint_of(b"") {
             let certificate = Dialer::fetch_authority(&peer).await.map_err(|why| {
                 Refusal(format!(
-                    "{host} gives no CA: check the network, and that it is a secured peer with \
-                     Mortar 0.4 or later (the error was: {why})"
+                    "{host} gives no CA: check the network, and that it is a secured peer \
+                     (the error was: {why})"
                 ))
             })?;
             require(

@@ -18,7 +18,6 @@ use tonic::{Code, Response, Status};
 
 use crate::commands::{AdminService, BoxFuture, Refusal};
 use brickd_jobs::volume_tree::changes::CHANGED_MAX;
-use brickd_jobs::volume_tree::damage::OnDamage;
 use brickd_jobs::volume_tree::round::Progress;
 use brickd_jobs::volume_tree::snapshot::SnapshotTree;
 
@@ -124,7 +123,7 @@ impl AdminService {
         })?;
         let dialer = self.geo_dialer(site.security.as_ref().map(Trust::in_pool))?;
         let mut endpoints = vec![endpoint(&session.host)?];
-        // A peer below `LEVEL_HOLDS` may have taken its own site for the other, and stored that.
+        // A stored session may have this site in the place of the other. The next reply corrects it.
         let own = self.own_site(&self.volume(name)?);
         let is_own = own.volume_id == site.volume_id;
         for other in site
@@ -206,12 +205,7 @@ impl Link {
 
     /// Returns a reader for `snapshot` at the other geo-replication site. Reads block during
     /// outages and pauses instead of failing, so that a transfer keeps its position.
-    pub fn tree(
-        self: &Arc<Self>,
-        snapshot: &Snapshot,
-        progress: &Arc<Progress>,
-        on_damage: OnDamage,
-    ) -> SnapshotTree {
+    pub fn tree(self: &Arc<Self>, snapshot: &Snapshot, progress: &Arc<Progress>) -> SnapshotTree {
         let link = self.clone();
         let progress = progress.clone();
         let id = snapshot.id;
@@ -221,7 +215,7 @@ impl Link {
                 call: Some(link.call.clone()),
                 snapshot: id,
                 reads,
-                accepts_damage: on_damage == OnDamage::Continue,
+                accepts_damage: true,
             };
             let link = link.clone();
             let progress = progress.clone();

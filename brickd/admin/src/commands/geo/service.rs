@@ -321,6 +321,7 @@ impl Geo for GeoService {
                 .iter()
                 .position(|it| it.result.as_ref().is_some_and(|it| it.errno == errno))
         };
+        // Even a supported site refuses damage while it does not know the level of one of its peers.
         if let Some(at) = with(libc::EIO).filter(|_| !accepts_damage) {
             let gfid = gfids[at];
             let path = self

@@ -9,7 +9,6 @@ use mortar_proto::registry::{Brick, BrickStatus, Copy, View};
 
 use super::{OutgoingBrick, set_of};
 use crate::commands::POLL_INTERVAL;
-use crate::commands::state_reason::reason_of;
 use crate::commands::{AdminService, Refusal};
 
 /// Maximum wait, beyond the ping timeout, for a stopped brick to be evicted from its set's epoch.
@@ -75,7 +74,7 @@ impl AdminService {
         let is_split_brain = |id: u64| {
             states
                 .get(&id)
-                .is_some_and(|state| reason_of(state) == CopyReason::ReasonSplitBrain)
+                .is_some_and(|state| state.reason() == CopyReason::ReasonSplitBrain)
         };
         // A replica that is dead but not yet evicted could not take over from this one.
         let is_alive = |replica: &&Copy| {

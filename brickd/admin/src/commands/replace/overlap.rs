@@ -12,7 +12,6 @@ use mortar_common::events::{self, Kind};
 use mortar_proto::control::BrickState;
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{BrickStatus, Limits, MoveSet, ReplicaSet, Volume, VolumeStatus};
-use mortar_proto::wire::LEVEL_MIGRATIONS;
 
 use super::redundancy::{Damage, unhealthy_bricks};
 use super::{IncomingBrick, OutgoingBrick};
@@ -90,7 +89,7 @@ impl AdminService {
         }
         // Two voters can decide only between two replicas.
         let has_room = extra.is_empty() && (volume.replica < 2 || view.peers.len() != 2);
-        Ok(is_healthy && has_room && !self.has_peer_below(LEVEL_MIGRATIONS).await)
+        Ok(is_healthy && has_room)
     }
 
     /// Adds the initialized brick `incoming` to the replica set of `outgoing` as an extra replica.

@@ -114,20 +114,16 @@ impl AdminService {
         quota.map(|it| Some(it.id)).ok_or_else(|| Refusal(format!("only a directory with a quota can have snapshots of its own: run 'mortar volume quota {} limit-usage {path} SIZE' first", volume.name)))
     }
 
-    /// Checks that the volume `name` can take its first snapshot: all peers support snapshots and,
-    /// without `force`, no brick is on an ext4 without a journal. Succeeds at once if the volume
-    /// has had a snapshot before.
+    /// Checks that the volume `name` can take its first snapshot: without `force`, no brick is on an
+    /// ext4 without a journal. Succeeds at once if the volume has had a snapshot before.
     pub(in crate::commands) async fn check_first_snapshot(
         &self,
         name: &str,
         force: bool,
     ) -> Result<(), Refusal> {
         let volume = self.current_volume(name).await?;
-        match &volume.snapshots {
-            Some(all) if all.highest > 0 => return Ok(()),
-            Some(_) => {}
-            // This fails until all peers are upgraded, and before one gets a request that it does not know.
-            None => self.change_snapshots(name, What::HardLimit(0)).await?,
+        if volume.snapshots.is_some_and(|it| it.highest > 0) {
+            return Ok(());
         }
         let bricks = self.volume_status(name).await.bricks;
         match bricks.iter().find(|it| it.lacks_journal && !force) {
@@ -265,8 +261,7 @@ impl AdminService {
             projects,
             outer_projects,
             damaged_sets: Vec::new(),
-            divides_folders: self.registry.min_peer_level()
-                >= mortar_proto::wire::LEVEL_DIVIDED_FOLDERS,
+            divides_folders: true,
             is_active: wanted.round.is_some()
                 || wanted.deleted_secs == 0
                     && !self

@@ -12,7 +12,6 @@ use mortar_common::FsError;
 use mortar_common::ids::random_id;
 use mortar_proto::control::{Difference, Done, SnapshotDiffReply, SnapshotDiffRequest};
 use mortar_proto::registry::{Snapshot, Volume};
-use mortar_proto::wire::LEVEL_HOLDS;
 use tokio::sync::mpsc::{Sender, channel};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
@@ -84,11 +83,6 @@ impl AdminService {
         is_cancelled: Arc<AtomicBool>,
     ) -> Result<(Vec<Difference>, u64), Refusal> {
         let name = &request.volume;
-        if self.registry.min_peer_level() < LEVEL_HOLDS {
-            return Err(Refusal::new(
-                "not all peers support this feature yet: see 'mortar doctor', and upgrade them",
-            ));
-        }
         let volume = self.current_volume(name).await?;
         let find = |id| match volume.ready_snapshots().find(|it| it.id == id) {
             Some(found) if found.damaged_sets.is_empty() => Ok(found.clone()),

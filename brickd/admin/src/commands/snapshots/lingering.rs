@@ -10,7 +10,6 @@ use mortar_proto::data::SnapshotAction::SnapshotList;
 use mortar_proto::registry::change_snapshots::What;
 use mortar_proto::registry::{LingerSnapshots, Snapshot, Volume};
 use mortar_proto::snapshots::READ_WINDOW_MS;
-use mortar_proto::wire::LEVEL_HOLDS;
 use mortar_sys::{HashMap, is_planted, now_ms};
 
 use super::{Replies, order};
@@ -42,8 +41,8 @@ impl AdminService {
         name: &str,
         mut ids: Vec<u64>,
     ) -> Result<String, Refusal> {
-        if ids.is_empty() || self.registry.min_peer_level() < LEVEL_HOLDS {
-            return self.delete_snapshots(name, ids).await;
+        if ids.is_empty() {
+            return Ok(String::new());
         }
         let volume = self.current_volume(name).await?;
         let replies = self.order_all(&volume, order(SnapshotList, None)).await;

@@ -219,12 +219,7 @@ impl AdminService {
                 "What is there now, if anything, moves to {path}.{kept}. It keeps its open \
                  files, and counts in the quotas above until you remove it. "
             );
-            text += if self.can_take_over() {
-                "The files are replaced one by one, so stop the programs that use them."
-            } else {
-                "A peer runs release 0.4, so mounts of this directory or of one below it move \
-                 there too: mount them again before they write."
-            };
+            text += "The files are replaced one by one, so stop the programs that use them.";
             return Ok(text);
         }
         text += &format!(

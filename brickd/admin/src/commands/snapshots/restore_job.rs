@@ -34,7 +34,6 @@ use mortar_proto::registry::change_snapshots::What;
 use mortar_proto::registry::{
     QuotaState, RestoreJob, RestoreProgress, Snapshot, SwapRestoreJob, Volume, VolumeStatus,
 };
-use mortar_proto::wire::{LEVEL_DIGESTS, LEVEL_DIVIDED_FOLDERS};
 
 use super::{Replies, order};
 use crate::commands::job_retries::{Retries, TICK, log_failure};
@@ -52,12 +51,6 @@ const REVOKE_TICKS_MAX: u32 = 120;
 /// Number of attempts in a row that must fail at one of the job's files before a job that may abort
 /// itself does so.
 const OBSTACLES_MAX: u32 = 5;
-/// The feature level from which all peers can continue a restore that moves its files one by one
-/// into the existing directories.
-const LEVEL_TAKEOVERS: u32 = LEVEL_DIVIDED_FOLDERS;
-/// The feature level from which all peers can delete the volume of a failed clone together with its
-/// job.
-const LEVEL_DISCARDED_CLONES: u32 = LEVEL_DIVIDED_FOLDERS;
 
 /// One host's attempt to complete the current state of a restore or clone job.
 struct Attempt<'a> {
@@ -142,26 +135,6 @@ impl AdminService {
             let is_same_run = || current().is_some_and(|it| it.job.run == attempt.job.run);
             retries.pause(is_same_run).await;
         }
-    }
-
-    /// Returns whether all peers can end a restore by moving its files into the existing directory,
-    /// so that mounts of that directory see them. A peer that is offline counts too, because it may
-    /// return and continue the job.
-    pub(super) fn can_take_over(&self) -> bool {
-        self.all_peers_have(LEVEL_TAKEOVERS)
-    }
-
-    /// Returns whether a copy job continues or fails when it finds an unreadable file. Jobs
-    /// continue only if the release of every peer can record an incomplete result.
-    pub(in crate::commands) fn on_damage(&self) -> OnDamage {
-        match self.all_peers_have(LEVEL_DIGESTS) {
-            true => OnDamage::Continue,
-            false => OnDamage::Fail,
-        }
-    }
-
-    fn all_peers_have(&self, level: u32) -> bool {
-        self.registry.view().level >= level || self.registry.min_peer_level() >= level
     }
 
     /// Sends the snapshot command `action` to all replica sets, and returns their replies. `fence`,
@@ -444,7 +417,9 @@ impl Attempt<'_> {
             match self.job.kind() {
                 // Kubernetes knows no incomplete claim.
                 RestoreClaim => OnDamage::Fail,
-                RestoreInPlace | RestoreBeside | RestoreClone | RestoreUnknown => admin.on_damage(),
+                RestoreInPlace | RestoreBeside | RestoreClone | RestoreUnknown => {
+                    OnDamage::Continue
+                }
             },
         );
         walk.open_files = open_files;
@@ -622,7 +597,6 @@ impl Attempt<'_> {
             && !self.job.refusal.is_empty()
             && self.volume.geo_sessions().is_empty()
             && self.volume.all_snapshots().is_empty()
-            && self.admin.all_peers_have(LEVEL_DISCARDED_CLONES)
             && !mortar_sys::is_planted("keep-failed-clone")
     }
 
@@ -657,15 +631,9 @@ impl Attempt<'_> {
         let mut still_open = 0;
         if self.job.kind() == RestoreBeside {
             self.order(SnapshotFence).await?;
-            let end = if self.job.takes_over || self.admin.can_take_over() {
-                // This raises the pool level. A peer below `LEVEL_TAKEOVERS` would take the rest of
-                // the copy for the whole.
-                self.update(|it| it.takes_over = true).await?;
-                Walk::end_by_takeover
-            } else {
-                Walk::end_by_exchange
-            };
-            self.walk_durably(BTreeSet::new(), end).await?;
+            // Whichever host continues the job must know that the copy may be partly emptied.
+            self.update(|it| it.takes_over = true).await?;
+            self.walk_durably(BTreeSet::new(), Walk::end).await?;
         } else if has_fence && self.job.kind() == RestoreInPlace {
             self.order(SnapshotFence).await?;
             let mut ticks = 0..if self.job.is_aborted {

@@ -10,7 +10,6 @@ use mortar_admin_common::snapshots::timetable::{self, Timetable};
 use mortar_admin_common::wall_clock::now_secs;
 use mortar_proto::registry::change_snapshots::What;
 use mortar_proto::registry::{Schedule, Snapshot, SwapSchedule};
-use mortar_proto::wire::LEVEL_HOLDS;
 
 use super::create::IS_FULL;
 use crate::commands::{AdminService, Refusal};
@@ -118,8 +117,7 @@ impl AdminService {
         schedule: &Schedule,
         due: i64,
     ) -> Result<(), Refusal> {
-        let is_late =
-            now_secs() - due >= PUNCTUAL_SECS && self.registry.min_peer_level() >= LEVEL_HOLDS;
+        let is_late = now_secs() - due >= PUNCTUAL_SECS;
         let wanted = Snapshot {
             name: name_at(schedule, name, if is_late { now_secs() } else { due }),
             due_secs: if is_late { due } else { 0 },

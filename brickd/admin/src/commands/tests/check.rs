@@ -1,9 +1,9 @@
-//! Tests of `volume check` with bricks of two different releases.
+//! Tests of `volume check`.
 
 use futures::StreamExt;
 use mortar_common::Gfid;
 use mortar_common::placement::Slot;
-use mortar_proto::control::{CheckOrder, VolumeCheckReply};
+use mortar_proto::control::VolumeCheckReply;
 use mortar_proto::registry::VolumeStatus;
 
 use super::fixture::Pool;
@@ -29,22 +29,16 @@ async fn check(pool: &Pool) -> VolumeCheckReply {
 }
 
 #[tokio::test]
-async fn mixed_releases_are_compared_in_an_order_that_both_support() {
+async fn equal_replicas_are_compared_page_by_page() {
     let pool = Pool::new().await;
     let bricks = [("gfs01", "/b"), ("gfs02", "/b")];
     pool.add_volume("v", &bricks, VolumeStatus::VolumeStarted);
-    for (here, there) in [
-        (CheckOrder::CheckByAge, CheckOrder::CheckByAge),
-        (CheckOrder::CheckByAge, CheckOrder::CheckByGfid),
-        (CheckOrder::CheckByGfid, CheckOrder::CheckByAge),
-    ] {
-        pool.local.set_objects(&objects(), here);
-        pool.remote.set_objects(&objects(), there);
-        let report = check(&pool).await;
-        let done = report.done.unwrap();
-        assert!(!done.failed, "{here:?}, {there:?}: {}", done.message);
-        assert_eq!(report.findings, [], "{here:?}, {there:?}");
-        let counted: Vec<u64> = report.bricks.iter().map(|brick| brick.objects).collect();
-        assert_eq!(counted, [20, 20], "{here:?}, {there:?}");
-    }
+    pool.local.set_objects(&objects());
+    pool.remote.set_objects(&objects());
+    let report = check(&pool).await;
+    let done = report.done.unwrap();
+    assert!(!done.failed, "{}", done.message);
+    assert_eq!(report.findings, []);
+    let counted: Vec<u64> = report.bricks.iter().map(|brick| brick.objects).collect();
+    assert_eq!(counted, [20, 20]);
 }

@@ -132,6 +132,12 @@ impl Pool {
         volume.sets[0].epoch.as_mut().unwrap().in_sync = in_sync;
     }
 
+    /// Sets the replica count of volume `name`. Further bricks of a set are then those that it moves to.
+    pub fn set_replica_count(&self, name: &str, count: u32) {
+        let mut state = self.registry.state.lock();
+        state.volumes.get_mut(name).unwrap().replica = count;
+    }
+
     /// Makes each brick of volume `name` a replica set of its own.
     pub fn split_into_single_brick_sets(&self, name: &str) {
         let mut state = self.registry.state.lock();
@@ -271,6 +277,10 @@ impl FakeRegistry {
         self.state.lock().peers.clear();
     }
 
+    pub fn remove_peer(&self, id: u64) {
+        self.state.lock().peers.remove(&id);
+    }
+
     fn put_peer(&self, peer: Peer) {
         self.state.lock().peers.insert(peer.id, peer);
     }
@@ -333,6 +343,12 @@ impl FakeRegistry {
                     }
                 }
             }
+            What::MoveSet(command) if command.add.is_empty() => {
+                let volume = state.volumes.get_mut(&command.volume).unwrap();
+                let stays = |id: &u64| !command.remove.contains(id);
+                volume.sets[0].bricks.retain(stays);
+                volume.bricks.retain(|brick| stays(&brick.id));
+            }
             change @ What::ChangeEpoch(_) => {
                 *self.epoch_change.lock() = Some(change);
             }
@@ -357,10 +373,6 @@ impl Registry for FakeRegistry {
 
     fn peers_in_other_generation(&self) -> BTreeSet<u64> {
         self.apart.lock().clone()
-    }
-
-    fn min_peer_level(&self) -> u32 {
-        mortar_proto::wire::LEVEL
     }
 
     fn leader(&self) -> Option<(PeerId, u64)> {

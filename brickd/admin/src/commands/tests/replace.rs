@@ -25,9 +25,11 @@ fn reset(brick: &str, step: ResetBrickStep, with: &str, force: bool) -> VolumeRe
     }
 }
 
-/// Creates a test pool with the started volume `v` on gfs01:/b and gfs02:/b, both in sync.
+/// Creates a test pool with the started volume `v` on gfs01:/b and gfs02:/b, both in sync. It has
+/// only these two peers, so a brick leaves before its replacement joins.
 async fn pool() -> Pool {
     let pool = Pool::new().await;
+    pool.registry.remove_peer(3);
     let bricks = [("gfs01", "/b"), ("gfs02", "/b")];
     pool.add_volume("v", &bricks, VolumeStatus::VolumeStarted);
     pool.set_in_sync("v", &[0, 1]);
@@ -177,7 +179,7 @@ async fn too_small_disk_is_rejected_with_both_sizes() {
     assert_eq!(pool.volume("v").bricks, before.bricks);
 }
 
-/// A brick's disk may hold unrelated data, and an older release reports no sizes.
+/// A brick's disk may hold unrelated data, and a size may be unknown.
 #[tokio::test]
 async fn disk_is_accepted_only_if_the_data_is_known_to_fit() {
     let disk = |available, used, volume_usage| FakeDisk {

@@ -1,6 +1,8 @@
 //! Tests of volumes with several replica sets.
 
-use mortar_proto::control::{CopyRole, HealAction, PeerDetachRequest};
+use mortar_proto::control::{
+    CopyRole, HealAction, PeerDetachRequest, RemoveBrickStep, VolumeRemoveBrickRequest,
+};
 use mortar_proto::registry::VolumeStatus;
 use mortar_proto::registry::command::What;
 
@@ -98,4 +100,32 @@ async fn heal_report_includes_the_set_of_each_brick() {
     let info = pool.admin.heal_volume(heal("v", HealAction::HealInfo));
     let sets: Vec<u32> = info.await.bricks.iter().map(|brick| brick.set).collect();
     assert_eq!(sets, [0, 1]);
+}
+
+#[tokio::test]
+async fn stored_move_of_a_set_ends_with_its_commit() {
+    let pool = Pool::new().await;
+    let bricks = [("gfs01", "/old"), ("gfs02", "/new")];
+    pool.add_volume("v", &bricks, VolumeStatus::VolumeStarted);
+    pool.set_replica_count("v", 1);
+    let remove = |step: RemoveBrickStep| {
+        pool.admin.move_set(VolumeRemoveBrickRequest {
+            volume: "v".to_owned(),
+            bricks: vec!["gfs01:/old".to_owned()],
+            step: step.into(),
+            ..VolumeRemoveBrickRequest::default()
+        })
+    };
+    let why = remove(RemoveBrickStep::RemoveStart).await.unwrap_err().0;
+    assert!(why.contains("finish the move first"), "{why}");
+
+    pool.set_in_sync("v", &[0]);
+    let why = remove(RemoveBrickStep::RemoveCommit).await.unwrap_err().0;
+    assert!(why.contains("not been fully copied to gfs02:/new"), "{why}");
+
+    pool.set_in_sync("v", &[0, 1]);
+    let done = remove(RemoveBrickStep::RemoveCommit).await.unwrap();
+    assert!(done.starts_with("gfs01:/old is no longer in use"), "{done}");
+    let paths = Vec::from_iter(pool.volume("v").bricks.into_iter().map(|it| it.path));
+    assert_eq!(paths, ["/new"]);
 }

@@ -10,32 +10,11 @@ use crate::volume_tree::Node;
 use crate::volume_tree::editing::is_user_xattr;
 use crate::volume_tree::tagging::unless_removed;
 
-/// How a copy replaces an existing directory.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Method {
-    /// The entries move one by one into the existing directories: see [`super::takeover`].
-    Takeover,
-    /// The two directories exchange their names. This is the only method that a peer below
-    /// `LEVEL_TAKEOVERS` can continue.
-    Exchange,
-}
-
 impl Walk {
     /// Ends a restore by moving the restored files from the staging directory into the target
-    /// directory. The files that they replace move into a new directory beside the target.
-    /// Idempotent.
-    pub fn end_by_takeover(&mut self) -> Result<(), FsError> {
-        self.end(Method::Takeover)
-    }
-
-    /// Ends a restore by exchanging the finished copy of the snapshot with the target directory as
-    /// a whole. Unlike with [`Walk::end_by_takeover`], mounts of that directory then stay with the
-    /// old files.
-    pub fn end_by_exchange(&mut self) -> Result<(), FsError> {
-        self.end(Method::Exchange)
-    }
-
-    fn end(&mut self, method: Method) -> Result<(), FsError> {
+    /// directory. The files that they replace move into a new directory beside the target: see
+    /// [`super::takeover`]. Idempotent.
+    pub fn end(&mut self) -> Result<(), FsError> {
         let parent = node_of(&self.job.parent)?;
         let transient = self.transient_name();
         let copy = node_of(&self.job.to)?;
@@ -50,7 +29,7 @@ impl Walk {
             }
             let name = self.top_name()?;
             match self.target.find(parent, &name)? {
-                Some(live) if live.is_dir() && (has_begun || method == Method::Takeover) => {
+                Some(live) if live.is_dir() => {
                     self.take_over(made, live)?;
                     return self.remove_copy(parent, &made);
                 }

@@ -18,7 +18,7 @@ use mortar_sys::Mutex;
 
 use super::{Base, Known, Pair, Pass, Purpose, Round};
 use crate::volume_tree::Node;
-use crate::volume_tree::damage::{Findings, LISTED_MAX, Unreadable};
+use crate::volume_tree::damage::{Findings, LISTED_MAX, OnDamage, Unreadable};
 use crate::volume_tree::removal::Fate;
 use crate::volume_tree::snapshot::{Header, SnapshotTree};
 use crate::volume_tree::tagging::unless_removed;
@@ -51,10 +51,10 @@ pub fn suspects_of(damage: &Damage) -> Suspects {
 }
 
 impl Pass<'_> {
-    /// Passes on `read`, the result of a read from a snapshot, but turns EIO into `Ok(None)` if the
-    /// geo-replication transfer is to continue after damage.
+    /// Passes on `read`, the result of a read from a snapshot, but turns EIO into `Ok(None)`,
+    /// because a round continues after damage.
     pub(super) fn catch<T>(&self, read: Result<T, FsError>) -> Result<Option<T>, FsError> {
-        self.round.on_damage.catch(read)
+        OnDamage::Continue.catch(read)
     }
 
     /// Records that the attributes or the listing of the source's object `gfid` are unreadable.

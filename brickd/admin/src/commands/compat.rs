@@ -1,6 +1,0 @@
-//! The parts of commands that only serve older releases. Each module is named after the newest
-//! release that needs it.
-
-pub(super) mod v0_1;
-pub(super) mod v0_2;
-pub(super) mod v0_3;

@@ -1,11 +1,10 @@
 //! Geo-replication over TLS and through a real kernel. The simulator combines it with faults and other features.
 
+mod old_site;
+
 use std::cell::RefCell;
 use std::time::Duration;
 
-use mortar_proto::data::{Hello, Role};
-use mortar_proto::frame::{self, Kind};
-use mortar_proto::wire::LEVEL_QUOTA;
 use rustix::process::{Pid, Signal, kill_process};
 use tests::cluster::{Cluster, Mount, program, run, wait_until};
 use tests::manual;
@@ -220,7 +219,7 @@ fn the_manual_leads_through_a_drill_a_disaster_and_back() {
 }
 
 #[test]
-fn wrong_tokens_and_old_clients_get_one_clear_message() {
+fn wrong_tokens_get_one_clear_message() {
     let sites = Sites::start();
     assert!(
         sites
@@ -263,7 +262,7 @@ fn wrong_tokens_and_old_clients_get_one_clear_message() {
             .contains("was revoked"),
         "a token works only once"
     );
-    let (oslo, mut hello) = (sites.cluster.host("oslo"), Hello::new(Role::Client));
+    let oslo = sites.cluster.host("oslo");
     let volume = oslo.view().unwrap().volumes.remove("v01").unwrap();
     // A peer of the secondary knows the session's id, but has no key of the primary.
     let call = mortar_proto::control::GeoCall {
@@ -287,18 +286,6 @@ fn wrong_tokens_and_old_clients_get_one_clear_message() {
             })
     });
     assert_eq!(denial.code(), tonic::Code::PermissionDenied);
-    (hello.to_brick, hello.volume, hello.session) = (volume.bricks[0].id, volume.id.into(), 1);
-    hello.program.as_mut().unwrap().level = LEVEL_QUOTA;
-    let mut socket = oslo.connect_as(&oslo.dialer(), mortar_net::tls::Protocol::Data);
-    frame::send(&mut socket, Kind::Hello, &hello, &[]).unwrap();
-    assert!(
-        frame::receive(&mut socket)
-            .unwrap()
-            .decode::<Hello>()
-            .unwrap()
-            .refusal
-            .contains("upgrade Mortar on the client")
-    );
     sites.geo("paris", "delete force").ok();
     wait_for("oslo", "was deleted");
     // A new primary may be a blank one.

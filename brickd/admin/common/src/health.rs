@@ -19,6 +19,8 @@ pub const LISTED_MAX: usize = 4;
 const LISTED_MOUNTS_MAX: usize = 10;
 /// How long a health check looks for quotas whose directory was just removed.
 pub const QUOTA_REFRESH_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
+/// Part of the state of a peer whose release is older than the oldest supported one.
+const IS_TOO_OLD: &str = "which is too old for this pool";
 
 /// Joins the first few `names`, and counts the rest.
 pub fn listed(names: impl IntoIterator<Item = String>) -> String {
@@ -78,12 +80,27 @@ pub fn bytes_usable(brick: &BrickState) -> u64 {
     brick.bytes_free.saturating_sub(brick.bytes_reserved)
 }
 
-/// Returns a problem message if `peer` is unreachable or has recently refused connections. Peers
-/// without bricks (witnesses) count too, because the registry needs their votes for quorum.
+/// Returns the state of the peer `host`, whose `release` is no longer supported, with the fix.
+pub fn too_old_state(host: &str, release: &str) -> String {
+    format!(
+        "{host} runs Mortar {}, {IS_TOO_OLD}: upgrade Mortar on {host} to 0.5.0 or later",
+        release.escape_debug()
+    )
+}
+
+/// Returns whether the state of `peer` is a [`too_old_state`].
+pub fn is_too_old(peer: &PeerState) -> bool {
+    peer.state.contains(IS_TOO_OLD)
+}
+
+/// Returns a problem message if `peer` is unreachable, is too old, or has recently refused
+/// connections. Peers without bricks (witnesses) count too, because the registry needs their votes
+/// for quorum.
 pub fn peer_problem(peer: &PeerState) -> Option<String> {
     let host = peer.peer.as_ref().map_or("?", |peer| peer.host.as_str());
     match (peer.connected, peer.overloaded) {
         (false, _) => Some(format!("{host} does not respond")),
+        (true, _) if is_too_old(peer) => Some(peer.state.clone()),
         (true, true) => Some(format!(
             "{host} has refused connections in the last minute because it reached a resource limit"
         )),

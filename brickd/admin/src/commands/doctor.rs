@@ -121,8 +121,8 @@ fn clock_offset_ms(examined: &Examined, now: Duration, round_trip: Duration) -> 
 }
 
 /// Returns the pool-wide faults: peers whose Raft node has failed (`failed_peers`, as host name and
-/// error), a lost registry quorum, and peers that recently refused connections because they reached
-/// a resource limit.
+/// error), peers that are too old, a lost registry quorum, and peers that recently refused
+/// connections because they reached a resource limit.
 fn pool_findings(overview: &PoolOverview, failed_peers: &[(String, String)]) -> Vec<Finding> {
     let failed = failed_peers.iter().map(|(host, error)| {
         let cure = format!(
@@ -134,8 +134,16 @@ fn pool_findings(overview: &PoolOverview, failed_peers: &[(String, String)]) -> 
             &cure,
         )
     });
+    let connected = overview.peers.iter().filter(|peer| peer.connected);
+    let (old, supported): (Vec<_>, Vec<_>) = connected.partition(|it| health::is_too_old(it));
+    let too_old = old.iter().map(|peer| {
+        let (words, cure) = peer.state.rsplit_once(": ").unwrap_or((&peer.state, ""));
+        fault(words, cure)
+    });
     let no_quorum = overview.no_quorum.iter().map(|why| {
-        let cure = if failed_peers.is_empty() && unreachable_hosts(overview).is_empty() {
+        let cure = if !old.is_empty() {
+            "a peer that is too old has no vote, so upgrade it first"
+        } else if failed_peers.is_empty() && unreachable_hosts(overview).is_empty() {
             "all peers answer, so wait for the election of a leader; if it lasts, check their load \
              and the disks of their data directories"
         } else if failed_peers.is_empty() {
@@ -147,13 +155,16 @@ fn pool_findings(overview: &PoolOverview, failed_peers: &[(String, String)]) -> 
         };
         fault(&format!("the registry has no quorum ({why})"), cure)
     });
-    let overloaded = overview.peers.iter().filter(|peer| peer.connected);
-    let overloaded = overloaded.filter_map(health::peer_problem).map(|words| {
+    let overloaded = supported.into_iter().filter_map(health::peer_problem).map(|words| {
         let cure = "the host's brickd log shows which limit was reached; 'ss -tn sport = :24017' on \
              that host shows which clients hold the connections";
         fault(&words, cure)
     });
-    failed.chain(no_quorum).chain(overloaded).collect()
+    failed
+        .chain(too_old)
+        .chain(no_quorum)
+        .chain(overloaded)
+        .collect()
 }
 
 fn unreachable_hosts(overview: &PoolOverview) -> Vec<&str> {
@@ -418,6 +429,27 @@ fn hint(words: &str, cure: &str) -> Finding {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn lost_quorum_is_blamed_on_a_peer_that_is_too_old() {
+        let overview = PoolOverview {
+            host: "gfs01".to_owned(),
+            peers: vec![PeerState {
+                connected: true,
+                state: health::too_old_state("gfs02", "0.4.0"),
+                ..PeerState::default()
+            }],
+            volumes: Vec::new(),
+            no_quorum: Some("1 of 2 voters".to_owned()),
+            problems: Vec::new(),
+        };
+        let findings = pool_findings(&overview, &[]);
+        assert_eq!(findings.len(), 2, "{findings:?}");
+        assert!(
+            findings[1].cure.contains("upgrade it first"),
+            "{findings:?}"
+        );
+    }
 
     #[test]
     fn clock_offset_excludes_round_trip_uncertainty() {

@@ -11,6 +11,7 @@ mod expiry;
 mod limits;
 mod link;
 mod offer;
+mod old_site;
 mod service;
 mod session;
 

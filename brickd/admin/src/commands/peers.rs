@@ -2,9 +2,11 @@
 
 use brickd_options::HostList;
 use futures::future::join_all;
+use mortar_admin_common::health::too_old_state;
 use mortar_proto::control::{PeerDetachRequest, PeerState, PeerStatusReply};
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{Peer, SetAdminAllow};
+use mortar_proto::wire::LEVEL_LOGGED_LINKS;
 
 use super::generations::other_generation_message;
 use super::{AdminService, ProbeOutcome, REGISTRY_TIMEOUT, Refusal};
@@ -135,16 +137,19 @@ impl AdminService {
         let view = self.registry.view();
         let other_generation = &self.registry.peers_in_other_generation();
         let requests = view.peers.values().map(|peer| async move {
-            let state = match other_generation.contains(&peer.id) {
-                true => other_generation_message(&peer.host),
-                false => "Peer in Cluster".to_owned(),
+            let (overloaded, support) = match self.is_local(peer) {
+                true => (Some(self.local.refused_connections().is_recent), None),
+                false => {
+                    let identity = self.identify(peer).await;
+                    identity
+                        .map(|it| (it.overloaded, it.version_support()))
+                        .unzip()
+                }
             };
-            let overloaded = match self.is_local(peer) {
-                true => Some(self.local.refused_connections().is_recent),
-                false => self
-                    .identify(peer)
-                    .await
-                    .map(|identity| identity.overloaded),
+            let state = match support.filter(|it| it.level < LEVEL_LOGGED_LINKS) {
+                Some(old) => too_old_state(&peer.host, &old.release),
+                None if other_generation.contains(&peer.id) => other_generation_message(&peer.host),
+                None => "Peer in Cluster".to_owned(),
             };
             PeerState {
                 peer: Some(peer.clone()),

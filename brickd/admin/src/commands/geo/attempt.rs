@@ -454,7 +454,7 @@ impl Attempt<'_> {
             role: self.session.role,
             bases,
             report: self.session.report.clone(),
-            resyncs_after_round: !is_planted("pin-every-resync"),
+            resyncs_after_round: true,
         };
         let offer = async {
             link.send(&|mut it| Box::pin(async move { it.offer(request.clone()).await }))

@@ -18,6 +18,7 @@ use mortar_proto::registry::{
 };
 
 use super::link::{endpoint, explain};
+use super::old_site;
 use super::session::adopt;
 use crate::commands::job_retries::TICK;
 use crate::commands::{AdminService, Refusal};
@@ -451,6 +452,7 @@ impl AdminService {
             .await
             .map_err(|it| explain(host, &it))?
             .into_inner();
+        let other = old_site::check_description(host, other)?;
         if let Some(replaced) = known.filter(|it| it.id != other.session) {
             self.swap_session(
                 name,

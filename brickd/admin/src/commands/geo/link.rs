@@ -16,6 +16,7 @@ use tokio::sync::watch;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status};
 
+use super::old_site;
 use crate::commands::{AdminService, BoxFuture, Refusal};
 use brickd_jobs::volume_tree::changes::CHANGED_MAX;
 use brickd_jobs::volume_tree::round::Progress;
@@ -76,9 +77,7 @@ pub(super) fn endpoint(host: &str) -> Result<Endpoint, Refusal> {
 /// Returns the message for the administrator about a call to `host` that has failed with `status`.
 pub(super) fn explain(host: &str, status: &Status) -> Refusal {
     Refusal(match status.code() {
-        Code::Unimplemented => format!(
-            "{host} runs a release without geo-replication: upgrade Mortar on all its peers"
-        ),
+        Code::Unimplemented => old_site::refusal(host).0,
         _ if is_from_peer(status) => format!(
             "at {host}: {}",
             status.message().replace(char::is_control, " ")
@@ -197,10 +196,12 @@ impl Link {
         }))
     }
 
+    /// Returns the state of the other site. Fails if that site is too old.
     pub async fn describe(&self) -> Result<GeoDescription, Refusal> {
         self.send(&|mut it| Box::pin(async move { it.describe(self.call.clone()).await }))
             .await
             .map_err(|it| explain(&self.host, &it))
+            .and_then(|it| old_site::check_description(&self.host, it))
     }
 
     /// Returns a reader for `snapshot` at the other geo-replication site. Reads block during

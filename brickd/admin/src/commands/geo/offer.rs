@@ -10,6 +10,7 @@ use mortar_common::ids::random_id;
 use mortar_proto::control::{GeoObject, GeoOffer, GeoOfferRequest};
 use mortar_proto::registry::GeoRole::{GeoDemoted, GeoPrimary, GeoSecondary};
 use mortar_proto::registry::{GeoState, Quota, QuotaState, Round, Snapshot, Volume};
+use mortar_sys::is_planted;
 
 use super::expiry::is_unnamed;
 use crate::commands::{AdminService, Refusal};
@@ -73,7 +74,9 @@ impl AdminService {
             .rfind(|it| request.bases.contains(&it.content()) && it.damaged_sets.is_empty());
         // A primary that was rolled back has a lower resync count, which does not request a resync.
         let base = match (settings.resync <= report.resync, common) {
-            (false, Some(base)) if request.resyncs_after_round && !base.is_incomplete_round() => {
+            (false, Some(base))
+                if !base.is_incomplete_round() && !is_planted("pin-every-resync") =>
+            {
                 Some(base.clone())
             }
             (false, _) => None,

@@ -25,6 +25,7 @@ use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
 use super::link::NEW_TOKEN;
+use super::old_site;
 use crate::commands::snapshots::explain;
 use crate::commands::{AdminService, Refusal};
 use brickd_jobs::volume_tree::round::PIECE_BYTES;
@@ -136,8 +137,8 @@ impl GeoService {
             role: session.role,
             settings: session.settings,
             final_content: last.map_or(0, Snapshot::content),
-            report: session.report,
-            limits: volume.limits,
+            report: old_site::report_for(&session),
+            limits: Some(volume.limits.unwrap_or_default()),
         }
     }
 
@@ -242,6 +243,8 @@ impl Geo for GeoService {
         let (volume, session) = self
             .admit_current(&request.call.clone().unwrap_or_default(), caller)
             .await?;
+        old_site::check_request(&session.host, &request)
+            .map_err(|it| Status::failed_precondition(it.0))?;
         let permit = self.calls.clone().acquire_owned().await;
         // A snapshot must complete or abort, even if the link fails.
         let offer = tokio::spawn(async move {

@@ -1,5 +1,7 @@
 //! Runs one site's half of a geo-replication session: watches the other site, and begins attempts when they are due.
 
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use mortar_proto::control::GeoDescription;
@@ -107,16 +109,19 @@ impl AdminService {
         id: u64,
         retries: &mut Retries,
     ) {
+        // What the registry knows of the other site may predate an upgrade of this one.
+        let is_usable = AtomicBool::new(false);
         futures::future::select(
-            Box::pin(self.watch_other_site(name, id)),
-            Box::pin(self.run_attempts(name, id, retries)),
+            Box::pin(self.watch_other_site(name, id, &is_usable)),
+            Box::pin(self.run_attempts(name, id, &is_usable, retries)),
         )
         .await;
     }
 
     /// Polls the other site of the geo-replication session `id` of the volume `name`, and stores
-    /// that site's state in the registry. Never returns.
-    async fn watch_other_site(&self, name: &str, id: u64) {
+    /// that site's state in the registry. `is_usable` tells whether the last query has succeeded.
+    /// Never returns.
+    async fn watch_other_site(&self, name: &str, id: u64, is_usable: &AtomicBool) {
         let address = |it: &GeoSession| {
             (
                 it.host.clone(),
@@ -148,6 +153,7 @@ impl AdminService {
                         })
                         .await;
                 }
+                is_usable.store(other.is_ok(), Relaxed);
             }
             tokio::time::sleep(WATCH_INTERVAL).await;
         }
@@ -155,8 +161,15 @@ impl AdminService {
 
     /// Runs an attempt whenever the geo-replication session `id` of the volume `name` has work,
     /// such as a transfer or a role change. Backs off with `retries` after a failure. Returns once
-    /// this host is no longer responsible for the session.
-    async fn run_attempts(&self, name: &str, id: u64, retries: &mut Retries) {
+    /// this host is no longer responsible for the session. A transfer begins only while the other
+    /// site `is_usable`.
+    async fn run_attempts(
+        &self,
+        name: &str,
+        id: u64,
+        is_usable: &AtomicBool,
+        retries: &mut Retries,
+    ) {
         let mut round_began_ms: Option<u64> = None;
         let mut fenced_layout = None;
         loop {
@@ -164,7 +177,8 @@ impl AdminService {
                 Duration::from_millis(now_ms() - began_ms)
             });
             let read = |volume: &Volume, session: &GeoSession| {
-                (Situation::of(volume, session), is_round_due(session, idle))
+                let is_due = is_usable.load(Relaxed) && is_round_due(session, idle);
+                (Situation::of(volume, session), is_due)
             };
             let Some((situation, is_due)) = self.with_own_session(name, id, read) else {
                 return;

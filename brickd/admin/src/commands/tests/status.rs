@@ -166,3 +166,27 @@ fn a_cause_that_many_sets_share_is_stated_once_and_without_destructive_advice() 
         );
     }
 }
+
+#[tokio::test]
+async fn member_that_is_too_old_is_named_with_the_fix() {
+    let pool = Pool::new().await;
+    pool.registry.remove_peer(3);
+    pool.remote.set_release("0.4.0", 27);
+    let words = "gfs02 runs Mortar 0.4.0, which is too old for this pool";
+    let cure = "upgrade Mortar on gfs02 to 0.5.0 or later";
+    let state = format!("{words}: {cure}");
+    let overview = pool.admin.pool_overview().await;
+    assert_eq!(overview.peers[1].state, state);
+    assert_eq!(overview.problems, [state]);
+    let findings = pool.admin.doctor().await.findings;
+    let found = findings.iter().find(|it| it.words == words);
+    assert!(
+        found.is_some_and(|it| it.is_fault && it.cure == cure),
+        "{findings:?}"
+    );
+
+    pool.remote.set_release("0.5.0", 35);
+    let overview = pool.admin.pool_overview().await;
+    assert_eq!(overview.peers[1].state, "Peer in Cluster");
+    assert!(overview.problems.is_empty(), "{:?}", overview.problems);
+}

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use mortar_common::BrickId;
-use mortar_proto::wire::LEVEL_HANDOVER;
 use mortar_sys::now_ms;
 use tracing::info;
 
@@ -28,7 +27,6 @@ impl Replica {
         };
         let may_hand_over = self.lock_core().may_hand_over(to, stable_ms, now_ms());
         if !may_hand_over
-            || self.min_peer_level() < LEVEL_HANDOVER
             || urgency != Urgency::Now && self.scrubs().latest().is_some_and(|it| !it.has_ended())
         {
             return;

@@ -11,7 +11,6 @@ use mortar_sys::now_ms;
 
 use super::Replica;
 use super::core::{Role, StandaloneChanges};
-use crate::compat::v0_1;
 
 /// How long a replica waits for the state of the primary that is about to heal it.
 const STATE_TIMEOUT_MS: u64 = 1_000;
@@ -105,11 +104,11 @@ impl Replica {
             sent,
             from_brick: self.setting.me.0,
             to_brick: to.0,
-            free_bytes: v0_1::free_bytes_of(&disk),
             disk: Some(disk),
             for_heal: self.space().free_for_heal(),
             copies_on_write: self.space().copies_on_write(),
             failed_reservations: self.space_tracker.failed_reservations(),
+            ..BeaconAnswer::default()
         })
     }
 

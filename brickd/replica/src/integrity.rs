@@ -16,7 +16,6 @@ use mortar_proto::control::{ChecksumState, Coverage};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, CoverStage, Op};
 use mortar_proto::registry::Epoch;
-use mortar_proto::wire::LEVEL_DIGESTS;
 use mortar_sys::{Mutex, is_planted};
 
 use crate::Replica;
@@ -75,7 +74,6 @@ impl Replica {
 
 impl Integrity<'_> {
     /// Turns the maintenance of data checksums on this brick on or off (`features.bitrot`).
-    /// Checksumming begins only once all peers can read checksums.
     pub fn set_bitrot(self, wanted: Bitrot) {
         let Some(digests) = self.replica.store.digests() else {
             return;
@@ -87,9 +85,7 @@ impl Integrity<'_> {
             Bitrot::On => Checksumming::On,
             Bitrot::Off => Checksumming::Off,
         });
-        let may_begin =
-            wanted == Bitrot::On && self.replica.ports.min_peer_level() >= LEVEL_DIGESTS;
-        if may_begin && !self.replica.is_stopped() {
+        if wanted == Bitrot::On && !self.replica.is_stopped() {
             self.tolerate_full_disk(digests.allow());
         }
     }

@@ -20,7 +20,6 @@ mod brick_health;
 pub mod clients;
 mod clock;
 mod commands;
-mod compat;
 pub mod core;
 mod epochs;
 mod handover;

@@ -24,7 +24,6 @@ use prost::Message;
 use tracing::info;
 
 use super::Replica;
-use crate::compat::v0_1;
 
 pub use conflicts::{Conflicts, versions};
 pub use merge_wait::MergeWait;
@@ -171,8 +170,7 @@ impl SplitBrain<'_> {
         self.replica.store.sync_all()?;
         let brick = BrickId(end.brick);
         let epoch = end.epoch.unwrap_or_default();
-        let same_incarnation = end.incarnation == self.replica.setting().incarnation.0
-            || v0_1::names_no_incarnation(end);
+        let same_incarnation = end.incarnation == self.replica.setting().incarnation.0;
         if !same_incarnation || !self.replica.lock_core().on_merged(brick, epoch) {
             return Ok(brickd_namespace::plan::error_reply(FsError::Again));
         }

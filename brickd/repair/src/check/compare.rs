@@ -179,11 +179,7 @@ fn differences(a: &CheckedObject, b: &CheckedObject) -> Vec<Difference> {
             found.push(Difference::Opaque(what));
         }
     };
-    // A brick of an older release only reports a checksum that includes its host's security labels.
-    let same_xattrs = match (a.user_xattrs, b.user_xattrs) {
-        (Some(of_a), Some(of_b)) => of_a == of_b,
-        _ => a.xattrs == b.xattrs,
-    };
+    let same_xattrs = a.user_xattrs == b.user_xattrs;
     hidden("the extended attributes".to_owned(), same_xattrs);
     hidden("the symlink targets".to_owned(), a.target == b.target);
     if one.is_dir() {
@@ -341,7 +337,10 @@ mod tests {
         let later = of_object(|it| it.mtime = Some(Time { secs: 1, nanos: 5 }));
         assert!(describe(&later, file).contains("1.000000005 on c:/d"));
         assert!(describe(&|it| it.content = 1, file).contains("the contents differ on"));
-        assert!(describe(&|it| it.xattrs = 1, file).contains("the extended attributes differ"));
+        assert!(
+            describe(&|it| it.user_xattrs = Some(1), file)
+                .contains("the extended attributes differ")
+        );
         assert!(
             describe(&|it| it.object = None, file).contains("present on a:/b but missing on c:/d")
         );

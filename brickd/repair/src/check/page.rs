@@ -17,7 +17,6 @@ use mortar_proto::registry::Limits;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::{enclosing_remote_dir, pointers};
-use crate::heal::query::with_labels;
 
 /// Limits of one page: number of objects, bytes of entry gfids, and approximate duration.
 const OBJECTS_MAX: usize = 1_024;
@@ -332,7 +331,7 @@ impl Pager<'_> {
         self.page
             .pointers
             .extend(pointers::pointer_record(gfid, &step));
-        let mut checked = self.attributes(gfid, &step)?;
+        let mut checked = self.attributes(gfid, &step);
         let mode = step.object.as_ref().map_or(0, |object| object.mode) & libc::S_IFMT;
         let whole = match mode {
             libc::S_IFDIR => self.checksum_entries(gfid, &mut part, &mut checked)?,
@@ -356,8 +355,7 @@ impl Pager<'_> {
     /// `step` holds the object's attributes and xattrs; fields that may legitimately differ, such
     /// as atime, are cleared. For an unlinked object, the summary also says whether it is marked as
     /// an orphan and still open.
-    fn attributes(&self, gfid: Gfid, step: &HealObjectStep) -> Result<CheckedObject, BrickError> {
-        let with_labels = with_labels(self.brick, step.clone())?;
+    fn attributes(&self, gfid: Gfid, step: &HealObjectStep) -> CheckedObject {
         let mut object = step.object.unwrap_or_default();
         (object.blocks, object.atime, object.presence) = (0, None, 0);
         object.mtime = self.brick.flushed_mtime(gfid).or(object.mtime);
@@ -379,16 +377,15 @@ impl Pager<'_> {
             (true, true) if (self.is_open)(gfid) => CheckedOrphan::CheckedOpen,
             (true, true) => CheckedOrphan::CheckedIdle,
         };
-        Ok(CheckedObject {
+        CheckedObject {
             gfid: Some(gfid),
             object: Some(object),
-            xattrs: sum_of_xattrs(&with_labels.xattrs),
             user_xattrs: Some(sum_of_xattrs(&step.xattrs)),
             target: xxh3_64(&step.target),
             links,
             orphan: orphan.into(),
             ..CheckedObject::default()
-        })
+        }
     }
 
     /// Checksums a file's content, resuming from the progress saved in `part`. Returns `false` if

@@ -65,15 +65,12 @@ impl PointerKey {
 #[derive(Clone, Debug)]
 pub struct PointerSums {
     cells: Vec<u64>,
-    /// Whether every page came from a brick that reports pointers.
-    all_report_pointers: bool,
 }
 
 impl Default for PointerSums {
     fn default() -> Self {
         PointerSums {
             cells: vec![0; CELLS],
-            all_report_pointers: true,
         }
     }
 }
@@ -83,7 +80,6 @@ impl PointerSums {
     /// that points to another set adds a hash, and each object stored for another set subtracts
     /// one. Once all sets are merged, a nonzero sum means that an entry or its object is missing.
     pub fn add(&mut self, page: &CheckPage, set: SetIndex, layout: &Layout) {
-        self.all_report_pointers &= page.tells_pointers;
         for reported in &page.pointers {
             let (cell, weight) = PointerKey::of_pointer(reported, layout).cell();
             self.cells[cell] = self.cells[cell].wrapping_add(weight);
@@ -99,7 +95,6 @@ impl PointerSums {
     /// `volume check` uses this to combine the results of all replica sets. A directory entry in
     /// one set and its object in another cancel out, so a nonzero total means that one is missing.
     pub fn join(&mut self, other: &PointerSums) {
-        self.all_report_pointers &= other.all_report_pointers;
         for (cell, other) in self.cells.iter_mut().zip(&other.cells) {
             *cell = cell.wrapping_add(*other);
         }
@@ -109,11 +104,11 @@ impl PointerSums {
     /// set, and vice versa. It examines only the hash buckets whose checksum is nonzero. Call this
     /// after merging the checksums of all sets.
     ///
-    /// Returns `None` if all checksums are zero, or if a brick is too old to report such entries.
+    /// Returns `None` if all checksums are zero.
     pub fn suspects(&self) -> Option<PointerMatcher> {
         let cells = self.cells.iter().enumerate();
         let cells: HashSet<usize> = cells.filter(|it| *it.1 != 0).map(|it| it.0).collect();
-        (self.all_report_pointers && !cells.is_empty()).then(|| PointerMatcher {
+        (!cells.is_empty()).then(|| PointerMatcher {
             only: Filter::Cells(cells),
             ends: BTreeMap::new(),
         })
@@ -350,12 +345,5 @@ mod tests {
         let mut again = again.next_pass().expect("some ends are unmatched");
         add(&mut again, &pages(&[], &[]));
         assert!(again.next_pass().is_none());
-    }
-
-    #[test]
-    fn no_suspects_if_a_brick_does_not_report_pointers() {
-        let mut pages = pages(&[7], &[]);
-        pages[1].tells_pointers = false;
-        assert!(suspects(&pages).is_none());
     }
 }

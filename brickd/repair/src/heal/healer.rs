@@ -30,7 +30,7 @@ use super::footprint::{END_OF_FILE, Footprint, StaleMetadata};
 use super::heal_log::{HealAttempt, HealLog};
 use super::port::{HealError, HealPort, Key, TargetLost};
 use super::progress::{HealControl, Progress};
-use super::query::{file_type, if_exists, stat_query, with_labels};
+use super::query::{file_type, if_exists, stat_query};
 use compare::Walk;
 
 pub use compare::next_chunk;
@@ -436,7 +436,6 @@ impl<'a> Healer<'a> {
             let Some(mut step) = if_exists(port.source().heal_object(gfid))? else {
                 return Ok(None);
             };
-            step = with_labels(port.source(), step)?;
             let object = step.object.unwrap_or_default();
             step.replace = is_reusable(gfid, file_type(&object))
                 || seen.is_some_and(|seen| seen.file_type != file_type(&object));

@@ -110,12 +110,6 @@ pub trait HealPort: Send + Sync {
         self.query_target(ops)
     }
 
-    /// Returns whether the heal target supports `HealFile` steps, which heal a small file and its
-    /// directory entry in one message.
-    fn takes_whole_files(&self) -> bool {
-        true
-    }
-
     /// Makes the heal target apply and sync all changes up to number `up_to` (0: all it has
     /// received), and waits for its confirmation.
     ///
@@ -134,12 +128,6 @@ pub trait HealPort: Send + Sync {
     /// Fails if the replica set has changed or the source has failed.
     fn verify(&self, _gfid: Gfid, _range: std::ops::Range<u64>) -> Result<(), HealError> {
         Ok(())
-    }
-
-    /// Returns whether the heal target supports marking a file range as lost, which the heal does
-    /// when the source cannot read the range.
-    fn records_losses(&self) -> bool {
-        false
     }
 
     /// Returns whether the healer has been told to stop.

@@ -73,22 +73,6 @@ pub fn object_sum(step: &HealObjectStep) -> u64 {
     xxh3_64(&step.encode_to_vec())
 }
 
-/// Adds the object's host security labels (such as SELinux xattrs) to `step`, the heal message that
-/// carries its metadata. A replica of an older release would remove any label that a heal does not
-/// send. Adds nothing if the object no longer exists.
-///
-/// # Errors
-/// Fails on a disk error.
-pub fn with_labels(
-    brick: &dyn HealSource,
-    mut step: HealObjectStep,
-) -> Result<HealObjectStep, BrickError> {
-    let gfid = step.object.and_then(|object| object.gfid);
-    let labels = if_exists(brick.host_labels(gfid.unwrap_or_default()))?;
-    step.xattrs.extend(labels.unwrap_or_default());
-    Ok(step)
-}
-
 /// Returns a checksum of the object metadata that must be identical on in-sync replicas. Like
 /// [`object_sum`], but also ignores values that may lag on a replica that was killed: change
 /// counters, atime, ctime and a directory's mtime.
@@ -284,12 +268,9 @@ pub(super) fn orphans_query(after: Gfid) -> Op {
 
 fn stat(brick: &dyn HealSource, query: &HealStat) -> Result<data::Result, BrickError> {
     let gfid = query.gfid.unwrap_or_default();
-    let Some(mut step) = if_exists(brick.heal_object(gfid))? else {
+    let Some(step) = if_exists(brick.heal_object(gfid))? else {
         return Ok(data::Result::default());
     };
-    if !query.without_labels {
-        step = with_labels(brick, step)?;
-    }
     let sum = match query.plain {
         true => scrub_sum(&step),
         false => object_sum(&step),

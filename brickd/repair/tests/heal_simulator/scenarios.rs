@@ -10,7 +10,7 @@ use mortar_common::Gfid;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{
     CreateStep, FreeStep, LinkStep, RenameMode, RenameStep, RmDirStep, SetAttrStep, UnlinkStep,
-    WriteStep, Xattr,
+    WriteStep,
 };
 
 use super::rig::{Rig, gfid};
@@ -401,39 +401,6 @@ fn rolled_back_replica_receives_only_the_differences() {
         bytes <= 64 * 1024 + 3_000 && changes < 12,
         "{changes} changes, {bytes} bytes"
     );
-}
-
-/// A replica of an older release treats host security labels as ordinary xattrs. It must compare
-/// equal if it has the same labels as the source host, and healed objects must keep them.
-#[test]
-fn replica_of_an_older_release_keeps_its_labels() {
-    const SELINUX: Bytes = Bytes::from_static(b"security.selinux");
-    let label = Bytes::from_static(b"system_u:object_r:default_t:s0");
-    for is_written in [false, true] {
-        let rig = Rig::new(Tree::new(), 15);
-        let file = create(&rig, Gfid::ROOT, "file", 50, FILE);
-        take_target_offline(&rig);
-        *rig.source.labels.lock() = vec![Xattr {
-            name: SELINUX,
-            value: label.clone(),
-        }];
-        let mut theirs = rig.target.tree.lock().clone();
-        for node in theirs.nodes.values_mut() {
-            node.xattrs.insert(SELINUX, label.clone());
-        }
-        rig.set_target_tree(theirs);
-        rig.heal_log.require_comparison(CompareScope::All).unwrap();
-        if is_written {
-            write(&rig, file, 0, b"text");
-        }
-        rig.heal();
-        let (changes, _) = rig.sent();
-        assert_eq!(changes > 0, is_written, "{changes} changes");
-        let target = rig.target.tree.lock();
-        let healed = &target.nodes[&file];
-        assert_eq!(healed.data.is_empty(), !is_written);
-        assert_eq!(healed.xattrs.get(&SELINUX), Some(&label));
-    }
 }
 
 /// This can only result from a split-brain or from manual changes to a brick.

@@ -627,8 +627,7 @@ impl State {
 }
 
 /// Builds the ack by which a replica tells the primary that it applied nothing of change `number`,
-/// because its file system cannot store the change (`error`). A primary of an older release evicts
-/// the replica that sends this ack.
+/// because its file system cannot store the change (`error`).
 fn declining(number: u64, error: FsError) -> Ack {
     Ack {
         number,

@@ -176,7 +176,7 @@ mod tests {
         assert!(names.may_be_stale(&get(true), two, 100));
         assert!(
             !names.may_be_stale(&get(false), two, 100),
-            "an old client does not set by_name"
+            "the request relies on no dentry"
         );
         names.invalidated(FILE, two, 200);
         assert!(

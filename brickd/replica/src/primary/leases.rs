@@ -10,7 +10,6 @@ mod cached_names;
 mod delegations;
 mod writes;
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use brickd_namespace::lease_table::{
@@ -23,7 +22,6 @@ use mortar_common::{Gfid, SessionId};
 use mortar_proto::data::op::Op;
 use mortar_proto::data::{LeaseReply, LeaseStatus, Reply, Request};
 use mortar_proto::lease::facts::{Fact, facts_of};
-use mortar_proto::wire::LEVEL_LEASES;
 use mortar_sys::{MutexGuard, Signal, now_ms};
 
 use crate::clients::invalidated_dentries::DENTRY_TTL_MS;
@@ -39,8 +37,6 @@ pub use writes::WriteLeases;
 /// A replica's state for leases. The lease table itself is part of the session state.
 pub(crate) struct LeaseState {
     started_ms: u64,
-    is_supported: AtomicBool,
-
     acknowledged: Signal,
 }
 
@@ -48,8 +44,6 @@ impl Default for LeaseState {
     fn default() -> Self {
         LeaseState {
             started_ms: now_ms(),
-            is_supported: AtomicBool::new(false),
-
             acknowledged: Signal::default(),
         }
     }
@@ -174,13 +168,9 @@ impl<'a> Leases<'a> {
             .for_each(|it| callbacks.summon_sporadic(it));
     }
 
-    /// Does a primary's periodic work for client cache leases: checks whether all peers support
-    /// leases, detects whether this primary was cut off or stalled, and drops old change records.
+    /// Does a primary's periodic work for client cache leases: detects whether this primary was cut
+    /// off or stalled, and drops old change records.
     pub(crate) fn maintain(self) {
-        let is_supported = self.replica.min_peer_level() >= LEVEL_LEASES;
-        self.state
-            .is_supported
-            .store(is_supported, Ordering::Relaxed);
         let (mut state, now_ms) = self.replica.write_leases().lock_after_outage_check(None);
         state.leases.forget_old_changes(now_ms);
         self.notify_holders(state);
@@ -257,12 +247,9 @@ impl<'a> Leases<'a> {
             }
             Fact::Found(_) | Fact::Changed(_) | Fact::NewDirectory(_) | Fact::Page(..) => true,
         });
-        let is_supported = self.state.is_supported.load(Ordering::Relaxed)
-            || self.replica.min_peer_level() >= LEVEL_LEASES;
-        let status = match is_supported {
-            true if renews && readable.is_ok() => LeaseStatus::LeaseRenewed,
-            true => LeaseStatus::LeaseUnchanged,
-            false => LeaseStatus::LeaseUnsupported,
+        let status = match renews && readable.is_ok() {
+            true => LeaseStatus::LeaseRenewed,
+            false => LeaseStatus::LeaseUnchanged,
         };
         let author = author_of(request);
         let changed = self

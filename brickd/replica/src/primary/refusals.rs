@@ -36,7 +36,6 @@ use mortar_common::destruction::Site;
 use mortar_common::{BrickId, FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Change, Revocation, SettledStep};
-use mortar_proto::wire::LEVEL_REFUSALS;
 use mortar_sys::{Mutex, is_planted, now_ms};
 use tracing::info;
 
@@ -264,8 +263,8 @@ impl Refusals<'_> {
     }
 
     /// Returns how to proceed if some replicas cannot store the change `numbered` (`error`) and
-    /// others apply it. The change is undone if `error` is a file system limit, an undo step
-    /// exists, and all peers support that. Otherwise the replicas that lack it are evicted.
+    /// others apply it. The change is undone if `error` is a file system limit and an undo step
+    /// exists. Otherwise the replicas that lack it are evicted.
     fn partial_refusal(self, numbered: &OrderedChange, error: FsError) -> PartialRefusal {
         // Other errors, such as EPERM, mean that one brick was tampered with. It must not stop the
         // others.
@@ -280,7 +279,7 @@ impl Refusals<'_> {
                 | FsError::Quota
         );
         let can_undo = undo_step(numbered).is_some() && !is_planted("evict-after-any-refusal");
-        match is_limit && can_undo && self.replica.min_peer_level() >= LEVEL_REFUSALS {
+        match is_limit && can_undo {
             true => PartialRefusal::Undo,
             false => PartialRefusal::Evict,
         }

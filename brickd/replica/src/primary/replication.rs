@@ -19,7 +19,6 @@ use super::pending::{Stage, WaitOutcome, Waiter};
 use super::streams::{OrderedChange, OutgoingStream, StreamSerial, UnackedChanges, lock_unacked};
 use crate::Replica;
 use crate::clients::state_transfer;
-use crate::compat::v0_2;
 use crate::core::{ChangeAck, Role, VotingMode};
 use crate::heal_tracker::Ordered;
 
@@ -370,7 +369,13 @@ impl Replica {
         epoch: EpochRef,
     ) -> EvictionInfo {
         let of_stream = self.heal_tracker.page_cache_of(brick, incarnation);
-        let of_state = v0_2::page_cache_in_state(&self.lock_core(), brick, incarnation);
+        // Until the brick has had a replication stream with this replica, only its state message
+        // names its page cache.
+        let of_state = self
+            .lock_core()
+            .state_of(brick)
+            .filter(|state| state.incarnation == incarnation.0)
+            .map_or(0, |state| state.page_cache);
         EvictionInfo {
             epoch,
             incarnation: Some(incarnation),

@@ -45,7 +45,6 @@ use mortar_common::{BrickId, Gfid};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::result::Ok as Answer;
 use mortar_proto::data::{self, Lookup, Op};
-use mortar_proto::wire::LEVEL_LOSE;
 use mortar_sys::{Mutex, now_ms};
 use tracing::{info, warn};
 use xxhash_rust::xxh3::xxh3_64;
@@ -53,7 +52,6 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::conflict_scheduler::KeyGuard;
 use super::replica_client::ReplicaClient;
 use crate::Replica;
-use crate::compat::{v0_1, v0_2};
 use crate::core::Role;
 use bad_blocks::BadBlocks;
 use damaged::Damage;
@@ -340,17 +338,13 @@ impl<'a> Scrubber<'a> {
             match what {
                 Mismatch::Attributes => {
                     if majority_vote(&self.attribute_sums(gfid)?) != VoteOutcome::Equal {
-                        self.report_finding(gfid, "attributes differ", refill_remedy);
+                        self.report_finding(gfid, "attributes differ");
                     }
                 }
                 Mismatch::Name(name) => {
                     if majority_vote(&self.lookup_on_all(gfid, &name)?) != VoteOutcome::Equal {
                         let name = String::from_utf8_lossy(&name).into_owned();
-                        self.report_finding(
-                            gfid,
-                            &format!("directory entry '{name}' differs"),
-                            refill_remedy,
-                        );
+                        self.report_finding(gfid, &format!("directory entry '{name}' differs"));
                     }
                 }
                 Mismatch::Bytes(range) => {
@@ -401,8 +395,7 @@ impl<'a> Scrubber<'a> {
 
     /// Handles file ranges that differ between replicas when no replica is known to be correct.
     /// With two replicas, tries to keep both versions for the administrator. Otherwise, or if that
-    /// fails, lists the file as damaged and, if all peers support it, makes reads of the ranges
-    /// return EIO.
+    /// fails, lists the file as damaged and makes reads of the ranges return EIO.
     fn handle_mismatch(
         &self,
         mismatch: DataMismatch,
@@ -427,17 +420,11 @@ impl<'a> Scrubber<'a> {
             _ => Err(ScrubError::NoVersions),
         };
         if let Err(error) = kept {
-            let can_lose = self.replica.ports.min_peer_level() >= LEVEL_LOSE;
             if !std::mem::replace(&mut findings.reported, true) {
                 info!(%gfid, %error, "scrub: cannot keep both versions of a file whose replicas differ; listing \
                      the file as damaged");
-                if !can_lose {
-                    self.report_finding(gfid, "content differs", v0_2::remedy_for_differing_file);
-                }
             }
-            if can_lose {
-                self.mark_lost(&mismatch)?;
-            }
+            self.mark_lost(&mismatch)?;
             self.replica
                 .damaged_files()
                 .record(gfid, Damage::Unreadable)?;
@@ -488,16 +475,15 @@ impl<'a> Scrubber<'a> {
         Ok(Some(guard))
     }
 
-    /// Reports `what`, a difference between the replicas of `gfid` that is not repaired. `remedy`
-    /// returns the advice for the administrator, given the volume's name.
-    fn report_finding(&self, gfid: Gfid, what: &str, remedy: fn(&str) -> String) {
+    /// Reports `what`, a difference between the replicas of `gfid` that is not repaired.
+    fn report_finding(&self, gfid: Gfid, what: &str) {
         let names: Vec<String> = self
             .others()
             .into_iter()
             .map(|copy| self.replica.ports.name_of(copy))
             .collect();
         let volume = &self.replica.setting().volume_name;
-        let remedy = remedy(volume);
+        let remedy = refill_remedy(volume);
         let others = names.join(", ");
         let why = format!(
             "{what} between this brick and {others}, although the bricks are marked in sync: \
@@ -512,11 +498,10 @@ impl<'a> Scrubber<'a> {
     /// An element is `None` if that replica lacks the object.
     fn attribute_sums(&self, gfid: Gfid) -> Result<Vec<Option<u64>>, ScrubError> {
         let local = if_exists(self.replica.store().heal_object(gfid))?;
-        let older = v0_1::attribute_sum(&**self.replica.store(), local.as_ref())?;
         let local = local.as_ref().map(scrub_sum);
         self.collect_from_replicas(local, scrub_stat_query(gfid), |answer| {
             answer.objects.first()?;
-            sum_of(answer).map(|sum| local.filter(|_| Some(sum) == older).unwrap_or(sum))
+            sum_of(answer)
         })
     }
 

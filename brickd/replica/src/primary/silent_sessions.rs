@@ -13,13 +13,11 @@ use mortar_proto::data::{
 };
 use mortar_proto::quota::Resource;
 use mortar_proto::registry::Quotas;
-use mortar_proto::wire::{LEVEL_SERVICE_LOCK_FENCES, LEVEL_SILENT_SESSIONS};
 use mortar_sys::{is_planted, now_ms};
 use tracing::{debug, info};
 
 use super::serve::{NotServed, Operation};
 use crate::Replica;
-use crate::compat::v0_4;
 
 /// With less free space, another brick on the same disk may be refusing writes.
 const FREE_BYTES_MIN: u64 = 4 << 20;
@@ -67,8 +65,7 @@ impl SilentSessions<'_> {
 
     /// Handles a session whose client has sent no keepalive within the session timeout.
     pub(super) fn time_out(self, session: SessionId) {
-        let is_enabled = self.state.timeout_ms.load(Ordering::Relaxed) > 0
-            && self.replica.min_peer_level() >= LEVEL_SILENT_SESSIONS;
+        let is_enabled = self.state.timeout_ms.load(Ordering::Relaxed) > 0;
         let Some(last) = self
             .replica
             .lock_session_state()
@@ -109,11 +106,6 @@ impl SilentSessions<'_> {
             let mut broken = table.broken_locks(session).iter();
             broken.all(|it| fenced.contains(it)) || is_planted("resume-with-broken-locks")
         };
-        if v0_4::loses_locks_only_with_session(alive)
-            && !is_informed(&self.replica.lock_session_state())
-        {
-            return self.end(session, Need::Lock);
-        }
         self.replica
             .lock_session_state()
             .record_activity(session, now_ms());
@@ -230,8 +222,7 @@ impl SilentSessions<'_> {
     /// whole session instead if single locks cannot be broken.
     fn break_lock(self, file: Gfid, held: Lock) -> Result<(), NotServed> {
         let session = SessionId(held.session);
-        if self.replica.min_peer_level() < LEVEL_SERVICE_LOCK_FENCES
-            || !self.replica.lock_session_state().can_break_lock(session)
+        if !self.replica.lock_session_state().can_break_lock(session)
             || is_planted("evict-for-one-lock")
         {
             return self.end(session, Need::Lock);

@@ -29,7 +29,6 @@ use mortar_proto::data::{BeaconAnswer, DiskSpace, StatFs};
 use mortar_sys::{HashMap, Mutex, MutexGuard, now_ms};
 
 use crate::Replica;
-use crate::compat::v0_1;
 use crate::core::Role;
 
 /// Maximum age of the cached measurement of the local disk.
@@ -142,9 +141,7 @@ impl SpaceState {
 impl SpaceTracker {
     /// Records the free space that another replica reports in a heartbeat reply.
     pub(crate) fn record_report(&self, answer: &BeaconAnswer) {
-        let disk = answer
-            .disk
-            .unwrap_or_else(|| v0_1::disk_from_free_bytes(answer));
+        let Some(disk) = answer.disk else { return };
         let mut inner = self.lock();
         let report = SpaceReport {
             queried_ms: answer.sent,
@@ -482,19 +479,13 @@ mod tests {
     }
 
     #[test]
-    fn uncounted_or_unreported_inodes_are_unlimited() {
+    fn uncounted_inodes_are_unlimited() {
         let disks = SpaceTracker::default();
         let uncounted = StatFs {
             files: 0,
             ..disk(1000, 0)
         };
         assert_eq!(left(&disks, uncounted), (1000, u64::MAX));
-        disks.record_report(&BeaconAnswer {
-            from_brick: OTHER.0,
-            free_bytes: 700,
-            ..BeaconAnswer::default()
-        });
-        assert_eq!(left(&disks, uncounted), (700, u64::MAX));
     }
 
     #[test]

@@ -26,7 +26,7 @@ use super::super::links::EntryBinding;
 use super::super::port::HealError;
 use super::super::query::{
     dirty_spans_query, file_type, if_exists, next_data_on_any_replica, object_sum, orphans_query,
-    parse_dirty_spans, parse_seek_reply, sum_query, with_labels,
+    parse_dirty_spans, parse_seek_reply, sum_query,
 };
 use super::small_files::SMALL_FILE_BYTES_MAX;
 use super::{Healer, STATS_PER_REQUEST, TargetObject, TargetStat, is_reusable};
@@ -319,8 +319,7 @@ impl Healer<'_> {
         step: &HealObjectStep,
         stat: &TargetStat,
     ) -> Result<(), HealError> {
-        let is_equal = object_sum(step) == stat.sum
-            || object_sum(&with_labels(self.port.source(), step.clone())?) == stat.sum;
+        let is_equal = object_sum(step) == stat.sum;
         if !is_equal || self.must_pass_adoption_on(&step.object.unwrap_or_default())? {
             self.heal_log().edit(|dirty, record| {
                 dirty.mark(Footprint::Object(gfid, StaleMetadata::Attributes), record);

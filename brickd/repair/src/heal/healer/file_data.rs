@@ -94,8 +94,7 @@ impl Healer<'_> {
     }
 
     /// Sends a file range that contains bad blocks to the heal target, one disk block at a time.
-    /// The target marks unreadable blocks as lost, if it supports that and `LOST_BLOCKS_MAX` is not
-    /// reached.
+    /// The target marks unreadable blocks as lost, until `LOST_BLOCKS_MAX` is reached.
     ///
     /// Returns `Unreadable` at the first block that cannot be sent. The rest stays dirty, so that
     /// the target never serves other data in its place.
@@ -113,8 +112,7 @@ impl Healer<'_> {
             let is_bad_disk = !port
                 .source()
                 .has_lost_range(gfid, start..start + steps::BLOCK_BYTES);
-            let may_lose =
-                port.records_losses() && (!is_bad_disk || self.lost_blocks < LOST_BLOCKS_MAX);
+            let may_lose = !is_bad_disk || self.lost_blocks < LOST_BLOCKS_MAX;
             port.wait_for_window(steps::BLOCK_BYTES)?;
             let sent = with_keys(port, &[Key::Object(gfid)], || {
                 let size = if_exists(port.source().object(gfid))?.map_or(0, |object| object.size);

@@ -52,17 +52,14 @@ impl Healer<'_> {
 
     /// Tries to heal the directory entry `entry` and its file in a single message, and returns
     /// whether it did. That requires a small file that the target is not known to have, and a
-    /// target that supports such messages and has the space.
+    /// target that has the space.
     pub(super) fn try_send_small_file(&mut self, entry: &PendingEntry) -> Result<bool, HealError> {
         let object = entry.object.filter(is_small_and_dense).unwrap_or_default();
         let Some(gfid) = object.gfid.filter(|it| !self.target_cache.contains_key(it)) else {
             return Ok(false);
         };
         let bytes = object.size.next_multiple_of(BLOCK_BYTES);
-        if !self.port.takes_whole_files()
-            || self.short_of_space
-            || !self.port.try_reserve_space(bytes, INODES_PER_OBJECT)
-        {
+        if self.short_of_space || !self.port.try_reserve_space(bytes, INODES_PER_OBJECT) {
             return Ok(false);
         }
         if self.verifies && object.size > 0 {

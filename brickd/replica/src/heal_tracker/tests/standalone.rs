@@ -162,11 +162,11 @@ fn page_cache_from_a_handshake_applies_to_one_incarnation() {
         page_cache,
         ..Default::default()
     };
-    let older_release = Incarnation(23);
+    let without_identity = Incarnation(23);
     absent.learn_page_cache(&hello(PARTNER_INCARNATION, 40));
     assert_eq!(absent.page_cache_of(OTHER, PARTNER_INCARNATION), Some(40));
-    absent.learn_page_cache(&hello(older_release, 0));
-    assert_eq!(absent.page_cache_of(OTHER, older_release), None);
+    absent.learn_page_cache(&hello(without_identity, 0));
+    assert_eq!(absent.page_cache_of(OTHER, without_identity), None);
 }
 
 /// Neither the changes merged so far nor those that both replicas had before are standalone

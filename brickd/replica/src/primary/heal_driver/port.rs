@@ -340,18 +340,6 @@ impl HealPort for DriverPort {
         }
     }
 
-    fn records_losses(&self) -> bool {
-        let level = self
-            .check_running()
-            .map(|replica| replica.ports.min_peer_level());
-        level.is_ok_and(|level| level >= mortar_proto::wire::LEVEL_INTEGRITY)
-    }
-
-    fn takes_whole_files(&self) -> bool {
-        let level = self.check_running().map(|it| it.ports.min_peer_level());
-        level.is_ok_and(|level| level >= mortar_proto::wire::LEVEL_HANDOVER)
-    }
-
     fn stopped(&self) -> bool {
         self.run.stopped.load(Ordering::Relaxed) || self.run.failed.load(Ordering::Relaxed)
     }

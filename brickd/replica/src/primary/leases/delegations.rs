@@ -21,7 +21,6 @@ use mortar_common::{FsError, Gfid, ProjectId, SessionId};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, JobFence, Op, Request, SplitBrainWork};
 use mortar_proto::quota::Resource;
-use mortar_proto::wire::LEVEL_DELEGATIONS;
 use mortar_sys::{HashMap, Mutex, MutexGuard, now_ms};
 
 use self::stalled_sessions::{EvictedMounts, is_unresponsive};
@@ -130,8 +129,7 @@ impl Delegations<'_> {
 
     /// Returns the error for `op` if it requests a directory delegation (the right to change a
     /// directory locally) that `session` cannot have now. The error is `NotSupported` if
-    /// delegations are disabled or a peer does not support them, and otherwise `Busy`. Returns
-    /// `None` if `op` may proceed.
+    /// delegations are disabled, and otherwise `Busy`. Returns `None` if `op` may proceed.
     pub(in crate::primary) fn refusal(
         self,
         op: &Op,
@@ -140,19 +138,8 @@ impl Delegations<'_> {
         let Some(OpKind::Delegate(op)) = &op.op else {
             return None;
         };
-        let is_supported = self.replica.min_peer_level() >= LEVEL_DELEGATIONS;
-        let Some(directory) = op.directory else {
-            // An older backup would not understand the step.
-            return (!is_supported
-                && self
-                    .replica
-                    .lock_session_state()
-                    .delegations
-                    .count(session?)
-                    == 0)
-                .then_some(FsError::NotSupported);
-        };
-        if !is_supported || !self.replica.write_lease_state.is_enabled() {
+        let directory = op.directory?;
+        if !self.replica.write_lease_state.is_enabled() {
             return Some(FsError::NotSupported);
         }
         let is_shared = self

@@ -16,7 +16,6 @@ use tracing::warn;
 
 use super::damaged::Damage;
 use super::{Mismatch, ScrubError, Scrubber, Scrubs, pieces};
-use crate::compat::v0_2;
 use crate::integrity::{REPAIRED_FILES_MAX, too_many_repairs};
 
 /// Which replicas to check for bad blocks.
@@ -79,14 +78,13 @@ impl Scrubber<'_> {
         let mut rewritten = Vec::new();
         let mut is_whole = true;
         let mut is_repaired = true;
-        let bytes_min = v0_2::repair_bytes_min(self.replica.ports.min_peer_level());
         for block in pieces(
             start..range.end.next_multiple_of(BLOCK_BYTES).min(size),
             BLOCK_BYTES,
         ) {
             let (good, has_bad_replica) = self.find_good_block(gfid, &block, search)?;
             match &good {
-                Some(good) if has_bad_replica && good.len() as u64 >= bytes_min => {
+                Some(good) if has_bad_replica => {
                     Site::BadBlock.record(gfid);
                     self.repair(gfid, &block, good.clone())?;
                     rewritten.push(block.start);

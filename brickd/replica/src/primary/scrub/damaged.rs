@@ -13,7 +13,6 @@ use mortar_common::Gfid;
 use mortar_proto::control::HealEntry;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{FileSums, Object, Op, StoreSums};
-use mortar_proto::wire::LEVEL_INTEGRITY;
 use mortar_sys::Mutex;
 use tracing::warn;
 
@@ -231,8 +230,7 @@ impl DamagedFiles<'_> {
 
     /// Persists the list of damaged files on all in-sync replicas, in the background, if the list
     /// or the epoch has changed. Called every second, but acts only on the primary and only when
-    /// the previous write has finished. Writes only to the local brick if a peer runs a release
-    /// that does not support the list.
+    /// the previous write has finished.
     pub(crate) fn persist(self) {
         let Some(damaged) = self.replica.tenure().map(|it| Arc::clone(&it.damaged)) else {
             return;
@@ -252,8 +250,7 @@ impl DamagedFiles<'_> {
                 replace: true,
             };
             replica.store.store_checksums(&sums);
-            let can_store = replica.ports.min_peer_level() >= LEVEL_INTEGRITY;
-            let mut others = replica.others_in_sync().1.into_iter().filter(|_| can_store);
+            let mut others = replica.others_in_sync().1.into_iter();
             let op = Some(OpKind::StoreSums(sums));
             if others.all(|other| {
                 ReplicaClient::new(replica, other)

@@ -11,7 +11,6 @@ use brickd_store::brick::store::handle_bucket;
 use mortar_common::Gfid;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{FileSums, Op, StoreSums};
-use mortar_proto::wire::LEVEL_INTEGRITY;
 
 use super::damaged::DAMAGED_BUCKET;
 use super::{Compared, KeepVersions, ScrubError, Scrubber};
@@ -155,15 +154,13 @@ impl Scrubber<'_> {
     }
 
     /// Stores checksum `records` in checksum file number `bucket`, appending or replacing according
-    /// to `mode`. If every peer in the pool supports checksums, the other replicas store them too,
-    /// so that they survive a failover.
+    /// to `mode`. The other replicas store them too, so that they survive a failover.
     fn store_sums(
         &self,
         bucket: u32,
         records: Vec<FileSums>,
         mode: StoreMode,
     ) -> Result<(), ScrubError> {
-        let others_store = self.replica.ports.min_peer_level() >= LEVEL_INTEGRITY;
         for (at, files) in checksums::batches(records.into_iter())
             .into_iter()
             .enumerate()
@@ -174,7 +171,7 @@ impl Scrubber<'_> {
                 replace: mode == StoreMode::Replace && at == 0,
             };
             self.replica.store().store_checksums(&sums);
-            for client in self.clients.iter().filter(|_| others_store) {
+            for client in &self.clients {
                 let op = Some(OpKind::StoreSums(sums.clone()));
                 client.query(vec![Op { op }])?;
             }

@@ -26,7 +26,7 @@ impl Operation<'_> {
     /// are recorded. Returns `None` if the operation has no session or no key is free.
     ///
     /// The key uses an operation index counted down from the maximum. It thus differs from the keys
-    /// of the request's real operations, and is valid in every release.
+    /// of the request's real operations.
     fn origin_of_pieces(&self) -> Option<Origin> {
         let index = (OPS_PER_REQUEST_MAX - 1).checked_sub(self.origin.index)?;
         let is_free = index as usize >= self.request.ops.len() && self.requester().is_some();

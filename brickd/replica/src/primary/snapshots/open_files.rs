@@ -2,7 +2,7 @@
 //!
 //! A restore job raises a *fence*, which keeps mounts from the objects that it rewrites. It gives
 //! the name of each file that is still open to a copy. Freeing the original then makes every old
-//! descriptor fail, in clients of any release and in those that are silent now.
+//! descriptor fail, even in clients that are silent now.
 
 use std::collections::BTreeSet;
 

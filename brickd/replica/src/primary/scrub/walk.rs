@@ -171,7 +171,7 @@ impl Scrubber<'_> {
                 replace: mode == StoreMode::Replace && at == 0,
             };
             self.replica.store().store_checksums(&sums);
-            for client in &self.clients {
+            for client in self.clients.iter() {
                 let op = Some(OpKind::StoreSums(sums.clone()));
                 client.query(vec![Op { op }])?;
             }

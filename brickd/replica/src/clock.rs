@@ -35,7 +35,9 @@ impl Replica {
             epoch: change.epoch.map_or(0, |it| it.number),
             number: change.number,
         };
-        if let Some(time) = change.time {
+        if let Some(time) = change.time
+            && !mortar_sys::is_planted("forget-change-times")
+        {
             self.change_clock.lock().observe(position, time, now_ms());
         }
     }

@@ -179,13 +179,19 @@ impl Replica {
     /// role from the brick's stored state, from the other replicas, and from `view` (the registry's
     /// record of the replica set, if known yet).
     pub fn start(
-        setting: ReplicaSettings,
+        mut setting: ReplicaSettings,
         limits: Limits,
         store: Arc<dyn HealSource>,
         ports: Arc<dyn Ports>,
         view: Option<RegistryView>,
     ) -> Arc<Self> {
         let stored = store.stored_state();
+        if mortar_sys::is_planted("reuse-incarnation")
+            && let Some(epoch) = &stored.epoch
+            && let Some(listed) = epoch.in_sync.iter().find(|it| it.brick == setting.me.0)
+        {
+            setting.incarnation = Incarnation(listed.incarnation);
+        }
         let seed = mortar_common::ids::random_id();
         let (core, mut commands) = Core::start(
             setting.me,

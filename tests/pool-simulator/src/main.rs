@@ -20,6 +20,7 @@ mod planted_bugs;
 mod pool;
 mod quotas;
 mod random;
+mod raw_session;
 mod scenarios;
 mod search;
 mod snapshot_restores;

@@ -37,10 +37,12 @@ mod removed_sets;
 mod renames;
 mod repairs;
 mod replacements;
+mod replication;
 mod restored_bricks;
 mod restored_directories;
 mod restored_sets;
 mod restores;
+mod retransmissions;
 mod rotten_history;
 mod round_trips;
 mod sessions;
@@ -177,10 +179,12 @@ pub fn all() -> impl Iterator<Item = &'static Scenario> {
         renames::ALL,
         repairs::ALL,
         replacements::ALL,
+        replication::ALL,
         restored_bricks::ALL,
         restored_directories::ALL,
         restored_sets::ALL,
         restores::ALL,
+        retransmissions::ALL,
         rotten_history::ALL,
         checksums::ALL,
         damaged_snapshots::ALL,

@@ -198,6 +198,9 @@ impl<'a> Healer<'a> {
     fn run_once(&mut self) -> Result<(), HealError> {
         self.check_stopped()?;
         self.trim_target_cache();
+        if mortar_sys::is_planted("join-unhealed") {
+            self.port.report_caught_up();
+        }
         if !self.control.wait_enabled(IDLE) {
             return Ok(());
         }
@@ -560,6 +563,9 @@ impl<'a> Healer<'a> {
     /// Makes the heal target sync all heal changes sent so far, then drops the dirty records that
     /// they cover.
     fn sync(&mut self) -> Result<(), HealError> {
+        if mortar_sys::is_planted("clear-records-when-sent") {
+            self.heal_log().drop_synced(self.last_sent)?;
+        }
         self.port.sync_target(self.last_sent)?;
         self.changes_unsynced = 0;
         self.bytes_unsynced = 0;

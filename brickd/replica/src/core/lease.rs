@@ -4,6 +4,7 @@ use mortar_common::{BrickId, Incarnation};
 use mortar_proto::data::EpochRef;
 
 use mortar_proto::registry::Epoch;
+use mortar_sys::is_planted;
 
 use super::ancestry::{self, EpochLineage, Relation};
 use super::{Command, Core, Link, NotServing, PartnerState, Role, VotingMode};
@@ -17,7 +18,10 @@ impl Core {
     /// or if a backup still lacks changes of the previous primary.
     pub fn may_read(&self, now_ms: u64) -> Result<(), NotServing> {
         if self.role != Role::Primary || self.newer.is_some() {
-            return Err(self.not_serving_reason());
+            return match self.role {
+                Role::Syncing if is_planted("serve-while-syncing") => Ok(()),
+                _ => Err(self.not_serving_reason()),
+            };
         }
         if self.has_proposed_handover() {
             return Err(NotServing::Wait);
@@ -26,7 +30,7 @@ impl Core {
             let fresh = |sent: u64| now_ms < sent.saturating_add(self.timing.lease_ms);
             link.unacked_tail.is_none() && link.lease_ms.is_some_and(fresh)
         };
-        if self.links.values().all(grants_lease) {
+        if self.links.values().all(grants_lease) || is_planted("read-without-lease") {
             Ok(())
         } else {
             Err(NotServing::Wait)

@@ -2,6 +2,7 @@
 
 use mortar_common::BrickId;
 use mortar_proto::data::EpochRef;
+use mortar_sys::is_planted;
 
 use super::{
     Backups, ChangeAck, Command, Core, NotServing, OrderedChange, PartialRefusal, PendingChange,
@@ -32,7 +33,9 @@ impl Core {
             }
             WaitFor::Nothing | WaitFor::Everyone => {
                 let waited_for: Backups = match wait {
-                    WaitFor::Everyone => self.links.keys().copied().collect(),
+                    WaitFor::Everyone if !is_planted("ack-when-sent") => {
+                        self.links.keys().copied().collect()
+                    }
                     _ => Backups::new(),
                 };
                 let pending = PendingChange {
@@ -285,7 +288,8 @@ impl Core {
     pub(super) fn advance_pending(&mut self, now_ms: u64, out: &mut Vec<Command>) {
         let mut completed = Vec::new();
         for (number, pending) in &mut self.pending {
-            if pending.apply_ms.is_none() && pending.to_hold.is_empty() {
+            let is_held = pending.to_hold.is_empty() || is_planted("apply-when-ordered");
+            if pending.apply_ms.is_none() && is_held {
                 pending.apply_ms = Some(now_ms);
                 out.push(Command::Apply(*number));
             }

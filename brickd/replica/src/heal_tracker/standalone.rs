@@ -255,7 +255,9 @@ impl HealTracker {
         if page_cache != 0 && log.page_cache() == page_cache {
             return Ok(());
         }
-        if applied == PartnerApplied::Uncertain {
+        if applied == PartnerApplied::Uncertain
+            && !mortar_sys::is_planted("trust-restarted-partner")
+        {
             let missed = {
                 let mut inner = self.lock();
                 let state = inner.partners.entry(partner).or_default();

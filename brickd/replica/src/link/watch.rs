@@ -87,6 +87,14 @@ impl Watcher {
                     reported_incompatible = true;
                     warn!("{sentence}");
                 }
+                Err(FrameError::Io(error))
+                    if error.kind() == io::ErrorKind::ConnectionRefused
+                        && mortar_sys::is_planted("take-refusal-for-death") =>
+                {
+                    if let Some(process) = known.take() {
+                        self.events.died(self.id, process, false);
+                    }
+                }
                 Err(error) => {
                     debug!(host = self.target.host, %error, "cannot open the failure detection (watch) connection to a peer")
                 }

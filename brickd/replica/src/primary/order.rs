@@ -331,7 +331,9 @@ impl Replica {
         let change = &numbered.change;
         let memory_only = change.step.as_ref().is_some_and(is_memory_only);
         if !memory_only {
-            self.heal_tracker.record_change(change)?;
+            if !(mortar_sys::is_planted("log-only-on-primary") && self.role().0 == Role::Backup) {
+                self.heal_tracker.record_change(change)?;
+            }
             if let Some(declined) = self.refusals().decline_if_dependent(numbered) {
                 return Ok(declined);
             }

@@ -11,7 +11,7 @@ use mortar_common::{BrickId, FsError, Incarnation};
 use mortar_net::Socket;
 use mortar_proto::data::{Ack, AckKind, EpochRef, Hello, Role as HelloRole};
 use mortar_proto::frame::{self, FrameError};
-use mortar_sys::now_ms;
+use mortar_sys::{is_planted, now_ms};
 use tracing::{debug, error, info, warn};
 
 use super::ack_reader::{AckReader, AckSocket, ReadTurn};
@@ -448,7 +448,7 @@ impl Replica {
             if !listed {
                 self.heal_tracker
                     .ensure_heal_log(brick, self.ports.last_in_sync(brick, u64::MAX))?;
-                if votes == VotingMode::Two {
+                if votes == VotingMode::Two && !is_planted("resume-no-standalone-log") {
                     self.heal_tracker.resume_standalone_log(brick)?;
                 }
             }
@@ -501,14 +501,20 @@ impl Replica {
     /// that it can join the epoch. Restarts the heal instead if the brick's heal log has new
     /// records. Does nothing if the replication stream has broken meanwhile.
     pub(crate) fn transfer_session_state(&self, to: BrickId) {
-        if !self.heal_tracker.is_heal_log_empty(to) {
+        if !self.heal_tracker.is_heal_log_empty(to) && !is_planted("join-unhealed") {
             return self.event(|core, now| core.heal_failed(to, now));
         }
         let mut streams = self.streams.lock();
         if !self.lock_core().awaits_session_state(to) {
             return; // The stream broke meanwhile. Sending now would wrongly mark its successor as joined.
         }
-        let (results, sessions) = self.lock_session_state().export();
+        let (mut results, mut sessions) = self.lock_session_state().export();
+        if is_planted("join-without-replies") {
+            results.clear();
+        }
+        if is_planted("join-without-slots") {
+            sessions.iter_mut().for_each(|it| it.slots.clear());
+        }
         let pointers = self.lock_session_state().export_pointers(now_ms());
         if let Some(stream) = streams.get_mut(&to) {
             let mut parts = state_transfer::split_into_parts(results, sessions, pointers);

@@ -89,6 +89,8 @@ struct Network {
     deliveries: BTreeSet<(Duration, EndId)>,
     /// The directions in which packets are dropped, once for each fault that drops them.
     cuts: Vec<(IpAddr, IpAddr)>,
+    /// The directions in which a firewall refuses new connections.
+    rejections: Vec<(IpAddr, IpAddr)>,
     /// The hosts of which some packets are late.
     congested: Vec<IpAddr>,
     /// The processes whose large packets are dropped.
@@ -115,6 +117,7 @@ static NETWORK: Mutex<Network> = Mutex::new(Network {
     ports: BTreeMap::new(),
     deliveries: BTreeSet::new(),
     cuts: Vec::new(),
+    rejections: Vec::new(),
     congested: Vec::new(),
     narrow: Vec::new(),
     distant: None,
@@ -358,6 +361,9 @@ impl Network {
         self.connections += 1;
         let local_port = 30_000 + (self.connections % 30_000) as u16;
         let local = SocketAddr::new(address_of(process.host()), local_port);
+        if self.rejections.contains(&(local.ip(), remote.ip())) {
+            return Some(Err(ErrorKind::ConnectionRefused.into()));
+        }
         if self.is_cut(local, remote) || self.is_cut(remote, local) {
             return None;
         }
@@ -506,6 +512,14 @@ impl Drop for Cut {
             cuts.remove(cuts.iter().position(|it| it == cut).unwrap());
         }
     }
+}
+
+/// Runs `work` while a firewall between two hosts refuses new connections, and drops all other packets.
+pub fn while_rejected([one, other]: [Host; 2], work: impl FnOnce()) {
+    let cut = Cut::new([(one, other), (other, one)]);
+    lock().rejections.clone_from(&cut.0);
+    work();
+    lock().rejections.clear();
 }
 
 /// Drops the large packets that a process sends, as a wrong MTU does, until this value is dropped.

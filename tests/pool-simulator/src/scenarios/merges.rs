@@ -8,13 +8,13 @@ use mortar_common::destruction::Site;
 use mortar_proto::data::LockType;
 use serde_json::Value;
 
-use super::{NO_LEASES, assert_fails, scenarios};
+use super::{NO_LEASES, QUICK_EVICTION, assert_fails, scenarios};
 use crate::kernel::{App, File};
 use crate::os::scheduler::sleep;
 use crate::plan::{PEERS, Part};
 use crate::pool::eventually;
 use crate::random::Random;
-use crate::split_brain::partition;
+use crate::split_brain::{VERSIONS_DIR, partition};
 use crate::workload::content;
 use crate::world::World;
 
@@ -26,6 +26,7 @@ scenarios! {
     }
     an_interrupted_merge_starts_its_copy_again { peers: 2, reaches: &[Site::StagedCopy] }
     restarts_in_a_partition_neither_lose_changes_nor_cause_conflicts { peers: 2, seeds: 2 }
+    a_merge_restores_what_a_power_loss_took_from_one_side { peers: 2, parts: &[QUICK_EVICTION] }
     a_quota_survives_the_removal_of_its_directory_on_one_side { peers: 2 }
     a_quota_stays_on_a_directory_that_the_other_side_created_anew { peers: 2 }
     a_lock_from_the_other_side_is_lost { peers: 2, seeds: 2 }
@@ -192,6 +193,43 @@ fn restarts_in_a_partition_neither_lose_changes_nor_cause_conflicts(world: &Worl
         &["ab", "late0", "late1", "moved0", "moved1", "new", "new"],
     );
     assert!(!app.list("/top").unwrap().concat().contains("moved"));
+}
+
+/// Both sides have the write from before the partition, so neither logs it as its own. Only one syncs it.
+/// It must end up in the file, or in a conflict.
+fn a_merge_restores_what_a_power_loss_took_from_one_side(world: &World, _: &mut Random) {
+    const PATH: &str = "/top/file";
+    let ([app, _, reader], pool) = (world.apps(), &world.pool);
+    let [old, new] = ["o", "n"].map(|letter| letter.repeat(64 << 10));
+    app.store(PATH, old.as_bytes()).unwrap();
+    let victim = pool.primary_of(0);
+    sleep(Duration::from_secs(10));
+    world.sync_disks();
+    app.open(PATH, libc::O_WRONLY)
+        .and_then(|file| file.write(0, new.as_bytes()))
+        .unwrap();
+    // A further change tells the backup that the write is complete.
+    app.mkdir("/top/common").unwrap();
+    diverge(world, |app, side| {
+        app.mkdir(&format!("/top/{side}")).unwrap();
+        if PEERS[side] == victim {
+            pool.power_off(victim);
+            pool.start(victim);
+        } else {
+            app.open(PATH, libc::O_WRONLY)
+                .and_then(|file| file.fsync())
+                .unwrap();
+        }
+        app.mkdir(&format!("/top/late{side}")).unwrap();
+    });
+    sleep(REUNION);
+    pool.wait_in_sync();
+    let saved = world.contents(VERSIONS_DIR).unwrap_or_default();
+    let is_kept = saved.contains(&new) || reader.load(PATH).unwrap() == new.as_bytes();
+    assert!(is_kept, "synced data is lost");
+    if !saved.is_empty() {
+        reader.empty(VERSIONS_DIR).unwrap();
+    }
 }
 
 /// Gives each side a directory with a quota, in which it stores a file. Meanwhile the other side removes

@@ -73,7 +73,7 @@ impl Replica {
         errno: i32,
         gfid: Option<Gfid>,
     ) -> Result<(), NotServed> {
-        if !request.again {
+        if !request.again || mortar_sys::is_planted("forget-retried-errors") {
             return Ok(());
         }
         let origin = Origin {

@@ -43,8 +43,15 @@ fn main() {
     if let Some(history) = History::of_this_process() {
         run(&history);
     }
-    if let Some(wanted) = planted_bugs::wanted_table() {
-        planted_bugs::print_table(wanted);
+    let arguments = Arguments::from_args();
+    let wanted_bugs = planted_bugs::wanted(arguments.filter.as_deref());
+    let may_use_real_disks = arguments.include_ignored && wanted_bugs.is_none();
+    if !may_use_real_disks && std::env::var_os(plan::DISKS).is_none() {
+        // SAFETY: no other thread exists.
+        unsafe { std::env::set_var(plan::DISKS, plan::ANY_SIMULATED) };
+    }
+    if let Some(wanted) = wanted_bugs {
+        planted_bugs::hunt::find_all(wanted);
     }
     let mut trials = vec![
         Trial::test("simulator_seeds_keep_the_promises", || {
@@ -58,6 +65,10 @@ fn main() {
             "scenarios_reach_the_places_that_destroy_data",
             scenarios::check_coverage,
         ),
+        Trial::test(
+            "every_planted_bug_has_a_finder",
+            planted_bugs::finders::check,
+        ),
     ];
     // Real disks need root. `tests/cargo-runner.sh` includes the ignored tests where they can run.
     let comparison = Trial::test("simulated_disks_behave_like_ext4", || {
@@ -68,11 +79,6 @@ fn main() {
         let run = move || search::run_seeds(Script::Scenario(it), it.seeds);
         Trial::test(it.name, run).with_ignored_flag(it.disks == Disks::Real)
     }));
-    let arguments = Arguments::from_args();
-    if !arguments.include_ignored && std::env::var_os(plan::DISKS).is_none() {
-        // SAFETY: no other thread exists.
-        unsafe { std::env::set_var(plan::DISKS, plan::ANY_SIMULATED) };
-    }
     libtest_mimic::run(&arguments, trials).exit();
 }
 

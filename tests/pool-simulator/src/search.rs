@@ -16,7 +16,8 @@ use crate::scenarios::Scenario;
 const HISTORY: &str = "MORTAR_SIM_HISTORY";
 const EPISODES: &str = "episodes";
 const DISK_COMPARISON: &str = "disks";
-const DEFAULT_PLANS: u64 = 4;
+/// The test of replays runs the next plan.
+const DEFAULT_PLANS: u64 = 3;
 /// Begins the line in which a history counts its faults.
 pub const FAULTS_LABEL: &str = "faults: ";
 /// A history that needs this much real time is blocked outside the simulation.
@@ -261,10 +262,10 @@ pub fn run_seeds(script: Script, seeds: u64) -> Result<(), Failed> {
     Ok(())
 }
 
-/// Checks that two runs of a long seed on simulated disks have the same schedule.
+/// Checks that two runs of a long seed on simulated disks pass, and have the same schedule.
 pub fn replay() -> Result<(), Failed> {
     let (mut seeds, mut with_secondary) = (0, 0);
-    for seed in wanted_seeds(1) {
+    for seed in wanted_seeds(1).map(|it| it + DEFAULT_PLANS) {
         let history = History::whole(Script::Plan, seed);
         let [first, second] = std::thread::scope(|scope| {
             let runs =

@@ -1,5 +1,5 @@
 //! Support for whole-system tests: a cluster harness that runs real processes in network
-//! namespaces, shared test helpers, and the simulator of the replication logic.
+//! namespaces, and shared test helpers.
 
 pub mod acl;
 pub mod aio;
@@ -18,6 +18,7 @@ pub mod model;
 pub mod outage;
 pub mod pattern;
 pub mod power;
+pub mod random;
 pub mod raw_client;
 pub mod releases;
 pub mod report;

@@ -2,7 +2,7 @@
 //!
 //! It uses no tokio, clock, disk, network or randomness. Each event method takes the current time
 //! (`now_ms`, CLOCK_BOOTTIME), updates the state and returns [`Command`]s, which the driver
-//! executes in order. The seeded simulator in the tests crate drives the same code.
+//! executes in order.
 //!
 //! Reconfiguration is level-triggered. After each event and tick, the state alone determines which
 //! epoch to propose: one that evicts a lost replica, adds a healed one, or replaces a dead primary.
@@ -55,7 +55,7 @@ pub const TAKEOVER_GAP: u64 = 1 << 20;
 
 /// The replication state machine of one replica.
 #[derive(Debug)]
-pub struct Core {
+pub(crate) struct Core {
     me: BrickId,
     incarnation: Incarnation,
     timing: Timing,
@@ -387,6 +387,7 @@ impl Core {
 
     /// Returns the time at which this primary assigned a number to its oldest change in flight, or
     /// `None` if no change is in flight.
+    #[cfg(test)]
     pub fn oldest_pending_ms(&self) -> Option<u64> {
         self.pending
             .values()
@@ -409,6 +410,7 @@ impl Core {
     }
 
     /// Returns the replicas that this primary is healing and whose replication stream is connected.
+    #[cfg(test)]
     pub fn syncing(&self) -> Vec<BrickId> {
         self.syncing
             .iter()

@@ -551,27 +551,6 @@ impl HealTracker {
         self.dirty_spans.drop_synced(number, in_sync_from, now_ms())
     }
 
-    /// Returns the records of the changes that replica `brick_id` may be missing: its heal log plus
-    /// the changes that it has not synced to disk. Returns `None` if there is no heal log and the
-    /// unsynced changes are not all known. Clones all records, so use it only for consistency
-    /// checks.
-    pub fn possibly_missing(&self, brick_id: BrickId) -> Option<DirtyRecords> {
-        let inner = self.lock();
-        let partner = inner.partners.get(&brick_id)?;
-        let fully_tracked = partner.tracked_after.map(|after| partner.synced >= after);
-        let recent = fully_tracked.map(|_| inner.unsynced.dirty_records_for(brick_id));
-        match (&partner.heal_log, recent) {
-            (Some(log), recent) => {
-                let mut log = log.with_records(DirtyRecords::clone);
-                for record in recent.iter().flat_map(DirtyRecords::to_batches) {
-                    log.restore(&record);
-                }
-                Some(log)
-            }
-            (None, recent) => recent.filter(|_| fully_tracked == Some(true)),
-        }
-    }
-
     fn lock(&self) -> MutexGuard<'_, TrackerState> {
         self.inner.lock()
     }

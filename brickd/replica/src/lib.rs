@@ -23,7 +23,7 @@ mod commands;
 pub mod core;
 mod epochs;
 mod handover;
-pub mod heal_tracker;
+mod heal_tracker;
 mod heartbeats;
 mod integrity;
 pub mod link;

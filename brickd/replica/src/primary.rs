@@ -45,4 +45,4 @@ pub(crate) mod silent_sessions;
 pub mod space;
 pub(crate) mod streams;
 pub(crate) mod tenure;
-pub mod times;
+pub(crate) mod times;

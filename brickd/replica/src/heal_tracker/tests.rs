@@ -1,5 +1,4 @@
-//! Regression tests for trusting wrong information about a partner. Each case lost data in the
-//! cluster simulator.
+//! Regression tests for trusting wrong information about a partner. Each case can lose data.
 
 mod power_loss;
 mod standalone;
@@ -17,6 +16,27 @@ const ME: BrickId = BrickId(1);
 const OTHER: BrickId = BrickId(2);
 const THIRD: BrickId = BrickId(3);
 const INCARNATION: Incarnation = Incarnation(11);
+
+impl HealTracker {
+    /// Returns the records of the changes that replica `brick` may be missing: its heal log plus the
+    /// changes that it has not synced. Returns `None` if it has no heal log, and those are not all known.
+    fn possibly_missing(&self, brick: BrickId) -> Option<DirtyRecords> {
+        let inner = self.lock();
+        let partner = inner.partners.get(&brick)?;
+        let fully_tracked = partner.tracked_after.map(|after| partner.synced >= after);
+        let recent = fully_tracked.map(|_| inner.unsynced.dirty_records_for(brick));
+        match (&partner.heal_log, recent) {
+            (Some(log), recent) => {
+                let mut log = log.with_records(DirtyRecords::clone);
+                for record in recent.iter().flat_map(DirtyRecords::to_batches) {
+                    log.restore(&record);
+                }
+                Some(log)
+            }
+            (None, recent) => recent.filter(|_| fully_tracked == Some(true)),
+        }
+    }
+}
 
 fn new_tracker() -> (HealTracker, Arc<MemBrick>) {
     let store = Arc::new(MemBrick::new(Tree::new()));

@@ -68,7 +68,7 @@ impl DirtyRecords {
 
     /// Returns whether this heal log records a change to the entry `name` in directory `parent`, or
     /// to that directory as a whole. Also `true` if the log is incomplete and may have missed one.
-    pub fn is_entry_dirty(&self, parent: Gfid, name: &[u8]) -> bool {
+    pub(crate) fn is_entry_dirty(&self, parent: Gfid, name: &[u8]) -> bool {
         self.may_have_changed(parent)
             || self
                 .objects

@@ -1,4 +1,4 @@
-//! The only source of randomness in a run.
+//! Seeded randomness for workloads and faults.
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};

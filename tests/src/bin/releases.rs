@@ -3,12 +3,14 @@
 use std::path::PathBuf;
 
 use clap::{Parser, ValueEnum};
-use tests::releases::{stored, upgrade};
+use tests::releases::{Migration, interrupted, stored, upgrade};
 
 #[derive(Clone, Copy, ValueEnum)]
 enum Action {
     /// Archive a volume of the release in tests/stored.
     Store,
+    /// Archive a pool of the release with unfinished work in tests/stored.
+    Interrupt,
     /// Upgrade a pool of the release to this build, one host at a time.
     Upgrade,
 }
@@ -30,7 +32,12 @@ fn main() {
         programs,
     } = Arguments::parse();
     match action {
-        Action::Store => stored::store(&version, &programs),
+        Action::Store => stored::store(&version, &programs, Migration::Recorded),
+        // That release has no snapshots. Its unfinished work is a forwarding record.
+        Action::Interrupt if version == "0.2.0" => {
+            stored::store("0.2.0-forwarded", &programs, Migration::Left)
+        }
+        Action::Interrupt => interrupted::store(&version, &programs),
         Action::Upgrade => {
             let rounds = upgrade::run(&version, &programs);
             println!("upgraded from {version} during {rounds} rounds of work");

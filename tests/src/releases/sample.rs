@@ -19,6 +19,11 @@ pub const SOURCE: &str = "gfs01,gfs02:/v01";
 pub const SECONDARY: &str = "oslo";
 /// The name of the volume's snapshot.
 pub const SNAPSHOT: &str = "stored";
+/// The second volume, whose bricks the pool has placed on its own disks.
+pub const MANAGED_VOLUME: &str = "v02";
+/// The mount source of that volume.
+pub const MANAGED_SOURCE: &str = "gfs01,gfs02:/v02";
+const MANAGED_DISK_MIB: u32 = 2_000;
 /// The size of each replica set's disks. The last set attracts a rebalance.
 const DISK_MIB: [u32; 3] = [400, 400, 900];
 const DIRECTORIES: usize = 8;
@@ -35,6 +40,8 @@ pub(super) enum Features {
     Drain,
     /// Also a nested quota, a schedule, a snapshot and a secondary.
     Snapshots,
+    /// Also checksums, a hold on the snapshot, and a second volume on managed disks.
+    Disks,
 }
 
 impl Features {
@@ -43,7 +50,8 @@ impl Features {
             "0.1.0" => Features::OneSet,
             "0.2.0" => Features::Rebalance,
             "0.3.0" => Features::Drain,
-            _ => Features::Snapshots,
+            "0.4.0" => Features::Snapshots,
+            _ => Features::Disks,
         }
     }
 }
@@ -52,11 +60,11 @@ fn mount_point(peer: &str, set: usize) -> PathBuf {
     RestoredCluster::directory(peer).join(format!("disk-{set}"))
 }
 
-fn new_disk(peer: &str, set: usize) -> Disk {
+pub(super) fn new_disk(peer: &str, set: usize) -> Disk {
     Disk::new(mount_point(peer, set), DISK_MIB[set])
 }
 
-fn brick(peer: &str, set: usize) -> PathBuf {
+pub(super) fn brick(peer: &str, set: usize) -> PathBuf {
     mount_point(peer, set).join("brick")
 }
 
@@ -118,7 +126,31 @@ pub(super) fn create(cluster: &Cluster, features: Features, programs: &Path) -> 
         disks.push(new_disk(SECONDARY, 0));
         add_secondary(cluster);
     }
+    if features >= Features::Disks {
+        let hold = format!("snapshot hold {SNAPSHOT}");
+        cluster.any_peer().mortar(&hold).ok();
+        disks.extend(add_managed_volume(cluster));
+    }
     (mount, disks)
+}
+
+/// Gives the pool one disk per peer, and fills [`MANAGED_VOLUME`] on them.
+fn add_managed_volume(cluster: &Cluster) -> [Disk; 2] {
+    let point = |peer| RestoredCluster::directory(peer).join("managed");
+    let disks = PEERS.map(|peer| Disk::new(point(peer), MANAGED_DISK_MIB));
+    let specs = PEERS.map(|peer| format!("{peer}:{}", point(peer).display()));
+    for command in [
+        format!("disk add {}", specs.join(" ")),
+        format!("volume create {MANAGED_VOLUME} replica 2"),
+        format!("volume start {MANAGED_VOLUME}"),
+    ] {
+        cluster.any_peer().mortar(&command).ok();
+    }
+    cluster.wait_in_sync(MANAGED_VOLUME);
+    let mount = cluster.mount("client", MANAGED_SOURCE, "");
+    fill(mount.path());
+    mount.unmount();
+    disks
 }
 
 /// Takes [`SNAPSHOT`], and adds a schedule that is rarely due.
@@ -167,13 +199,41 @@ pub fn wait_for_round(cluster: &Cluster) {
     cluster.any_peer().mortar(checkpoint).ok();
 }
 
+/// How far the migration of a file has come when the hosts are killed.
+#[derive(Clone, Copy)]
+pub enum Migration {
+    /// Its forwarding record exists.
+    Recorded,
+    /// The file has also left its former set.
+    Left,
+}
+
+/// Returns whether both bricks of `set` show a `migration` of one of the large files.
+fn shows_migration(set: usize, migration: Migration) -> bool {
+    let names_in = |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().flatten();
+    PEERS.iter().all(|peer| {
+        let top = brick(peer, set);
+        let records = names_in(top.join(".mortar-pointers/given"));
+        let mut texts = records.flat_map(|it| fs::read_link(it.path()));
+        texts.any(|text| {
+            // The text ends with the link of the copy, which starts like that of the original.
+            let text = text.to_string_lossy();
+            let name = text.split([' ', '~']).find(|it| it.starts_with("large-"));
+            let is_here = |name| {
+                let mut links = names_in(top.join(format!(".mortar-set-{set}")));
+                links.any(|it| it.file_name().to_string_lossy().starts_with(name))
+            };
+            match migration {
+                Migration::Recorded => name.is_some(),
+                Migration::Left => name.is_some_and(|it| !is_here(it)),
+            }
+        })
+    })
+}
+
 /// Starts a rebalance, and kills both hosts while a forwarding record of release 0.2.0 exists.
-pub(super) fn kill_during_migration(cluster: &Cluster) {
-    let records = [0, 1].map(|set| brick(PEERS[0], set).join(".mortar-pointers/given"));
-    let has_record = || {
-        let mut listings = records.iter().flat_map(fs::read_dir);
-        listings.any(|mut it| it.next().is_some())
-    };
+pub(super) fn kill_during_migration(cluster: &Cluster, migration: Migration) {
+    let has_record = || (0..2).any(|set| shows_migration(set, migration));
     let rebalance = |step| {
         cluster
             .any_peer()
@@ -217,7 +277,7 @@ fn cross_sets(root: &Path) {
 }
 
 /// Creates at least one object of every file type, and uses every kind of stored metadata.
-fn fill(root: &Path) {
+pub(super) fn fill(root: &Path) {
     let at = |name: &str| root.join(name);
     fs::create_dir_all(at("folder/below/deep")).unwrap();
     fs::write(at("folder/one"), "one\n").unwrap();

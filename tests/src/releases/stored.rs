@@ -3,8 +3,11 @@
 //!
 //! `VERSION.tar.gz` holds the bricks and data directories of the peers, and the keys of a client.
 //! `VERSION.manifest` lists what a mount showed at the end, and `VERSION.snapshot` what the volume's
-//! snapshot showed. A volume with a snapshot is archived as disk images, because a copy of its
-//! files counts as a restored backup.
+//! snapshot showed, and `VERSION.managed` what a second volume on managed disks showed. A volume with a
+//! snapshot is archived as disk images, because a copy of its files counts as a restored backup.
+//!
+//! `VERSION-interrupted` is a pool with unfinished work: see [`super::interrupted`].
+//! `0.2.0-forwarded` is like `0.2.0`, but was killed later in the migration of a file.
 
 use std::fmt::Write;
 use std::fs::{self, File};
@@ -15,7 +18,7 @@ use std::process::Command;
 use rustix::fs::FlockOperation;
 
 use super::disk::Disk;
-use super::sample::{self, Features, SECONDARY, SNAPSHOT};
+use super::sample::{self, Features, MANAGED_SOURCE, Migration, SECONDARY, SNAPSHOT};
 use crate::cluster::{CLI_TIMEOUT, Cluster, run};
 use crate::model::snapshot::{Object, Snapshot};
 use crate::trees::repository;
@@ -26,20 +29,39 @@ const RESTORE_DIR: &str = "/var/tmp/mortar-tests-stored";
 pub const PEERS: [&str; 2] = ["gfs01", "gfs02"];
 const HOSTS: [&str; 4] = [PEERS[0], PEERS[1], "client", SECONDARY];
 /// Limit on the total size of the files in `tests/stored`.
-pub const STORED_BYTES_MAX: u64 = 1 << 20;
+pub const STORED_BYTES_MAX: u64 = 2 << 20;
 
 /// A volume archived in the repository.
 pub struct StoredVolume {
+    /// The name of the archive.
+    pub name: String,
     /// The release that wrote the volume.
     pub release: String,
     /// The listing of the mounted volume when it was archived.
     pub manifest: String,
     /// The listing of the volume's snapshot. A volume that has one also has a secondary.
     pub snapshot_manifest: Option<String>,
+    /// The listing of the volume on managed disks. A pool that has one also has checksums and a hold.
+    pub managed_manifest: Option<String>,
     archive: PathBuf,
 }
 
-/// Returns all archived volumes, sorted by release name.
+impl StoredVolume {
+    /// Returns the archive `name` with its main manifest.
+    #[track_caller]
+    pub(super) fn named(name: &str) -> Self {
+        StoredVolume {
+            name: name.to_owned(),
+            release: release_of(name).to_owned(),
+            manifest: read_manifest(name, "manifest"),
+            snapshot_manifest: None,
+            managed_manifest: None,
+            archive: archive_path(name),
+        }
+    }
+}
+
+/// Returns the archived volumes that have no interrupted set move or restore, sorted by release name.
 ///
 /// # Panics
 /// If an archive has no manifest.
@@ -48,23 +70,37 @@ pub fn all() -> Vec<StoredVolume> {
     let entries = fs::read_dir(archive_dir()).expect("list tests/stored");
     let files = entries.map(|entry| entry.expect("directory entry").path());
     let mut volumes: Vec<StoredVolume> = files.filter_map(stored_at).collect();
-    volumes.sort_by(|a, b| a.release.cmp(&b.release));
+    volumes.sort_by(|a, b| a.name.cmp(&b.name));
     volumes
 }
 
 fn stored_at(archive: PathBuf) -> Option<StoredVolume> {
-    let release = archive.file_name()?.to_str()?.strip_suffix(".tar.gz")?;
-    let manifest = fs::read_to_string(archive_dir().join(format!("{release}.manifest")));
-    let snapshot_manifest = (Features::of(release) >= Features::Snapshots).then(|| {
-        fs::read_to_string(archive_dir().join(format!("{release}.snapshot")))
-            .expect("read the snapshot's manifest")
-    });
+    let name = archive.file_name()?.to_str()?.strip_suffix(".tar.gz");
+    let name = name.filter(|it| !it.ends_with(super::interrupted::SUFFIX))?;
+    let release = release_of(name);
+    let manifest_from =
+        |features, kind| (Features::of(release) >= features).then(|| read_manifest(name, kind));
     Some(StoredVolume {
-        snapshot_manifest,
-        release: release.to_owned(),
-        manifest: manifest.expect("read the manifest"),
-        archive,
+        snapshot_manifest: manifest_from(Features::Snapshots, "snapshot"),
+        managed_manifest: manifest_from(Features::Disks, "managed"),
+        ..StoredVolume::named(name)
     })
+}
+
+fn release_of(name: &str) -> &str {
+    name.split_once('-').map_or(name, |it| it.0)
+}
+
+fn read_manifest(name: &str, kind: &str) -> String {
+    fs::read_to_string(archive_dir().join(format!("{name}.{kind}"))).expect("read a manifest")
+}
+
+pub(super) fn write_manifest(name: &str, kind: &str, manifest: &str) {
+    fs::write(archive_dir().join(format!("{name}.{kind}")), manifest).expect("write a manifest");
+}
+
+fn archive_path(name: &str) -> PathBuf {
+    archive_dir().join(format!("{name}.tar.gz"))
 }
 
 fn archive_dir() -> PathBuf {
@@ -159,19 +195,24 @@ fn tar(flags: &[&str], archive: &Path, members: &[&str]) {
     run(command, CLI_TIMEOUT).ok();
 }
 
-/// Archives a volume of the release `version`, whose programs are in the directory `programs`.
+/// Archives a volume as `name`, which starts with the release whose programs are in the directory
+/// `programs`. Only release 0.2.0 is killed during a `migration`.
 ///
 /// # Panics
 /// If any step fails.
-pub fn store(version: &str, programs: &Path) {
-    let (opened, features) = (RestoredCluster::empty(), Features::of(version));
+pub fn store(name: &str, programs: &Path, migration: Migration) {
+    let (opened, features) = (RestoredCluster::empty(), Features::of(release_of(name)));
     let (mount, disks) = sample::create(&opened.cluster, features, programs);
     let [first, second] = PEERS.map(|it| opened.cluster.host(it));
     if features >= Features::Snapshots {
         let manifest = manifest_of(&mount.join(".snaps").join(SNAPSHOT));
-        fs::write(archive_dir().join(format!("{version}.snapshot")), manifest)
-            .expect("write the snapshot's manifest");
+        write_manifest(name, "snapshot", &manifest);
         opened.cluster.host(SECONDARY).stop_brickd();
+    }
+    if features >= Features::Disks {
+        let managed = opened.cluster.mount("client", MANAGED_SOURCE, "");
+        write_manifest(name, "managed", &manifest_of(managed.path()));
+        managed.unmount();
     }
     // The second host needs a heal, unless a rebalance needs both.
     if features != Features::Rebalance {
@@ -181,19 +222,28 @@ pub fn store(version: &str, programs: &Path) {
     let manifest = manifest_of(mount.path());
     mount.unmount();
     match features {
-        Features::Rebalance => sample::kill_during_migration(&opened.cluster),
-        Features::OneSet | Features::Drain | Features::Snapshots => drop(first.stop_brickd()),
+        Features::Rebalance => sample::kill_during_migration(&opened.cluster, migration),
+        Features::OneSet | Features::Drain | Features::Snapshots | Features::Disks => {
+            first.stop_brickd();
+        }
     }
-    let archive = archive_dir().join(format!("{version}.tar.gz"));
     if features >= Features::Snapshots {
-        disks.into_iter().for_each(Disk::compact);
-        tar(&["--create", "--gzip", "--file"], &archive, &HOSTS);
+        archive_disks(name, disks);
     } else {
         let flags = ["--exclude=*.img", "--create", "--gzip", "--file"];
-        tar(&flags, &archive, &HOSTS);
+        tar(&flags, &archive_path(name), &HOSTS);
     }
-    fs::write(archive_dir().join(format!("{version}.manifest")), manifest)
-        .expect("write the manifest");
+    write_manifest(name, "manifest", &manifest);
+}
+
+/// Archives the directories of the hosts as `name`, with the images of their `disks`.
+pub(super) fn archive_disks(name: &str, disks: Vec<Disk>) {
+    disks.into_iter().for_each(Disk::compact);
+    tar(
+        &["--create", "--gzip", "--file"],
+        &archive_path(name),
+        &HOSTS,
+    );
 }
 
 /// Returns a manifest of the tree under `root`, with one line per object.

@@ -1,4 +1,4 @@
-//! A rolling upgrade from an earlier release, while a client of that release works.
+//! A rolling upgrade from the last release, while a client of that release works.
 
 use std::fs;
 use std::path::Path;

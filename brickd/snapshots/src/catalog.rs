@@ -263,9 +263,8 @@ impl Catalog {
             .map(|it| *it.0)
     }
 
-    /// Returns whether large snapshot folders may be divided into subdirectories. True only if
-    /// taking a snapshot has raised the pool's feature level to one at which every peer can read
-    /// such subdirectories.
+    /// Returns whether large snapshot folders may be divided into subdirectories. The registry
+    /// records that with each snapshot. Those of earlier releases may have flat folders.
     pub(crate) fn may_divide(&self) -> bool {
         let mut snapshots = self.folders.values().flat_map(|it| &it.snapshot);
         snapshots.any(|it| it.divides_folders) && !mortar_sys::is_planted("flat-folders")

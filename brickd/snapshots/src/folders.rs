@@ -74,8 +74,7 @@ fn directories(number: u32) -> impl Iterator<Item = Gfid> {
 }
 
 /// Like [`Store::read_dir`], but lists the files in a snapshot folder's subdirectories as entries
-/// of the folder itself. The other site of a geo-replication session may run a release that knows
-/// no such subdirectories.
+/// of the folder itself. The other site of a geo-replication session expects such a listing.
 pub fn read_folder(
     store: &dyn Store,
     page: &ReadDir,

@@ -380,7 +380,6 @@ fn build_inner(opened: prepare::OpenedBrick, reserve: Reserve) -> Result<OpenBri
         disk: Arc::new(disk),
         crashes: file.crashes.clone(),
         number_at_open: file.last_number,
-        allows_history: Default::default(),
         number_ceiling: AtomicU64::new(0),
         change_times: Mutex::default(),
         last_applied: AtomicU64::new(0),

@@ -93,11 +93,9 @@ impl OpenBrick {
             Err(error) if self.is_full_by_limit(step, error) => Ok(Err(error)),
             applied => applied.map(Ok),
         };
-        let applied = self.raise_format_for(step).and_then(|()| {
-            self.account_step(step, || match ballast_use_of(step) {
-                None => apply(),
-                Some(purpose) => self.retry_with_ballast(purpose, apply_within_limits)?,
-            })
+        let applied = self.account_step(step, || match ballast_use_of(step) {
+            None => apply(),
+            Some(purpose) => self.retry_with_ballast(purpose, apply_within_limits)?,
         });
         applied.map_err(|error| self.error(error, || describe(change.number, step)))?;
         if change.revocation.is_some()

@@ -190,8 +190,7 @@ pub struct BrickDigests<'a>(pub(super) &'a Brick);
 
 #[expect(clippy::missing_errors_doc, reason = "all errors are the disk's")]
 impl BrickDigests<'_> {
-    /// Enables checksums on the brick: from now on, new files have them. Raises the on-disk format
-    /// version, so that older releases refuse to open the brick.
+    /// Enables checksums on the brick: from now on, new files have them.
     pub fn allow(self) -> Result<(), BrickError> {
         let inner = &self.0.inner;
         if !inner.digests.is_allowed() {

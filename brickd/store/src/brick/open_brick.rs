@@ -69,8 +69,6 @@ pub(super) struct OpenBrick {
     pub crashes: Vec<CrashWindow>,
     /// Upper bound on the change numbers applied before the brick was opened.
     pub number_at_open: u64,
-    /// Set once `.mortar/volume` is known to have the format for snapshots.
-    pub allows_history: std::sync::OnceLock<()>,
     /// Highest change number that may be applied; the value is persisted.
     pub number_ceiling: AtomicU64,
     /// Taken after `state`.

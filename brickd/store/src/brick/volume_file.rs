@@ -4,12 +4,18 @@
 //! Format: `MORTARBK`, the format version and the message length (4 bytes each, little-endian), the
 //! xxh3_64 of the message (8 bytes), and the message. The file is replaced atomically.
 //!
-//! The format version applies to the whole brick. Version 1 is that of release 0.1.0. In version 2,
-//! `trusted.mortar` may be of version 2 ([`super::disk_format`]); 0.1.0 would treat such files as
-//! strays, and therefore rejects the brick. The file is rewritten before the first change of each
-//! incarnation, which upgrades a version 1 brick automatically. Version 3 is written before the first
-//! object gets a quota project, for the same reason, version 4 before the first snapshot,
-//! version 5 before the first folder of a snapshot is divided, and version 6 before the first digest.
+//! The format version applies to the whole brick, and keeps an older release from opening it. Each
+//! version only adds to the one before it, so all are read alike, and the newest is always written.
+//! The file is rewritten before the first change of each incarnation.
+//!
+//! | version | the brick may have |
+//! |---|---|
+//! | 1 | what release 0.1.0 stored |
+//! | 2 | `trusted.mortar` of version 2 ([`super::disk_format`]) |
+//! | 3 | objects with a quota project |
+//! | 4 | snapshots |
+//! | 5 | divided folders of snapshots |
+//! | 6 | digests |
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
@@ -30,15 +36,7 @@ use super::store::StoredState;
 
 const MAGIC: &[u8; 8] = b"MORTARBK";
 /// Format version that this release writes.
-const VERSION: u32 = 2;
-/// Format version of a brick that may have objects with a project.
-const VERSION_PROJECTS: u32 = 3;
-/// Format version of a brick that may have snapshots.
-const VERSION_HISTORY: u32 = 4;
-/// Format version of a brick whose snapshots may have divided folders.
-const VERSION_DIVIDED_FOLDERS: u32 = 5;
-/// Format version of a brick whose files may have digests.
-const VERSION_DIGESTS: u32 = 6;
+const VERSION: u32 = 6;
 /// Maximum number of projects whose usage is saved. A brick with more recounts at every start.
 const SAVED_PROJECTS_MAX: usize = 16_384;
 /// Oldest format version that this release reads.
@@ -118,13 +116,8 @@ pub(super) struct VolumeFile {
     /// See [`StoredState::lost_epochs`].
     #[prost(message, repeated, tag = "23")]
     pub lost_epochs: Vec<EpochRef>,
-    /// Set in version 4.
-    #[prost(bool, tag = "24")]
-    pub has_history: bool,
-    /// Set in version 5.
-    #[prost(bool, tag = "25")]
-    pub has_divided_folders: bool,
-    /// Set in version 6.
+    // Tags 24 and 25 are reserved: stored files may have them.
+    /// Files may have digests.
     #[prost(bool, tag = "26")]
     pub has_digests: bool,
     /// Every file had a digest at the last sync.
@@ -220,7 +213,7 @@ impl VolumeFile {
         let message = self.encode_to_vec();
         let mut bytes = Vec::with_capacity(HEADER_BYTES + message.len());
         bytes.extend_from_slice(MAGIC);
-        bytes.extend_from_slice(&self.version().to_le_bytes());
+        bytes.extend_from_slice(&VERSION.to_le_bytes());
         bytes.extend_from_slice(&(message.len() as u32).to_le_bytes());
         bytes.extend_from_slice(&xxh3_64(&message).to_le_bytes());
         bytes.extend_from_slice(&message);
@@ -255,21 +248,10 @@ impl VolumeFile {
         };
         let sum = u64::from_le_bytes(header.get(16..24)?.try_into().ok()?);
         let whole = header.starts_with(MAGIC)
-            && (VERSION_OLDEST..=VERSION_DIGESTS).contains(&number(8)?)
+            && (VERSION_OLDEST..=VERSION).contains(&number(8)?)
             && number(12)? as usize == message.len()
             && sum == xxh3_64(message);
-        let file = whole.then(|| VolumeFile::decode(message).ok())??;
-        (file.version() == number(8)?.max(VERSION)).then_some(file)
-    }
-
-    fn version(&self) -> u32 {
-        match (self.has_history, &self.usage) {
-            _ if self.has_digests => VERSION_DIGESTS,
-            _ if self.has_divided_folders => VERSION_DIVIDED_FOLDERS,
-            (true, _) => VERSION_HISTORY,
-            (false, Some(_)) => VERSION_PROJECTS,
-            (false, None) => VERSION,
-        }
+        whole.then(|| VolumeFile::decode(message).ok())?
     }
 }
 
@@ -435,8 +417,7 @@ impl StateFile {
         self.file.clock_ceiling_ms = unsynced.to_ms;
     }
 
-    /// Enables quota accounting in `.mortar/volume`. This raises the brick's format version, so
-    /// that older releases reject the brick. `private` is the `.mortar` directory.
+    /// Enables quota accounting in `.mortar/volume`. `private` is the `.mortar` directory.
     pub fn allow_projects(&mut self, private: BorrowedFd<'_>) -> Result<(), Errno> {
         let usage = Some(UsageTable {
             is_counting: true,
@@ -451,39 +432,7 @@ impl StateFile {
         )
     }
 
-    /// Raises the brick's on-disk format version, so that releases without snapshot support refuse
-    /// to open the brick. `private` is the `.mortar` directory.
-    pub fn allow_history(&mut self, private: BorrowedFd<'_>) -> Result<(), Errno> {
-        match self.file.has_history {
-            true => Ok(()),
-            false => self.replace(
-                private,
-                VolumeFile {
-                    has_history: true,
-                    ..self.file.clone()
-                },
-            ),
-        }
-    }
-
-    /// Raises the format version before a snapshot's saved files are spread over subdirectories.
-    /// Older releases, which would miss those files, then reject the brick.
-    pub fn allow_divided_folders(&mut self, private: BorrowedFd<'_>) -> Result<(), Errno> {
-        match self.file.has_divided_folders {
-            true => Ok(()),
-            false => self.replace(
-                private,
-                VolumeFile {
-                    has_divided_folders: true,
-                    ..self.file.clone()
-                },
-            ),
-        }
-    }
-
-    /// Raises the brick's format version to allow checksums. Older releases, which would treat a
-    /// file with a checksum as not part of the volume, then reject the brick. `private` is the
-    /// `.mortar` directory.
+    /// Records that files may have checksums. `private` is the `.mortar` directory.
     pub fn allow_digests(&mut self, private: BorrowedFd<'_>) -> Result<(), Errno> {
         let next = VolumeFile {
             has_digests: true,
@@ -523,8 +472,8 @@ impl StateFile {
     /// must have synced the brick first.
     ///
     /// Returns the shutdown's id, for the marker file `.mortar-stopped`. Returns `None` if no
-    /// marker may be written: the brick has lost files, may be an inconsistent copy, or may be
-    /// downgraded to a release that does not know the marker.
+    /// marker may be written: the brick has lost files, may be an inconsistent copy, or has never
+    /// had checksums.
     pub fn close(
         &mut self,
         private: BorrowedFd<'_>,
@@ -585,6 +534,28 @@ mod tests {
             let mut bytes = whole.clone();
             bytes[at] ^= 1;
             assert_eq!(VolumeFile::parse(&bytes), None, "byte {at}");
+        }
+    }
+
+    #[test]
+    fn every_version_is_read_and_the_newest_is_written() {
+        let dir = tempfile::tempdir().unwrap();
+        let fd = std::fs::File::open(dir.path()).unwrap();
+        let path = dir.path().join("volume");
+        // The change number 7 in tag 9, and the flags in the reserved tags 24 and 25.
+        let message = [0x48, 7, 0xc0, 1, 1, 0xc8, 1, 1];
+        for version in 0..=VERSION + 1 {
+            let header = [version, message.len() as u32].map(u32::to_le_bytes);
+            let sum = xxh3_64(&message).to_le_bytes();
+            let parts: [&[u8]; 4] = [MAGIC, header.as_flattened(), &sum, &message];
+            std::fs::write(&path, parts.concat()).unwrap();
+            let read = VolumeFile::read(fd.as_fd());
+            assert_eq!(read.is_ok(), (1..=6).contains(&version), "{version}");
+            if let Ok(file) = read {
+                assert_eq!(file.last_number, 7);
+                file.write(fd.as_fd()).unwrap();
+                assert_eq!(std::fs::read(&path).unwrap()[8..12], [6, 0, 0, 0]);
+            }
         }
     }
 

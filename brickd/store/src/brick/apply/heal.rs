@@ -312,8 +312,7 @@ impl OpenBrick {
                     xattr::remove(of, &xattr::client_name(name)?)?;
                 }
             }
-            // Skip the source host's security labels, which are sent only for replicas of older
-            // releases.
+            // Skip the source host's security labels, which the previous release may send.
             let mut growing = Vec::new();
             for kept in xattrs.iter().filter(|it| !is_host_label(&it.name)) {
                 let name = xattr::client_name(&kept.name)?;

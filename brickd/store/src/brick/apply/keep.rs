@@ -7,13 +7,11 @@ use std::ffi::{CStr, CString};
 use std::os::fd::AsFd;
 
 use mortar_common::Gfid;
-use mortar_proto::data::change::Step;
-use mortar_proto::data::{HealObjectStep, KeepStep};
+use mortar_proto::data::KeepStep;
 use rustix::fs::AtFlags;
 use rustix::io::Errno;
 
 use super::{ChangeStamp, required_gfid};
-use crate::brick::ballast::BallastUse;
 use crate::brick::digests::Digest;
 use crate::brick::disk_format::{EntryName, HandleName, ObjectXattr, XATTR, XATTR_BYTES_MAX};
 use crate::brick::inode_cache::Touch;
@@ -23,37 +21,6 @@ use crate::brick::xattr::{self, XattrTarget};
 const PREFIX: &str = "keep ";
 
 impl OpenBrick {
-    /// Raises the brick's on-disk format version if the change `step` writes snapshot data that
-    /// older releases would misread. Those releases then refuse to open the brick.
-    pub(super) fn raise_format_for(&self, step: &Step) -> Result<(), Errno> {
-        let of_healed = |step: &HealObjectStep| step.object.map(|it| (it.gfid, it.born));
-        let written = if let Step::Create(step) = step {
-            Some((step.gfid, step.born))
-        } else if let Step::TakeOver(step) | Step::HealObject(step) = step {
-            of_healed(step)
-        } else if let Step::HealFile(step) = step {
-            step.file.as_ref().and_then(of_healed)
-        } else {
-            None
-        };
-        if written.is_some_and(|(gfid, born)| born != 0 || gfid == Some(Gfid::HISTORY))
-            && self.allows_history.get().is_none()
-        {
-            self.retry_with_ballast(BallastUse::Metadata, || {
-                self.state.lock().allow_history(self.private.as_fd())
-            })?;
-            self.allows_history.get_or_init(|| ());
-        }
-        if written.is_some_and(|(gfid, _)| gfid.is_some_and(Gfid::is_folder_group)) {
-            self.retry_with_ballast(BallastUse::Metadata, || {
-                self.state
-                    .lock()
-                    .allow_divided_folders(self.private.as_fd())
-            })?;
-        }
-        Ok(())
-    }
-
     /// Preserves an unlinked file for a snapshot: moves its inode into the directory of the
     /// snapshot's saved files, under a new gfid.
     pub(super) fn keep(&self, stamp: ChangeStamp, step: &KeepStep) -> Result<(), Errno> {

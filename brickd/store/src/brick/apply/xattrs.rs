@@ -14,8 +14,7 @@ impl OpenBrick {
     pub(super) fn set_xattr(&self, stamp: ChangeStamp, step: &SetXattrStep) -> Result<(), Errno> {
         let inode = self.cached_inode(required_gfid(step.gfid)?)?;
         let target = self.target(&inode)?;
-        // Primaries of older releases also replicate security labels. Ignore them: each host keeps
-        // its own.
+        // Each host keeps its own security labels.
         if !is_host_label(&step.name) {
             let name = xattr::client_name(&step.name)?;
             self.with_xattr_target(&target, |of| xattr::set(of, &name, &step.value))?;

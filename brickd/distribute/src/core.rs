@@ -7,7 +7,6 @@
 //! - [`remote_rmdir`] removes the entry of a directory in another set, also after a crash.
 //! - [`migration`] moves objects to another set, and [`selection`] chooses them.
 //! - [`location`] tells clients where objects are.
-//! - [`root_aliases`] keeps the names in the root visible on every brick.
 //! - [`quarantine`] makes objects reachable that have lost their pointer.
 //! - [`generation`] detects that a restored set has missed migrations, and [`reconcile`] repeats them.
 //! - [`recovery`] settles the durable intents that any of these leaves behind.
@@ -24,7 +23,6 @@ pub mod quarantine;
 pub(crate) mod reconcile;
 pub mod recovery;
 pub mod remote_rmdir;
-pub mod root_aliases;
 pub mod selection;
 mod versions_dir;
 
@@ -63,7 +61,6 @@ pub fn other_sets<'a>(
         migrations: &set.migrations,
         migration: None,
         replies,
-        level: set.pool_level(),
         link_intent: None,
     })
 }
@@ -81,7 +78,7 @@ pub fn inspect<T>(set: &Distributor, held: &Keys, query: impl FnOnce(&Context<'_
 /// Replicates the steps that `plan` returns while it holds their conflict keys, and at least `keys`.
 /// `migration` is the migration whose objects it may use. Fails with EAGAIN if this replica cannot
 /// serve, or if `plan` needs another set.
-fn order_planned(
+pub(super) fn order_planned(
     set: &Distributor,
     migration: Option<Gfid>,
     mut keys: Keys,
@@ -150,7 +147,7 @@ pub fn key_of(object: Gfid) -> Keys {
 
 /// Replicates `step`, a change that no client has requested, under the locks that it needs. Skips
 /// it if `is_needed` returns `false` once they are held.
-fn order_if(
+pub(super) fn order_if(
     set: &Distributor,
     step: Step,
     is_needed: impl FnOnce() -> bool,

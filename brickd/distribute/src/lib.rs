@@ -7,9 +7,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 
-mod alias_schedule;
 mod batches;
-mod compat;
 mod core;
 mod job_fence;
 mod layout;
@@ -23,6 +21,7 @@ mod read_only;
 mod rebalance;
 mod serve;
 mod snapshots;
+mod upgrade;
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Once, Weak};
@@ -36,7 +35,6 @@ use mortar_common::placement::{Layout, SetIndex};
 use mortar_proto::registry::ReplicaSet;
 use mortar_sys::now_ms;
 
-use self::alias_schedule::AliasSchedule;
 use self::core::generation::{self, Generation};
 use self::core::pending_links::PendingLinks;
 use self::core::recovery::{self, IntentKind, Schedule};
@@ -45,6 +43,7 @@ use self::layout::CurrentLayout;
 use self::placement_hints::PlacementHints;
 use self::quarantine::Quarantine;
 use self::rebalance::Rebalancer;
+use self::upgrade::Upgrade;
 
 pub use self::ports::VolumePorts;
 pub use self::rebalance::{Purpose, Rebalance};
@@ -68,7 +67,7 @@ pub struct Distributor {
     generation: Generation,
     recovery: Schedule,
     placement_hints: PlacementHints,
-    aliases: AliasSchedule,
+    upgrade: Upgrade,
     quarantine: Quarantine,
     rebalancer: Rebalancer,
     reclaimer: snapshots::Reclaimer,
@@ -104,7 +103,7 @@ impl Distributor {
             generation: Generation::default(),
             recovery: Schedule::default(),
             placement_hints: PlacementHints::default(),
-            aliases: AliasSchedule::default(),
+            upgrade: Upgrade::default(),
             quarantine: Quarantine::default(),
             rebalancer: Rebalancer::default(),
             reclaimer: Default::default(),
@@ -181,6 +180,9 @@ impl Distributor {
         })
     }
 
+    /// Ignores a listing of the volume's root.
+    pub fn offer_root_listing(&self, _: Arc<mortar_proto::control::RootNames>) {}
+
     fn start_timer(&self) {
         let (this, mut due_ms) = (Weak::clone(&self.this), 0);
         self.replica.every(TICK, move |replica| {
@@ -191,10 +193,6 @@ impl Distributor {
             tenure.once(|| {
                 this.recovery.on_takeover();
                 generation::on_takeover(&this);
-                this.in_background(|this| {
-                    recovery::compat::v0_3::rename_root_pointer_dir(this);
-                    recovery::compat::v0_2::restrict_internal_dirs(this);
-                });
             });
             let now_ms = now_ms();
             if now_ms >= due_ms || tenure.age_ms() < WORK_INTERVAL_MS {
@@ -215,6 +213,7 @@ impl Distributor {
         }
         let reclaim = self.replica.lock_session_state().reclaim();
         if reclaim == Reclaim::Over {
+            self.spawn_upgrade_pass();
             self.spawn_quarantine_pass();
         }
         self.spawn_rebalance_round();

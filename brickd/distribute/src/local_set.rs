@@ -31,12 +31,6 @@ impl Distributor {
         self.layout.get()
     }
 
-    /// Returns the pool level: the feature level of the cluster, like GlusterFS's op-version. See
-    /// `LEVEL` in `proto/src/wire.rs`.
-    pub(crate) fn pool_level(&self) -> u32 {
-        self.replica.min_peer_level()
-    }
-
     /// Returns whether this replica is still the primary.
     pub(crate) fn is_primary(&self) -> bool {
         !self.replica.is_stopped() && self.replica.role().0 == Role::Primary

@@ -24,7 +24,6 @@ use mortar_common::placement::policy::{
 };
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, Object, Op, Presence};
-use mortar_proto::wire::{LEVEL_LOGGED_LINKS, LEVEL_SPILL};
 use mortar_sys::{Mutex, now_ms};
 
 use self::directory_stats::DirectoryTable;
@@ -35,8 +34,6 @@ use crate::core::location::is_local_directory;
 
 /// A directory of this size on disk counts as wide without being listed.
 const WIDE_DIRECTORY_BYTES: u64 = 64 << 10;
-/// TTL of the cached pool level. Reading it takes time in proportion to the number of peers.
-const LEVEL_TTL_MS: u64 = 1_000;
 
 /// The primary's in-memory inputs for placement hints. Rebuilt over time after a failover.
 #[derive(Default)]
@@ -44,8 +41,6 @@ pub struct PlacementHints {
     default_policy: Mutex<PlacementPolicy>,
     directories: Mutex<DirectoryTable>,
     spill_over: SpillOver,
-    /// The pool level, and when to read it again.
-    level: Mutex<(u32, u64)>,
 }
 
 impl Distributor {
@@ -82,26 +77,11 @@ impl Distributor {
                         files: code(NewKind::File),
                         folders: code(NewKind::Directory),
                         top_folders: code(NewKind::Directory),
-                        covers_unnamed: self.places_unnamed_files(),
+                        covers_unnamed: true,
                     });
                 }
             }
         }
-    }
-
-    /// Returns whether all peers can create an unnamed file in another set than its directory.
-    fn places_unnamed_files(&self) -> bool {
-        self.recent_pool_level() >= LEVEL_SPILL
-    }
-
-    /// Returns the level that all peers support. It may be too low for [`LEVEL_TTL_MS`].
-    fn recent_pool_level(&self) -> u32 {
-        let ((mut level, until_ms), now_ms) = (*self.placement_hints.level.lock(), now_ms());
-        if now_ms >= until_ms {
-            level = self.pool_level();
-            *self.placement_hints.level.lock() = (level, now_ms + LEVEL_TTL_MS);
-        }
-        level
     }
 
     /// If `ops` is a single granted directory delegation, adds the placement policy and the limits
@@ -136,7 +116,7 @@ impl Distributor {
                 // The counts for clients are corrected later.
                 links: directory.nlink,
                 target_bytes_max: self.replica.target_bytes_max(),
-                logs_links: self.recent_pool_level() >= LEVEL_LOGGED_LINKS,
+                logs_links: true,
                 default_acl: brickd_namespace::plan::default_acl_of(directory, self.store()),
             }));
         }

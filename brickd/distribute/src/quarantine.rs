@@ -24,8 +24,6 @@ use schedule::{QuarantinePass, Schedule};
 pub struct Quarantine {
     schedule: Mutex<Schedule>,
     is_busy: AtomicBool,
-    /// The layout version for which the brick was last searched for misplaced objects.
-    searched_version: AtomicU64,
     directories: Mutex<Vec<Gfid>>,
     /// Number of entries in the quarantine directories.
     visible_count: AtomicU64,
@@ -108,25 +106,12 @@ impl Distributor {
     /// another replica set, is gone. Returns the on-brick names of the objects found, and whether
     /// the scan was complete. Omits objects that are already known to be impossible to quarantine.
     ///
-    /// The scan has two side effects. It restores quarantined objects whose entry has reappeared.
-    /// After a layout change, it reports objects that are stored in the wrong set to the registry.
+    /// The scan also restores quarantined objects whose entry has reappeared.
     fn scan_for_missing_pointers(
         &self,
         layout: &Layout,
     ) -> Result<(BTreeSet<Bytes>, Coverage), BrickError> {
-        let (mut coverage, version) = (Coverage::Complete, self.layout_version());
-        if self.quarantine.searched_version.load(Ordering::Relaxed) != version {
-            coverage = self.record_misplaced()?;
-            if coverage == Coverage::Complete {
-                self.quarantine
-                    .searched_version
-                    .store(version, Ordering::Relaxed);
-            }
-        }
-        let (mut suspects, scanned) = quarantine::scan(self, layout)?;
-        if scanned == Coverage::Partial {
-            coverage = scanned;
-        }
+        let (mut suspects, coverage) = quarantine::scan(self, layout)?;
         self.locate_quarantine_dirs()?;
         if coverage == Coverage::Complete {
             self.quarantine

@@ -12,8 +12,8 @@ use mortar_proto::data::op::Op;
 use mortar_proto::data::{ListUsage, UsageReport, result};
 use mortar_sys::{Mutex, now_ms};
 
+use super::Distributor;
 use super::core::{op, request_one};
-use super::{Distributor, compat};
 
 const PRIMARY_INTERVAL_MS: u64 = 500;
 /// A backup polls too, so that it has a figure for a set that fails together with its own primary.
@@ -83,9 +83,6 @@ impl Distributor {
         let enforcer = self.replica.quota_enforcer();
         match request_one(self, set, request, TIMEOUT).and_then(|it| it.ok) {
             Some(result::Ok::UsageReport(report)) => enforcer.record_usage(report),
-            Some(result::Ok::Usage(stored)) => {
-                enforcer.record_usage(compat::v0_3::report_from_stored_usage(set, stored))
-            }
             Some(_) | None => enforcer.record_silence(set),
         }
     }
@@ -101,11 +98,7 @@ impl Distributor {
                 .quota_enforcer()
                 .wait_for_frees(ProjectId(request.full_quota));
         }
-        let report = self.replica.quota_enforcer().usage_report(self);
-        match request.wants_report {
-            true => result::Ok::UsageReport(report),
-            false => compat::v0_3::stored_usage_reply(report),
-        }
+        result::Ok::UsageReport(self.replica.quota_enforcer().usage_report(self))
     }
 
     pub(super) fn poll_quota_usage(&self) {

@@ -19,7 +19,6 @@ use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{FsError, Gfid};
 use mortar_proto::control;
 use mortar_proto::data::StatFs;
-use mortar_proto::wire::LEVEL_MIGRATIONS;
 use mortar_sys::{Mutex, now_ms};
 use tracing::info;
 
@@ -184,9 +183,6 @@ impl Distributor {
 
     /// Returns what a migration to set `to` must wait for, if anything.
     fn migration_obstacle(&self, to: SetIndex) -> Option<&'static str> {
-        if self.pool_level() < LEVEL_MIGRATIONS {
-            return Some("waiting until all peers are upgraded to this release");
-        }
         if !self.replica.is_fully_replicated() || !self.ports.is_set_in_sync(to) {
             // Migrating now could reduce a file's redundancy.
             return Some(
@@ -276,8 +272,16 @@ impl Distributor {
     /// Chooses the next objects to migrate out of this replica set, which is being emptied. The
     /// inner error is the outcome of the round if it ends here instead.
     fn select_all(&self, layout: &Layout) -> Result<Result<Selection, Round>, BrickError> {
-        if layout.is_draining(self.index()) && selection::is_empty(self)? {
-            return Ok(Err(self.report_rebalance_done("")));
+        if layout.is_draining(self.index()) {
+            if !self.is_standalone()
+                && let Err(error) = crate::upgrade::root_aliases::remove_all(self)
+            {
+                tracing::debug!(%error, "cannot remove the root aliases of a replica set that is \
+                    being removed; will retry");
+            }
+            if selection::is_empty(self)? {
+                return Ok(Err(self.report_rebalance_done("")));
+            }
         }
         self.rebalancer.progress.lock().is_done = false;
         let Some(survey) = selection::survey(self, Goal::Drain, || self.may_rebalance())? else {

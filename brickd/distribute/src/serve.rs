@@ -10,19 +10,18 @@ use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::OpClass;
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{self, Hello, Request, Role};
+use mortar_proto::data::{self, Hello, Request};
 use mortar_proto::service_locks::ServiceLockStanding;
 
+use super::Distributor;
 use super::core::{generation, invalidation, location, migration, operation, other_sets, recovery};
-use super::{Distributor, compat};
 
 /// Maximum number of directory entries read to find the name of a file for `PATHINFO_XATTR`.
 const PATHINFO_ENTRIES_MAX: usize = 20_000;
 
 impl RequestHandler for Distributor {
-    fn refusal(&self, hello: &Hello) -> Option<&'static str> {
-        let layout = self.layout.get().filter(|_| hello.role() == Role::Client)?;
-        compat::v0_2::admit_or_refuse_client(self, &layout, hello.version_support().level)
+    fn refusal(&self, _: &Hello) -> Option<&'static str> {
+        None
     }
 
     fn layout_version(&self) -> u64 {

@@ -12,7 +12,6 @@
 //! retries the operation.
 
 mod acl;
-mod compat;
 mod confinement;
 mod context;
 mod copy_range;
@@ -55,9 +54,9 @@ use crate::Origin;
 use crate::keys::{Keys, keys_of_all};
 use crate::session_state::SessionAccess;
 
-pub use compat::v0_2::{ForwardingAction, Redirect};
 pub use copy_range::COPY_RANGE_BYTES_MAX;
 pub use cross_set::detach::unseen_rename;
+pub use cross_set::forwarding::{ForwardingAction, Redirect};
 pub use cross_set::migrating::{Member, Migrations};
 pub use cross_set::remote::{
     INTERNAL_DIR_MODE, OtherSets, Prerequisite, addresses_internal_object, hidden_pointer_removal,

@@ -159,10 +159,8 @@ fn sync_forgotten(
         return Ok(Ok(()));
     }
     for other in unknown {
-        match request_sync(set, other, OpKind::SyncBricks(SyncBricks {}))? {
-            // A set that runs an older release may lack that operation.
-            Ok(()) | Err(FsError::Invalid | FsError::NotImplemented | FsError::NotSupported) => {}
-            Err(error) => return Ok(Err(error)),
+        if let Err(error) = request_sync(set, other, OpKind::SyncBricks(SyncBricks {}))? {
+            return Ok(Err(error));
         }
         set.sessions(|it| it.mark_set_synced(other));
     }

@@ -19,7 +19,6 @@ use mortar_proto::data::change::Step;
 use mortar_proto::data::migrate::Action;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{Op, SetXattrStep};
-use mortar_proto::wire::LEVEL_MIGRATIONS;
 use mortar_sys::{MayBeEmpty, OftenEmpty, OftenEmptyGuard};
 
 use super::migration::SkipReason;
@@ -152,7 +151,6 @@ pub(super) fn needs_recovery(set: &Distributor) -> bool {
         || (set.generation.is_outdated() || is_unregistered())
             && recent_outcome(set).is_none()
             && !set.is_standalone()
-            && set.pool_level() >= LEVEL_MIGRATIONS
 }
 
 /// Returns whether the last attempt to raise the set's generation number succeeded. Returns `None`

@@ -184,8 +184,8 @@ pub fn receive(set: &Distributor, op: &Op) -> Result<(), NotServed> {
     if !notice.name.is_empty() {
         set.save_link_count(gfid);
     }
-    // An older release does not name the originating mount. That mount must not get ESTALE:
-    // overlayfs opens files that it has renamed, and does not retry.
+    // The sender may not know the originating mount. That mount must not get ESTALE: overlayfs
+    // opens files that it has renamed, and does not retry.
     let session_of = |mount| set.sessions(|sessions| sessions.session_of(mount));
     let by = notice.by.as_ref().map(session_of);
     let step = |away: Bytes| {

@@ -212,7 +212,7 @@ struct Run<'a> {
     skipped: Vec<SkipReason>,
 }
 
-/// Migrates a batch of objects. The pool level must be at least `LEVEL_MIGRATIONS`.
+/// Migrates a batch of objects.
 ///
 /// # Errors
 /// The reason why all objects have stayed here. If this replica is no longer primary, or the target

@@ -137,9 +137,7 @@ fn resolve_and_apply(
     let outlives_lock =
         |(request, _): &(RemoteRequest, RemoteResult)| !matches!(request, RemoteRequest::Stat(..));
     let attempt = layout.map_or(0, |_| set.now().as_nanos() as u64);
-    // The names in `replies` depend on it.
-    let level = layout.map_or(0, |_| set.pool_level());
-    let pending_link = set.pending_links.begin(operation, attempt, level);
+    let pending_link = set.pending_links.begin(operation, attempt);
     let epoch = pending_link.as_ref().map(|_| set.epoch());
     let is_same_epoch = || epoch == Some(set.epoch());
     let link_intent = pending_link.as_ref().map(|it| LinkIntent {
@@ -151,7 +149,6 @@ fn resolve_and_apply(
         let others = others.map(|it| OtherSets {
             attempt,
             declined,
-            level,
             link_intent,
             ..it
         });

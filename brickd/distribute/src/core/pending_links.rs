@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 use brickd_replica::Operation;
 use mortar_common::Gfid;
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::wire::LEVEL_SPILL;
 use mortar_sys::Mutex;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -24,17 +23,12 @@ pub(super) struct PendingLink<'a> {
 impl PendingLinks {
     /// Chooses the gfid of the cross-set entry that transmission number `attempt` of `operation`
     /// will create, and registers it until the result is dropped. Returns `None` unless `operation`
-    /// is a client's link of an unnamed file and the pool `level` allows link intents.
-    pub(super) fn begin(
-        &self,
-        operation: &Operation<'_>,
-        attempt: u64,
-        level: u32,
-    ) -> Option<PendingLink<'_>> {
+    /// is a client's link of an unnamed file.
+    pub(super) fn begin(&self, operation: &Operation<'_>, attempt: u64) -> Option<PendingLink<'_>> {
         let Some(OpKind::Link(link)) = &operation.op.op else {
             return None;
         };
-        let has_intent = link.unnamed && !operation.request.for_set && level >= LEVEL_SPILL;
+        let has_intent = link.unnamed && !operation.request.for_set;
         let object = link.gfid.filter(|_| has_intent)?;
         let number = xxh3_64_with_seed(&attempt.to_le_bytes(), operation.origin.stable_hash());
         // Number 0 is reserved for pointer directories.

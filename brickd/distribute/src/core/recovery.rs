@@ -4,7 +4,6 @@
 //! so a crash at any point only makes the next primary repeat it. An intent is removed only after
 //! the other set's part is durable. A set that does not reply leaves the intent in place.
 
-pub mod compat;
 mod intent;
 mod schedule;
 
@@ -23,7 +22,7 @@ use self::intent::{Intent, Notice, Progress};
 use super::{generation, migration};
 use crate::Distributor;
 
-pub(super) use self::intent::gfids_named_in;
+pub use self::intent::gfids_named_in;
 pub use self::schedule::{IntentKind, Schedule};
 
 /// Timeout of a request to another replica set.
@@ -45,8 +44,7 @@ pub fn begin_if_due(set: &Distributor, kind: IntentKind) -> bool {
         _ if generation::is_behind(set) => return false,
         // These block other operations, so they do not wait for the grace period after a failover.
         IntentKind::Rename | IntentKind::Decision | IntentKind::Pointer => {}
-        IntentKind::Forward | IntentKind::UnlinkTarget if is_reclaiming => return false,
-        IntentKind::Forward => {}
+        IntentKind::UnlinkTarget if is_reclaiming => return false,
         IntentKind::PendingUnlink => {
             if !set.sessions(|it| it.overdue_unlinks(set.uptime_ms()).is_empty()) {
                 set.recovery.request(kind);
@@ -196,14 +194,8 @@ fn deliver_durably(set: &Distributor, to: SetIndex, notices: &[Notice]) -> Vec<d
     let Some(object) = to_sync.next() else {
         return results;
     };
-    // The set may have lost power since it replied. Its fsync would then succeed without the changes.
-    let delivered = notices.iter().zip(&results);
-    let to_repeat = delivered.filter(|(notice, result)| notice.must_be_confirmed(result));
-    let mut ops: Vec<_> = to_repeat.map(|(notice, _)| notice.op()).collect();
-    ops.push(OpKind::fsync(object).into());
-    let count = ops.len();
-    match set.request(to, ops, &[], REMOTE_TIMEOUT) {
-        Some(done) if done.len() == count && done.iter().all(|it| it.errno == 0) => results,
+    match set.request(to, vec![OpKind::fsync(object).into()], &[], REMOTE_TIMEOUT) {
+        Some(done) if done.first().is_some_and(|it| it.errno == 0) => results,
         // A set that was lost or removed has no intents.
         Some(done)
             if object == Gfid::RENAME_INTENTS && done.iter().any(|it| it.errno == libc::ESTALE) =>

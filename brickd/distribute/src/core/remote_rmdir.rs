@@ -2,7 +2,7 @@
 //!
 //! That set removes the directory first, and this one then removes its pointer. Beforehand the pointer is durably
 //! marked, so that recovery can tell an interrupted rmdir from a directory that the other set has lost. The mark is
-//! the pointer's mtime, which no client sees and no older release reads.
+//! the pointer's mtime, which no client sees.
 
 use std::collections::VecDeque;
 

@@ -15,7 +15,6 @@ use mortar_common::Gfid;
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_proto::data;
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::wire::LEVEL_SPILL;
 use mortar_sys::{Mutex, now_ms};
 use tracing::info;
 
@@ -309,9 +308,6 @@ impl Distributor {
         stuck: &HashSet<Gfid>,
     ) -> Result<Selection, Outlook> {
         let layout = self.layout().ok_or(Outlook::Nothing)?;
-        if self.pool_level() < LEVEL_SPILL {
-            return Err(self.end_spill("not all peers are upgraded to this release"));
-        }
         if self.sessions(|it| it.reclaim()) == Reclaim::Running {
             return Err(Outlook::Soon);
         }

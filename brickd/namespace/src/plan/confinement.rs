@@ -30,7 +30,7 @@ impl Context<'_> {
             {
                 return Ok(());
             }
-            // A directory move takes this lock while older clients are admitted.
+            // A directory move takes this lock while the volume admits old clients.
             Op::Setlock(_)
                 if target == Some(Gfid::ROOT)
                     && self.others.is_some_and(|it| it.layout.admits_old_clients()) =>

@@ -8,14 +8,13 @@ use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Create, CreateStep, Object, OpenStep, Presence, SplitBrainWork};
 use mortar_proto::registry::Limits;
-use mortar_proto::wire::LEVEL_PLACEMENT;
 
 use super::acl::{self, Acl, Inherited};
 use super::context::{
     DIRECTORY_OBJECTS, METADATA_BYTES, PERMISSIONS, S_IFDIR, S_IFLNK, S_IFMT, S_IFREG,
     has_xattr_kind,
 };
-use super::cross_set::remote::{Dentry, OtherSets, PointerEntry};
+use super::cross_set::remote::{Dentry, PointerEntry};
 use super::cross_set::versions_dir::check_takes_pointers;
 use super::xattr::xattr_value;
 use super::{Context, PlanError, Planned};
@@ -77,7 +76,7 @@ pub(super) fn create(op: &Create, context: &Context<'_>) -> Result<Box<Planned>,
         S_IFDIR => DIRECTORY_OBJECTS,
         _ => 1,
     };
-    // An older client expects a file without a name in the set of its directory.
+    // A client that names no second session expects an unnamed file in the set of its directory.
     let is_local = !has_name && op.session_there == 0 || context.has_home_here(gfid, op.home);
     match is_local {
         true => context.check_space(bytes, objects)?,
@@ -245,16 +244,13 @@ fn check_target(mode: u32, target: &[u8], limits: Limits) -> Result<(), PlanErro
 
 /// Returns the placement policy xattr that a new subdirectory inherits from `parent`. The policy
 /// selects the replica set of new objects. Returns an empty value if `parent` has no valid policy,
-/// the volume has only one replica set, or a peer runs a release without policy inheritance.
+/// or the volume has only one replica set.
 fn inherited_placement(
     parent: &Object,
     parent_gfid: Gfid,
     context: &Context<'_>,
 ) -> Result<Bytes, PlanError> {
-    // A replica running an older release would not apply the inherited policy.
-    let is_supported = |others: &OtherSets<'_>| others.level >= LEVEL_PLACEMENT;
-    if !context.others.as_ref().is_some_and(is_supported) || !has_xattr_kind(parent, Presence::User)
-    {
+    if context.others.is_none() || !has_xattr_kind(parent, Presence::User) {
         return Ok(Bytes::new());
     }
     let value = xattr_value(parent_gfid, PlacementPolicy::XATTR.as_bytes(), context)?;

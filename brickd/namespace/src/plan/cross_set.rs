@@ -3,6 +3,7 @@
 
 pub(super) mod detach;
 pub(super) mod exchange_between_sets;
+pub(super) mod forwarding;
 mod internal_dirs;
 pub(super) mod migrating;
 pub(super) mod pointer_target;

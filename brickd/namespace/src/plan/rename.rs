@@ -7,7 +7,7 @@ use mortar_proto::data::{Object, Rename, RenameMode, RenameStep, SplitBrainWork}
 
 use super::context::check_name;
 use super::cross_set::remote::{Dentry, PointerEntry};
-use super::cross_set::rename_pointer::{check_mode_supported, check_replaced, move_pointer};
+use super::cross_set::rename_pointer::{check_replaced, move_pointer};
 use super::cross_set::rename_source::plan_source;
 use super::rename_exchange::{End, exchange};
 use super::unlink::{check_empty, without_links};
@@ -83,9 +83,6 @@ fn plan_cross_set(op: &Rename, context: &Context<'_>) -> Result<Option<Plan>, Pl
         dentry
             .object()
             .map_or(Ok(()), |it| context.check_no_pending_rename(it))?;
-        if let Dentry::Remote(_) = dentry {
-            check_mode_supported(how, context)?;
-        }
     }
     if how == RenameMode::RenameExchange {
         let end = |parent, name, dentry| End {

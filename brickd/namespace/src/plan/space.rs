@@ -173,23 +173,13 @@ pub fn per_set_share(disk: StatFs) -> StatFs {
 
 /// Combines the `statfs` figures of two replicas: block counts come from the disk with less free
 /// space, inode counts from the disk with fewer free inodes.
-///
-/// Older releases report only free space (`blocks` is 0). Such a report caps the free space of the
-/// other disk.
 pub fn min_statfs(one: StatFs, other: StatFs) -> StatFs {
     let free = |disk: &StatFs| disk.blocks_available.saturating_mul(disk.block_size);
-    let (mut less, more) = match free(&one) <= free(&other) {
-        true => (one, other),
-        false => (other, one),
+    let less = if free(&one) <= free(&other) {
+        one
+    } else {
+        other
     };
-    if less.blocks == 0 && more.block_size > 0 {
-        let excess = (free(&more) - free(&less)).div_ceil(more.block_size);
-        less = StatFs {
-            blocks_free: more.blocks_free.saturating_sub(excess),
-            blocks_available: more.blocks_available.saturating_sub(excess),
-            ..more
-        };
-    }
     // A total of 0 inodes means that the file system does not count them.
     let fewer = match (one.files, other.files) {
         (0, _) => other,
@@ -262,23 +252,5 @@ mod tests {
         let uncounted = disk(400, 300, 0, 0);
         assert_eq!(min_statfs(large, uncounted), shown);
         assert_eq!(min_statfs(uncounted, uncounted), uncounted);
-    }
-
-    #[test]
-    fn older_release_reports_only_free_space() {
-        let reported = StatFs {
-            block_size: 1,
-            blocks_available: 100 * 4096 + 1,
-            ..StatFs::default()
-        };
-        let whole = disk(1000, 900, 50, 10);
-        let shown = StatFs {
-            blocks_free: 105,
-            blocks_available: 100,
-            ..whole
-        };
-        assert_eq!(min_statfs(whole, reported), shown);
-        let full = disk(1000, 7, 50, 10);
-        assert_eq!(min_statfs(full, reported), full);
     }
 }

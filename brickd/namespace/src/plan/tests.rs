@@ -119,7 +119,6 @@ impl TestSet {
                 migrations: &self.migrations,
                 migration: None,
                 link_intent: None,
-                level: mortar_proto::wire::LEVEL,
             }),
         }
     }

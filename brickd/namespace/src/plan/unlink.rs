@@ -5,7 +5,6 @@ use mortar_common::name::SPLIT_BRAIN_TEMP_SUFFIX;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Object, ReadDir, RmDir, RmDirStep, Unlink, UnlinkStep};
-use mortar_proto::wire::LEVEL_REMOTE_ENTRIES;
 
 use super::context::check_name;
 use super::cross_set::remote::{
@@ -80,9 +79,7 @@ pub(super) fn unlink_local(
 /// Returns whether another replica set has already reported that the link `name` of `file` is to be
 /// unlinked. The file's ctime was updated at that time.
 fn is_announced(file: Gfid, name: &[u8], context: &Context<'_>) -> bool {
-    context
-        .others
-        .is_some_and(|it| it.level >= LEVEL_REMOTE_ENTRIES)
+    context.others.is_some()
         && context.query_state(|sessions| sessions.has_pending_unlink(file, name))
 }
 

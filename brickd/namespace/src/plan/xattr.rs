@@ -52,7 +52,7 @@ pub(super) fn set(op: &SetXattr, context: &Context<'_>) -> Result<Box<Planned>, 
     if op.name == "security.capability" && !is_valid_capability(value) {
         return Err(FsError::Invalid.into());
     }
-    // A merge replays values that were already accepted, possibly by an older release.
+    // A merge replays values that were already accepted.
     if op.name == PlacementPolicy::XATTR.as_bytes() && context.split == SplitBrainWork::None {
         check_placement_policy(&object, value)?;
     }

@@ -20,10 +20,11 @@ use super::super::reconcile::holdings;
 use super::super::recovery::IntentKind;
 use super::super::{
     generation, key_of, list_entries, list_objects, make_durable, op, order_planned, other_sets,
-    root_aliases, sync_bricks,
+    sync_bricks,
 };
 use super::{REMOTE_TIMEOUT, SkipReason, messages, record, source};
 use crate::Distributor;
+use crate::upgrade::root_aliases;
 
 /// The space that a new object needs at least.
 const OBJECT_BYTES: u64 = 8192;
@@ -77,7 +78,7 @@ fn clear_root(set: &Distributor, record: Record) -> Result<KeyGuard<'_>, SkipRea
         return Err(FsError::NotEmpty.into());
     }
     record::remove_root_pointers(set)?;
-    root_aliases::remove_except(set, |_, _| false)?;
+    root_aliases::remove_all(set)?;
     Ok(lock)
 }
 

@@ -98,12 +98,8 @@ pub(super) fn has_same_data(
     };
     while piece.offset < size {
         let message = (Action::Digest(piece), &[][..]);
-        let theirs = match migration::send(set, (other, Gfid::MIGRATIONS), message, REMOTE_TIMEOUT)
-        {
-            // That set runs an older release.
-            Err(SkipReason::Transient(FsError::Invalid)) => return Ok(false),
-            reply => PieceDigest::decode(reply?).map_err(|_| FsError::Io)?,
-        };
+        let reply = migration::send(set, (other, Gfid::MIGRATIONS), message, REMOTE_TIMEOUT)?;
+        let theirs = PieceDigest::decode(reply).map_err(|_| FsError::Io)?;
         let ours = theirs.sum.map(|_| digest(set, &piece));
         let Some(ours) = ours.filter(|it| it.sum == theirs.sum) else {
             return Ok(false);

@@ -8,14 +8,13 @@
 //! | local pointer | a pointer to an object of this set | collapsing the pointer |
 //! | rmdir | the mtime of a pointer | removing the pointer if its directory is gone |
 //! | migration | a directory in [`Gfid::MIGRATIONS`] | finishing or aborting the migration |
-//! | forward | a pointer in [`Gfid::FORWARDING`] | redirecting the file's directory entry |
 //! | unlink target | a deleted pointer or a link intent, kept as an orphan | unlinking its target |
 //! | pending unlink | the session state | the other set's unlink, or finding that its entry is back |
 //! | generation | an xattr of [`Gfid::POINTERS`] | reconciling the set, or raising the generation |
 
 use brickd_namespace::keys::Keys;
 use brickd_namespace::plan::{
-    Decision, PlanError, Redirect, RemoteObject, hidden_pointer_removal, pointer_dir_of,
+    Decision, PlanError, RemoteObject, hidden_pointer_removal, pointer_dir_of,
 };
 use brickd_namespace::session_state::PendingUnlink;
 use brickd_replica::NotServed;
@@ -28,7 +27,6 @@ use mortar_common::{FsError, Gfid, Pointer, pointer};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, FreeStep, Object, Op, Unlink};
-use mortar_proto::wire::LEVEL_MIGRATIONS;
 use tracing::warn;
 
 use super::super::invalidation::{cancel_pending_unlink, load_pointer};
@@ -37,9 +35,9 @@ use super::super::{
     confirm, generation, has_migrated, key_of, list_entries, make_durable, migration, op, order_if,
     order_planned, reconcile, remote_rmdir, request_one,
 };
-use super::compat::v0_2::forwarding;
 use super::{IntentKind, REMOTE_TIMEOUT};
 use crate::Distributor;
+use crate::upgrade::forwarding;
 
 /// The durable record of unfinished work that involves another replica set.
 #[derive(Clone, Debug)]
@@ -64,8 +62,6 @@ pub enum Intent {
     },
     /// Objects are migrating into or out of this set.
     Migration(Record),
-    /// This file, whose directory entry is in another set, has migrated or has failed to.
-    Forward(Gfid),
     /// The pointer with this gfid is deleted, but its target is not unlinked yet.
     UnlinkTarget(Gfid),
     /// Another set has announced this unlink, and has not sent it. A power loss may have brought the entry back.
@@ -92,8 +88,6 @@ pub struct Notice {
 enum RemoteChange {
     /// Unlinks the target of the deleted pointer with this gfid.
     Unlink(Gfid, Pointer),
-    /// Redirects the pointer to a file that has migrated.
-    Redirect(Box<Redirect>),
     /// Checks that the rename intent of this decision is gone.
     EndRename(Decision),
     /// Checks that the pointer with this gfid, which belongs to the unlink, is still deleted.
@@ -103,12 +97,9 @@ enum RemoteChange {
 impl Intent {
     /// Lists this replica set's intents (records of unfinished cross-set operations) of `kind`.
     pub(super) fn list(set: &Distributor, kind: IntentKind) -> Result<Vec<Intent>, NotServed> {
-        let named_in = |directory, intent: fn(Gfid) -> Intent| {
-            Ok(gfids_named_in(set, directory)?.map(intent).collect())
-        };
         let listed: Result<_, BrickError> = match kind {
-            IntentKind::Rename => named_in(Gfid::RENAME_INTENTS, Intent::Rename),
-            IntentKind::Forward => named_in(Gfid::FORWARDING, Intent::Forward),
+            IntentKind::Rename => gfids_named_in(set, Gfid::RENAME_INTENTS)
+                .map(|all| all.map(Intent::Rename).collect()),
             IntentKind::Decision => {
                 list_entries(set, Gfid::DECISIONS, Gfid::DECISIONS).map(|all| {
                     let decisions = all.iter().filter_map(|it| Decision::from_name(&it.name));
@@ -190,7 +181,6 @@ impl Intent {
                 };
                 settled.map_err(|reason| NotServed::not_ready(reason.to_string()))?;
             }
-            Intent::Forward(file) => return forwarding::advance(set, *file),
             Intent::UnlinkTarget(pointer_id) => return advance_unlink(set, *pointer_id),
         }
         Ok(Progress::Settled)
@@ -198,14 +188,6 @@ impl Intent {
 }
 
 impl Notice {
-    /// Returns the notice that sends `redirect` to the set that holds the file's directory entry.
-    pub(super) fn of_redirect(redirect: Box<Redirect>) -> Notice {
-        Notice {
-            to: redirect.entry_set,
-            change: RemoteChange::Redirect(redirect),
-        }
-    }
-
     /// Returns the operation that delivers this notice to the other replica set.
     pub(super) fn op(&self) -> Op {
         op(match &self.change {
@@ -214,7 +196,6 @@ impl Notice {
                 name: Bytes::copy_from_slice(&pointer.remote_name),
                 gfid: Some(pointer.object),
             }),
-            RemoteChange::Redirect(redirect) => OpKind::Repoint(redirect.repoint.clone()),
             RemoteChange::EndRename(decision) => return OpKind::getattr(decision.intent).into(),
             RemoteChange::DeletePointer(id, _) => return OpKind::getattr(*id).into(),
         })
@@ -225,27 +206,13 @@ impl Notice {
     pub(super) fn object_to_sync(&self, result: &data::Result) -> Option<Gfid> {
         match (&self.change, result.errno) {
             (RemoteChange::Unlink(_, pointer), 0) => Some(Gfid::link_dir_of(&pointer.remote_name)),
-            (RemoteChange::Redirect(redirect), 0) => redirect.repoint.pointer,
             (RemoteChange::EndRename(_), libc::ESTALE) => Some(Gfid::RENAME_INTENTS),
             (
                 RemoteChange::Unlink(..)
-                | RemoteChange::Redirect(_)
                 | RemoteChange::EndRename(_)
                 | RemoteChange::DeletePointer(..),
                 _,
             ) => None,
-        }
-    }
-
-    /// Returns whether this notice must be sent again in the request that syncs it, which is so for
-    /// a redirect whose `result` is a success. A lost redirect makes a file unreachable, whereas a
-    /// lost unlink only leaks space.
-    pub(super) fn must_be_confirmed(&self, result: &data::Result) -> bool {
-        match self.change {
-            RemoteChange::Redirect(_) => result.errno == 0,
-            RemoteChange::Unlink(..)
-            | RemoteChange::EndRename(_)
-            | RemoteChange::DeletePointer(..) => false,
         }
     }
 
@@ -288,7 +255,6 @@ impl Notice {
                     will retry");
                 Ok(Progress::Postponed)
             }
-            (RemoteChange::Redirect(redirect), errno) => forwarding::conclude(set, redirect, errno),
         }
     }
 }
@@ -352,9 +318,6 @@ fn collapse(
     (directory, name): (Gfid, &Bytes),
     object: Gfid,
 ) -> Result<(), PlanError> {
-    if set.pool_level() < LEVEL_MIGRATIONS {
-        return Ok(());
-    }
     let keys = Keys::for_entry(directory, name).union(&key_of(object));
     order_planned(set, None, keys, |context| {
         // A migration may have just detached it.

@@ -15,8 +15,6 @@ pub enum IntentKind {
     Pointer,
     /// A migration into or out of this set.
     Migration,
-    /// A migration that has left a forwarding record: see [`super::compat::v0_2`].
-    Forward,
     /// A deleted pointer whose target is still linked in its home set.
     UnlinkTarget,
     /// An unlink that another set has announced some time ago, and has not sent.
@@ -27,12 +25,11 @@ pub enum IntentKind {
 
 impl IntentKind {
     /// All kinds.
-    pub const ALL: [IntentKind; 8] = [
+    pub const ALL: [IntentKind; 7] = [
         IntentKind::Rename,
         IntentKind::Decision,
         IntentKind::Pointer,
         IntentKind::Migration,
-        IntentKind::Forward,
         IntentKind::UnlinkTarget,
         IntentKind::PendingUnlink,
         IntentKind::Generation,

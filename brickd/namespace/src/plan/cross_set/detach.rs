@@ -5,6 +5,7 @@
 //! of the same name, and no timestamp changes. A crash leaves at most such a hidden pointer.
 
 use bytes::Bytes;
+use mortar_common::link_dir::LinkDir;
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid, Pointer, pointer};
 use mortar_proto::data::change::Step;
@@ -86,7 +87,7 @@ impl Context<'_> {
             name,
             pointer_id,
             entry_set.0,
-            self.link_dir_for(parent),
+            LinkDir::for_entry_of(parent),
         ));
         if self.store.object(pointer_id).is_ok() {
             // An interrupted attempt has left it for a deferred unlink.
@@ -110,7 +111,7 @@ impl Context<'_> {
             pointer_id,
             dir: pointer_dir_of(parent),
             pointer,
-            shown_in: self.directory_to_timestamp(parent),
+            shown_in: Some(parent),
             is_last_link: true,
         };
         Ok((steps, entry))

@@ -7,7 +7,6 @@ use mortar_common::name::{POINTERS_DIR, REMOTE_DIR, check_entry_name};
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{CreateStep, Object};
-use mortar_proto::wire::LEVEL_MIGRATIONS;
 
 use super::remote::{INTERNAL_DIR_MODE, Prerequisite, pointer_dir_of};
 use crate::plan::context::{S_IFDIR, lookup};
@@ -18,12 +17,10 @@ const SMALL_DIRECTORY_BYTES: u64 = 4096;
 
 impl Context<'_> {
     /// Returns whether the internal `directory` is so large that a disk might refuse a new name in
-    /// it, and all peers support the precautions against that. The exact limit depends on the
-    /// disk's file system type and on the hashes of the names.
+    /// it. The exact limit depends on the disk's file system type and on the hashes of the names.
     pub(super) fn may_become_full(&self, directory: Gfid) -> bool {
         let is_large = |it: Object| it.size > SMALL_DIRECTORY_BYTES;
-        self.others.is_some_and(|it| it.level >= LEVEL_MIGRATIONS)
-            && self.store.object(directory).is_ok_and(is_large)
+        self.store.object(directory).is_ok_and(is_large)
     }
 
     /// Returns the gfid of the internal directory for those entries of `directory` that point to
@@ -89,15 +86,6 @@ impl Context<'_> {
             }
         }
         Ok(dir.gfid())
-    }
-
-    /// Returns the hidden directory in which to link an object whose new directory entry is in
-    /// `parent`, in another replica set than the object.
-    pub(in crate::plan) fn link_dir_for(&self, parent: Gfid) -> LinkDir {
-        match self.others.is_some_and(|it| it.level >= LEVEL_MIGRATIONS) {
-            true => LinkDir::for_entry_of(parent),
-            false => LinkDir::Top,
-        }
     }
 
     /// Checks that the internal directory `gfid` exists.

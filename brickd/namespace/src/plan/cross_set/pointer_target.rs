@@ -20,7 +20,7 @@ pub(in crate::plan) fn create_pointer_target(
     let gfid = step.gfid.ok_or(FsError::Invalid)?;
     let is_draining = context.others.is_some_and(|it| it.migrations.is_draining());
     let is_quarantine = step.name.starts_with(QUARANTINE_DIR.as_bytes());
-    if is_draining && !is_quarantine || !op.relocated && !context.has_home_here(gfid, op.home) {
+    if is_draining && !is_quarantine || !context.has_home_here(gfid, op.home) {
         // The client has an older layout. It retries the create in another set.
         return Err(FsError::SetDown.into());
     }
@@ -41,18 +41,11 @@ pub(in crate::plan) fn create_pointer_target(
         Some(_) => return Err(FsError::Exists.into()),
         None => {}
     }
-    if !op.relocated && context.store.object(gfid).is_ok() {
+    if context.store.object(gfid).is_ok() {
         // An earlier transmission chose another link name. The client retries with a new gfid.
         return Err(FsError::SetDown.into());
     }
     context.check_new_gfid((gfid, op.home), away, &step.name)?;
-    if op.relocated && context.store.object(gfid).is_ok() {
-        return Err(FsError::Exists.into());
-    }
-    if op.relocated && context.forwarding_record(gfid)?.is_some() {
-        // The object is migrating back before its last migration has been settled.
-        return Err(FsError::Again.into());
-    }
     context.check_space(METADATA_BYTES, DIRECTORY_OBJECTS)?;
     let created = CreateStep {
         parent: Some(context.ensure_link_dir(&step.name)?),

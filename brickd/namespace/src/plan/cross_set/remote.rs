@@ -32,12 +32,12 @@
 
 use brickd_store::brick::store::Store;
 use bytes::Bytes;
+use mortar_common::link_dir::LinkDir;
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{FsError, Gfid, Pointer, pointer};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, CreateStep, MakeAway, Object, Op, Presence, UnlinkStep};
-use mortar_proto::wire::LEVEL_OPEN_FILES;
 
 use super::remote_request::{RemoteRequest, RemoteResult};
 use super::unnamed::LinkIntent;
@@ -79,8 +79,6 @@ pub struct OtherSets<'a> {
     pub migration: Option<Gfid>,
     /// The requests already sent to other sets for this client request, with their replies.
     pub replies: &'a [(RemoteRequest, RemoteResult)],
-    /// The pool level: see `LEVEL` in `proto/src/wire.rs`.
-    pub level: u32,
     /// Set if the operation links an unnamed file.
     pub link_intent: Option<LinkIntent<'a>>,
 }
@@ -300,7 +298,7 @@ impl Context<'_> {
         }
         let at = self.pointer_in(pointer_dir_of(parent), name)?;
         Ok(at.map(|at| PointerEntry {
-            shown_in: self.directory_to_timestamp(parent),
+            shown_in: Some(parent),
             ..at
         }))
     }
@@ -388,16 +386,9 @@ impl Context<'_> {
         let pointer_id = object.pointer(request.max(1));
         (
             pointer_id,
-            pointer::build_remote_name(name, pointer_id, this, self.link_dir_for(parent)).into(),
+            pointer::build_remote_name(name, pointer_id, this, LinkDir::for_entry_of(parent))
+                .into(),
         )
-    }
-
-    /// Returns `Some(directory)` if adding or removing a cross-set entry (one whose object is in
-    /// another replica set) must update the timestamps of `directory`. Returns `None` in a
-    /// single-set volume, or while a peer may run a release too old for such updates.
-    pub(in crate::plan) fn directory_to_timestamp(&self, directory: Gfid) -> Option<Gfid> {
-        let others = self.others.as_ref()?;
-        (others.level >= LEVEL_OPEN_FILES).then_some(directory)
     }
 
     /// Plans creating an entry in `parent`, under the unused `name`, that points to an object in
@@ -409,7 +400,7 @@ impl Context<'_> {
         pointer: &Pointer,
     ) -> Result<Box<Planned>, PlanError> {
         let step = CreateStep {
-            shown_in: self.directory_to_timestamp(parent),
+            shown_in: Some(parent),
             ..self.pointer_step((parent, name), pointer_id, pointer)?
         };
         Ok(Planned::disk(Step::Create(step), vec![parent]))

@@ -84,8 +84,8 @@ impl Decision {
     }
 
     /// Returns the identity under which this set records its decision on `op`, a rename from
-    /// another replica set. Returns `None` if `op` names no rename intent, as from a peer below
-    /// `LEVEL_MIGRATIONS`.
+    /// another replica set. Returns `None` if `op` names no rename intent, because that has
+    /// no attempt number.
     pub(in crate::plan) fn of(op: &Arrive) -> Option<Self> {
         let source = SetIndex(op.intent_set);
         op.intent.map(|intent| Decision { intent, source })

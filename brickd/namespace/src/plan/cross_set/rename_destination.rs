@@ -54,7 +54,7 @@ pub(in crate::plan) fn plan_destination(
     };
     let mut plan = match decision {
         Some(decision) => arrival.decide(decision)?,
-        None => arrival.plan_for_older_peer()?,
+        None => arrival.plan_without_decision()?,
     };
     if let Plan::Ready(planned) = &mut plan {
         planned.touched.retain(|gfid| !is_internal(*gfid));
@@ -103,9 +103,12 @@ impl Arrival<'_> {
         decision.record(verdict, context)
     }
 
-    /// Plans the destination half of a rename for an older peer, whose request names no intent
-    /// record. A duplicate request is recognized only by the entry that it has created.
-    fn plan_for_older_peer(&self) -> Result<Plan, PlanError> {
+    /// Plans the destination half of a rename whose intent has no attempt number, so that the
+    /// request does not name it. A duplicate is recognized only by the entry that it has created.
+    ///
+    /// Such intents are stored on bricks, and the previous release still writes them while it does
+    /// not know the level of a peer.
+    fn plan_without_decision(&self) -> Result<Plan, PlanError> {
         let is_aborting = self
             .staged
             .as_ref()

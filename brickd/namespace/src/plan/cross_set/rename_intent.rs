@@ -19,8 +19,8 @@ use crate::plan::{Context, PlanError};
 pub(in crate::plan) struct RenameIntent {
     /// Identifies the client operation that started the rename.
     pub origin: Origin,
-    /// Distinguishes the intents of one operation. It is `None` below `LEVEL_MIGRATIONS`, and the
-    /// destination set then records no decision.
+    /// Distinguishes the intents of one operation. Only an earlier release writes an intent
+    /// without it. The destination set then records no decision.
     pub attempt: Option<u64>,
     /// The requested rename; `gfid` is always set. In an exchange, `replaces` is the other object.
     pub rename: Rename,
@@ -44,7 +44,6 @@ impl RenameIntent {
             .map(|gfid| gfid.unwrap_or_default());
         let how = rename.how;
         let mut head = format!("{session} {slot} {seq} {index} {how} {object} {from} {to}");
-        // Older releases ignore the optional fields.
         head.extend(rename.replaces.map(|it| format!(" {it}")));
         head.extend((rename.to_home != 0).then(|| format!(" home={}", rename.to_home)));
         head.extend(

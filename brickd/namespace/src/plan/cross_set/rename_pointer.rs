@@ -4,11 +4,10 @@ use bytes::Bytes;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{LinkStep, Object, Rename, RenameMode, RenameStep, UnlinkStep};
-use mortar_proto::wire::{LEVEL_MIGRATIONS, LEVEL_REMOTE_ENTRIES};
 
 use super::remote::{Dentry, PointerEntry, Prerequisite};
 use super::remote_request::RemoteObject;
-use crate::plan::unlink::{check_empty, rmdir_local, rmdir_remote, unlink_local, without_links};
+use crate::plan::unlink::{check_empty, rmdir_local, rmdir_remote, without_links};
 use crate::plan::whiteout::Whiteout;
 use crate::plan::{Context, Plan, PlanError, Planned, Work};
 
@@ -35,7 +34,7 @@ pub(in crate::plan) fn move_pointer(
         Dentry::Remote(_) if is_same_name => Planned::nothing(Vec::new()),
         Dentry::Absent => {
             let to = (to_parent, context.ensure_pointer_dir(to_parent)?);
-            rename(op, at, to, None, whiteout, context)
+            rename(op, at, to, None, whiteout)
         }
         Dentry::Remote(old) if old.pointer_id == at.pointer_id => {
             // An interrupted rename already replaced a local object; only the old entry is left to
@@ -52,7 +51,7 @@ pub(in crate::plan) fn move_pointer(
                 Planned::nothing(Vec::new())
             } else {
                 let to = (to_parent, old.dir);
-                let mut planned = rename(op, at, to, Some(&old), whiteout, context);
+                let mut planned = rename(op, at, to, Some(&old), whiteout);
                 planned.removed_pointers.extend(old.deferred_unlink());
                 planned
             }
@@ -72,31 +71,6 @@ pub(in crate::plan) fn move_pointer(
     planned.touched.extend([from_parent, to_parent]);
     planned.remote_objects.insert(0, at.object());
     Ok(planned.using_space_of(whiteout).into())
-}
-
-/// Fails with EXDEV for an exchange or a whiteout rename of a pointer (an entry whose object is in
-/// another replica set), until all peers support them.
-pub(in crate::plan) fn check_mode_supported(
-    how: RenameMode,
-    context: &Context<'_>,
-) -> Result<(), FsError> {
-    let has_level = context
-        .others
-        .is_some_and(|it| it.level >= LEVEL_REMOTE_ENTRIES);
-    match is_plain(how) || has_level {
-        true => Ok(()),
-        false => Err(FsError::CrossDevice),
-    }
-}
-
-/// Returns whether a rename in mode `how` leaves nothing at the old name.
-pub(in crate::plan) fn is_plain(how: RenameMode) -> bool {
-    match how {
-        RenameMode::RenameReplace | RenameMode::RenameNoreplace => true,
-        RenameMode::RenameExchange
-        | RenameMode::RenameWhiteout
-        | RenameMode::RenameWhiteoutNoreplace => false,
-    }
 }
 
 pub(in crate::plan) fn is_noreplace(how: RenameMode) -> bool {
@@ -146,7 +120,6 @@ fn rename(
     (to_parent, to): (Gfid, Gfid),
     replaced: Option<&PointerEntry>,
     whiteout: Option<&Whiteout>,
-    context: &Context<'_>,
 ) -> Box<Planned> {
     let mut step = RenameStep {
         from_parent: Some(at.dir),
@@ -159,7 +132,7 @@ fn rename(
         replaced_orphan: replaced.is_some_and(PointerEntry::needs_deferred_unlink),
         how: RenameMode::RenameReplace.into(),
         from_shown_in: at.shown_in,
-        to_shown_in: context.directory_to_timestamp(to_parent),
+        to_shown_in: Some(to_parent),
         ..RenameStep::default()
     };
     if let Some(whiteout) = whiteout {
@@ -210,9 +183,6 @@ fn replace_local(
             let rmdir = rmdir_local(to_parent, &op.to_name, gfid, object);
             (Vec::from_iter(rmdir.step().cloned()), None)
         }
-        false if context.others.is_some_and(|it| it.level < LEVEL_MIGRATIONS) => {
-            return replace_without_detaching(op, at, (to_parent, gfid, object), whiteout, context);
-        }
         false => {
             let (steps, old) = context.detach_for_rename((to_parent, &op.to_name), &object)?;
             (steps, Some(old))
@@ -220,7 +190,7 @@ fn replace_local(
     };
     let to = (to_parent, context.ensure_pointer_dir(to_parent)?);
     steps.extend(
-        rename(op, at, to, replaced.as_ref(), whiteout, context)
+        rename(op, at, to, replaced.as_ref(), whiteout)
             .step()
             .cloned(),
     );
@@ -229,27 +199,6 @@ fn replace_local(
     planned
         .removed_pointers
         .extend(replaced.map(|old| old.pointer));
-    Ok(planned)
-}
-
-/// Plans a rename of `at`, an entry for an object in another replica set, over a local file, while
-/// a peer is too old to do that in one step. Links `at` under the new name, where the file hides
-/// it, then unlinks the file, and then removes the old name.
-fn replace_without_detaching(
-    op: &Rename,
-    at: &PointerEntry,
-    (to_parent, gfid, object): (Gfid, Gfid, Object),
-    whiteout: Option<&Whiteout>,
-    context: &Context<'_>,
-) -> Result<Box<Planned>, PlanError> {
-    if let Some(link) = context.missing_hidden_link(at, to_parent, &op.to_name)? {
-        return Err(Prerequisite::Local(vec![link]).into());
-    }
-    let mut planned = unlink_local(to_parent, &op.to_name, gfid, object, context);
-    let (removal, cleanup) = remove_old_name(op, at, whiteout);
-    planned.next_steps.push(removal);
-    planned.commit_step = planned.next_steps.len();
-    planned.next_steps.extend(cleanup);
     Ok(planned)
 }
 

@@ -27,14 +27,13 @@ use mortar_proto::data::change::Step;
 use mortar_proto::data::{
     Arrive, EndMove, Rename, RenameMode, RenameStep, Result as Answered, SettledStep,
 };
-use mortar_proto::wire::LEVEL_MIGRATIONS;
 use mortar_sys::is_planted;
 
 use super::exchange_between_sets::{install, sync_step};
 use super::remote::{Dentry, PointerEntry, Prerequisite, is_dir_mode, is_internal};
 use super::remote_request::{RemoteObject, RemoteRequest};
 use super::rename_intent::RenameIntent;
-use super::rename_pointer::{is_noreplace, is_plain};
+use super::rename_pointer::is_noreplace;
 use crate::plan::context::{METADATA_BYTES, lookup};
 use crate::plan::unlink::unlink_local;
 use crate::plan::whiteout::Whiteout;
@@ -49,7 +48,7 @@ pub(in crate::plan) fn plan_source(op: &Rename, context: &Context<'_>) -> Result
     let how = RenameMode::try_from(op.how).map_err(|_| FsError::Invalid)?;
     let others = context.others.as_ref().ok_or(FsError::CrossDevice)?;
     let is_exchange = how == RenameMode::RenameExchange;
-    if !is_plain(how) && others.level < LEVEL_MIGRATIONS || is_exchange && op.to_gfid.is_none() {
+    if is_exchange && op.to_gfid.is_none() {
         return Err(FsError::CrossDevice.into());
     }
     let from_parent = context.gfid_or_previous(op.from_parent)?;
@@ -78,7 +77,7 @@ pub(in crate::plan) fn plan_source(op: &Rename, context: &Context<'_>) -> Result
     }
     let intent = RenameIntent {
         origin: others.origin,
-        attempt: (others.level >= LEVEL_MIGRATIONS).then_some(others.attempt),
+        attempt: Some(others.attempt),
         whiteout: Whiteout::of(op, from_parent, context)?,
         rename: Rename {
             from_parent: Some(from_parent),

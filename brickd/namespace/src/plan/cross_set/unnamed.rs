@@ -14,11 +14,11 @@
 //! request has its own pointer, so a late undo cannot remove the link of a later one.
 
 use bytes::Bytes;
+use mortar_common::link_dir::LinkDir;
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid, Pointer, pointer};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Create, CreateStep, Link, LinkStep, MakeAway};
-use mortar_proto::wire::LEVEL_SPILL;
 
 use super::remote::{Prerequisite, pointer_dir_of};
 use super::remote_request::{RemoteObject, RemoteRequest};
@@ -37,15 +37,12 @@ pub struct LinkIntent<'a> {
 
 impl Context<'_> {
     /// Plans creating an unnamed file in another replica set. `step` describes the create `op` as if it
-    /// were local. Fails with EOPNOTSUPP while a peer runs an older release.
+    /// were local.
     pub(in crate::plan) fn create_unnamed_remote(
         &self,
         step: CreateStep,
         op: &Create,
     ) -> Result<Box<Planned>, PlanError> {
-        if self.others.is_none_or(|it| it.level < LEVEL_SPILL) {
-            return Err(FsError::NotSupported.into());
-        }
         let create = MakeAway {
             step: Some(CreateStep {
                 parent: None,
@@ -84,7 +81,7 @@ impl Context<'_> {
             return Err(FsError::NotPermitted.into());
         }
         let (id, this) = (intent.pointer_id, self.others.map_or(0, |it| it.this));
-        let away = pointer::build_remote_name(&op.name, id, this, self.link_dir_for(parent));
+        let away = pointer::build_remote_name(&op.name, id, this, LinkDir::for_entry_of(parent));
         let pointer = Pointer {
             object,
             file_type: libc::S_IFREG,
@@ -105,7 +102,7 @@ impl Context<'_> {
             parent: nameless.parent,
             name: op.name.clone(),
             orphan: true,
-            shown_in: self.directory_to_timestamp(parent),
+            shown_in: Some(parent),
         };
         let mut planned = Planned::disk(Step::Link(commit), vec![parent]);
         planned.remote_objects = linked.objects;

@@ -1,12 +1,8 @@
 //! Reads forwarding records, and plans how each is settled.
 //!
-//! Stored state: release 0.2.0 wrote a record in [`Gfid::FORWARDING`] before it migrated a file
-//! whose directory entry is in another set: a pointer to the copy, named after the file's gfid. It
-//! has no effect until the file is gone. It is removed once the set that holds the entry has
-//! updated its pointer.
-//!
-//! Tests: `volumes_stored_by_every_release_open_intact` and
-//! `volume_check_follows_the_forwarding_record_of_a_migrated_file`.
+//! A record in [`Gfid::FORWARDING`] is a pointer to the copy of a migrating file, named after the
+//! file's gfid. It has no effect until the file is gone. Nothing creates such records, but a set
+//! serves before `brickd/distribute/src/upgrade/forwarding.rs` has settled the stored ones.
 
 use bytes::Bytes;
 use mortar_common::placement::SetIndex;
@@ -14,7 +10,7 @@ use mortar_common::{FsError, Gfid, pointer};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Repoint, UnlinkStep};
 
-use crate::plan::cross_set::remote::{PointerEntry, Prerequisite};
+use super::remote::{PointerEntry, Prerequisite};
 use crate::plan::{Context, PlanError};
 
 /// The action that resolves a forwarding record.

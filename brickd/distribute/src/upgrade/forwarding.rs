@@ -7,6 +7,8 @@
 //! Tests: `volumes_stored_by_every_release_open_intact` and
 //! `a_copy_that_changed_after_a_step_back_of_the_clock_is_kept`.
 
+use std::time::Duration;
+
 use brickd_namespace::keys::{Keys, keys_of};
 use brickd_namespace::plan::{ForwardingAction, Redirect, RemoteObject};
 use brickd_replica::NotServed;
@@ -15,51 +17,62 @@ use mortar_common::Gfid;
 use mortar_proto::data::Object;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
-use tracing::debug;
 
+use super::{Outcome, UpgradeError, or_postponed};
 use crate::Distributor;
-use crate::core::recovery::REMOTE_TIMEOUT;
-use crate::core::recovery::intent::{Notice, Progress};
+use crate::core::recovery::gfids_named_in;
 use crate::core::{inspect, key_of, order_if, request_one};
 
-/// Aborts the recorded migration of `file` if the file is still in this set. Otherwise returns the
-/// notice that redirects its directory entry.
-pub fn advance(set: &Distributor, file: Gfid) -> Result<Progress, NotServed> {
+/// Timeout of a request to another replica set.
+const REMOTE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Settles all forwarding records of this replica set.
+pub(super) fn settle_records(set: &Distributor) -> Result<Outcome, UpgradeError> {
+    let files = gfids_named_in(set, Gfid::FORWARDING)?;
+    let outcomes = files.map(|file| or_postponed(settle(set, file)));
+    Ok(outcomes.fold(Outcome::Current, Ord::max))
+}
+
+/// Aborts the recorded migration of `file` if the file is still in this set. Otherwise redirects
+/// its directory entry.
+fn settle(set: &Distributor, file: Gfid) -> Result<Outcome, UpgradeError> {
     let action = || inspect(set, &Keys::none(), |it| it.forwarding_action(file));
-    match action().map_err(|error| NotServed::not_ready(error.to_string()))? {
-        None => Ok(Progress::Settled),
+    match action()? {
+        None => {}
         Some(ForwardingAction::Abort(removal)) => {
             let keys = keys_of(&removal).union(&key_of(file));
             let guard = set.lock_keys(keys);
             if !matches!(action(), Ok(Some(ForwardingAction::Abort(now))) if now == removal) {
-                return Ok(Progress::Postponed);
+                return Ok(Outcome::Postponed);
             }
             set.order(*removal, Some(guard))?;
-            Ok(Progress::Settled)
         }
         Some(ForwardingAction::Redirect(redirect)) => {
-            Ok(Progress::Notify(Notice::of_redirect(redirect)))
+            redirect_durably(set, &redirect)?;
+            remove_record(set, redirect.removal)?;
         }
     }
+    Ok(Outcome::Completed)
 }
 
-/// Removes the record of a file's migration if `errno`, the durable result of the entry update
-/// `redirect`, is 0 or ESTALE. Any other errno postpones the removal.
-pub fn conclude(set: &Distributor, redirect: &Redirect, errno: i32) -> Result<Progress, NotServed> {
-    match errno {
+/// Makes the set that holds a migrated file's directory entry name the file's new home, unless the
+/// entry is gone.
+fn redirect_durably(set: &Distributor, redirect: &Redirect) -> Result<(), NotServed> {
+    // In a request of its own, the fsync could succeed after a power loss has dropped the change.
+    let ops = vec![
+        OpKind::Repoint(redirect.repoint.clone()).into(),
+        OpKind::fsync(redirect.repoint.pointer.unwrap_or_default()).into(),
+    ];
+    let results = set.request(redirect.entry_set, ops, &[], REMOTE_TIMEOUT);
+    let errnos = Vec::from_iter(results.iter().flatten().map(|it| it.errno));
+    match errnos[..] {
         // A missing entry does not prove that the file was deleted, so its copy is kept.
-        0 | libc::ESTALE => {
-            remove_record(set, redirect.removal.clone()).map(|()| Progress::Settled)
-        }
-        _ => {
-            debug!(
-                errno,
-                set = redirect.entry_set.0,
-                "another replica set failed to update a directory entry with the new location \
-                 of a migrated file; will retry"
-            );
-            Ok(Progress::Postponed)
-        }
+        [0, 0] | [libc::ESTALE] => Ok(()),
+        _ => Err(NotServed::not_ready(format!(
+            "replica set {} has not recorded the new location of a migrated file (errnos \
+             {errnos:?})",
+            redirect.entry_set.0
+        ))),
     }
 }
 

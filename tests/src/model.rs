@@ -254,7 +254,7 @@ fn failure_report(seed: u64, bricks: BrickOutages, ops: &[Op], why: &str) -> Str
     };
     writeln!(
         text,
-        "to reproduce: cargo run -p tests --bin model -- --cases 1 --seed {seed}{outages}"
+        "to reproduce: cargo run --profile test -p tests --bin model -- --cases 1 --seed {seed}{outages}"
     )
     .expect("writing to a String cannot fail");
     text

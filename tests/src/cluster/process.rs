@@ -362,7 +362,8 @@ fn bin_dir() -> PathBuf {
         .expect("the executable has a parent directory")
         .to_owned();
     let profile = match dir.file_name().and_then(|name| name.to_str()) {
-        Some("debug") | None => "dev",
+        // The dev profile shares this directory, but is unoptimized and serves only the demo.
+        Some("debug") | None => "test",
         Some(profile) => profile,
     };
     let mut build = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));

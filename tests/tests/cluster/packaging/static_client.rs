@@ -72,7 +72,7 @@ fn build_into(dir: &Path) {
         "/../packaging/build-static.sh"
     ));
     let is_debug = cfg!(debug_assertions);
-    build.env("PROFILE", if is_debug { "dev" } else { "release" });
+    build.env("PROFILE", if is_debug { "test" } else { "release" });
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent();
     build.env("CARGO_TARGET_DIR", target.unwrap());
     build.arg(dir);

@@ -1,7 +1,7 @@
 //! Random operation sequences give the same results on a mount as on the underlying file system.
 //!
-//! To run more sequences or to repeat one, use `cargo run -p tests --bin model -- --cases N --seed
-//! SEED`, or set `MORTAR_MODEL_CASES` and `MORTAR_MODEL_SEED` in the environment.
+//! To run more sequences or to repeat one, set `MORTAR_MODEL_CASES` and `MORTAR_MODEL_SEED`, or use
+//! `cargo run --profile test -p tests --bin model -- --cases N --seed SEED`.
 
 use tests::model::{BrickOutages, Run, run};
 use tests::scale;

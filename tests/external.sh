@@ -1,16 +1,11 @@
 #!/bin/sh
 # Runs the cluster tests that `cargo test --workspace` leaves out, and first installs the third-party programs
-# that some of them use. Needs root and Debian or a derivative. Arguments go to the test program:
+# that they use. Needs root and Debian or a derivative. The other arguments go to the test program:
 #
-#   tests/external.sh [--no-install] [FILTER]
+#   tests/external.sh [--no-install | --install-only] [--changed] [--budget SECONDS] [FILTER]
 set -eu
 cd "$(dirname "$0")/.."
 
-PACKAGES="acl attr autofs btrfs-progs busybox-static chromium curl dbench debian-archive-keyring debootstrap
-    docker-compose docker.io fio fuse3 git iptables iputils-arping libfaketime lintian nfs-kernel-server openssl postgresql
-    procps python3 python3-venv qemu-system-x86 rsync samba samba-testsuite samba-vfs-modules smbclient sqlite3
-    strace stress-ng systemd xfsprogs"
-CRATES="pjdfstest@0.2.2 fsx@0.3.2"
 # A Python environment with the tools that drive GlusterFS's CLI.
 TOOLS=/opt/mortar-test-tools
 # Debian 12's Linux 6.1, which a test boots in QEMU.
@@ -48,24 +43,74 @@ with zipfile.ZipFile(f"{sys.argv[1]}/ansible-7.7.0-py3-none-any.whl") as wheel:
 EOF
 }
 
+# Installs the programs that tests name in `requires`.
+install() {
+    packages= crates= needs_kernel= needs_tools=
+    for program; do
+        case $program in
+        chromium | curl | dbench | docker-compose | fio | git | lintian | openssl | python3 | rsync | smbclient | \
+            sqlite3 | strace | stress-ng) packages="$packages $program" ;;
+        arping) packages="$packages iputils-arping" ;;
+        automount) packages="$packages autofs" ;;
+        btrfs | mkfs.btrfs) packages="$packages btrfs-progs" ;;
+        busybox | /bin/busybox) packages="$packages busybox-static" ;;
+        debootstrap) packages="$packages debootstrap debian-archive-keyring" ;;
+        dockerd) packages="$packages docker.io iptables procps" ;;
+        dpkg-deb) packages="$packages dpkg" ;;
+        exportfs) packages="$packages nfs-kernel-server procps" ;;
+        fusermount3) packages="$packages fuse3" ;;
+        mkfs.xfs) packages="$packages xfsprogs" ;;
+        nsenter) packages="$packages util-linux" ;;
+        pg_ctlcluster) packages="$packages postgresql procps" ;;
+        qemu-system-x86_64) packages="$packages qemu-system-x86" ;;
+        setfacl) packages="$packages acl" ;;
+        setfattr) packages="$packages attr" ;;
+        smbd) packages="$packages samba samba-vfs-modules" ;;
+        smbtorture) packages="$packages samba-testsuite" ;;
+        */libfaketime*) packages="$packages libfaketime" ;;
+        /lib/systemd/systemd) packages="$packages systemd" ;;
+        "$KERNEL"/*) packages="$packages debian-archive-keyring" needs_kernel=yes ;;
+        "$TOOLS"/*) packages="$packages python3-venv" needs_tools=yes ;;
+        fsx) crates="$crates fsx@0.3.2" ;;
+        pjdfstest) crates="$crates pjdfstest@0.2.2" ;;
+        *) echo "error: a test requires $program; add its package to $0" >&2 && exit 1 ;;
+        esac
+    done
+
+    export DEBIAN_FRONTEND=noninteractive
+    jobs=
+    if [ "$crates" ]; then
+        # Both suites spend their time in system calls, so the quicker debug build is enough.
+        cargo install --quiet --locked --debug $crates &
+        jobs=$!
+    fi
+    if [ "$packages" ]; then
+        apt-get update -qq
+        apt-get install -y -qq --no-install-recommends $packages >/dev/null
+    fi
+    if [ "$needs_kernel" ]; then
+        unpack_kernel &
+        jobs="$jobs $!"
+    fi
+    [ -z "$needs_tools" ] || install_gluster_tools
+    for job in $jobs; do
+        wait "$job"
+    done
+}
+
 if ! lacking=$(tests/sandbox.sh --check); then
     echo "error: these tests need $lacking; run: sudo env \"PATH=\$PATH\" \"HOME=\$HOME\" $0" >&2
     exit 1
 fi
 
-if [ "${1:-}" = --no-install ]; then
-    shift
-else
-    export DEBIAN_FRONTEND=noninteractive
-    # Both suites spend their time in system calls, so the quicker debug build is enough.
-    cargo install --quiet --locked --debug $CRATES &
-    crates=$!
-    apt-get update -qq
-    apt-get install -y -qq --no-install-recommends $PACKAGES >/dev/null
-    unpack_kernel &
-    kernel=$!
-    install_gluster_tools
-    wait "$kernel"
-    wait "$crates"
+mode=
+case ${1:-} in
+--no-install | --install-only) mode=$1 && shift ;;
+esac
+set -- test --workspace --test cluster -- --ignored "$@"
+if [ "$mode" != --no-install ]; then
+    programs=$(cargo "$@" --list-programs)
+    echo "third-party programs:" ${programs:-none}
+    install $programs
 fi
-exec cargo test --workspace --no-fail-fast --test cluster -- --ignored "$@"
+[ "$mode" = --install-only ] || exec cargo "$@"

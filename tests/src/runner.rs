@@ -1,13 +1,19 @@
-//! The runner of the `cluster` test binary. It accepts libtest's arguments.
+//! The runner of the `cluster` test binary. It accepts libtest's arguments, and those of `options`.
 //!
 //! Each test runs in its own process and sandbox (`tests/sandbox.sh`). A test that cannot run on
 //! this machine is reported as ignored, with the reason. With `CI=true` it fails instead.
 
+mod budget;
+mod changes;
+mod options;
 mod prerequisites;
 mod schedule;
+mod selection;
+mod subjects;
 mod test;
 mod variant;
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::Read;
 use std::path::PathBuf;
@@ -15,13 +21,18 @@ use std::process::{Command, ExitCode, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use libtest_mimic::{Arguments, Completion, Failed, Trial};
+use clap::Parser;
+use libtest_mimic::{Completion, Failed, Trial};
 
 use crate::cluster::program;
 use crate::faults::holder_process;
 use crate::report;
+use budget::Budget;
+use changes::Changes;
+use options::Options;
 use prerequisites::{Machine, Verdict, sandbox_script};
 use schedule::Schedule;
+use selection::Selection;
 use test::Case;
 
 pub use test::Test;
@@ -47,13 +58,34 @@ pub fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
 
-    let mut arguments = Arguments::from_args();
+    let options = Options::parse();
+    cases.sort_by_key(Case::start_order);
+    if options.changed {
+        let changes = match Changes::of_repository() {
+            Ok(changes) => changes,
+            Err(error) => {
+                eprintln!("error: {error}");
+                return ExitCode::FAILURE;
+            }
+        };
+        cases.retain(|case| !case.is_default());
+        let selection = Selection::new(&changes, &cases);
+        eprintln!("{}", selection.describe(&cases));
+        selection.apply(&mut cases);
+    }
+    run(cases, options)
+}
+
+/// Runs those of `cases` that libtest's arguments select, in their order.
+fn run(cases: Vec<Case>, options: Options) -> ExitCode {
+    let mut arguments = options.arguments;
     let schedule = Schedule::new();
     arguments.test_threads.get_or_insert(schedule.jobs_max());
-    cases.sort_by_key(Case::start_order);
+    let budget = options.budget.map_or(Duration::MAX, Duration::from_secs);
     let runner = Arc::new(Runner {
         machine: Machine::probe(&arguments),
         schedule,
+        budget: Budget::starting_now(budget),
         shows_output: arguments.nocapture || arguments.show_output,
         times: Mutex::default(),
     });
@@ -65,18 +97,35 @@ pub fn main() -> ExitCode {
         Trial::ignorable_test(case.name.clone(), move || runner.trial(&case))
             .with_ignored_flag(flagged)
     };
+    if options.list_programs {
+        let will_run = |case: &Case| {
+            !case.is_beyond_scale() && !arguments.is_filtered_out(&trial(case.clone()))
+        };
+        let programs = cases
+            .into_iter()
+            .filter(will_run)
+            .flat_map(|it| it.programs());
+        for program in BTreeSet::from_iter(programs) {
+            println!("{program}");
+        }
+        return ExitCode::SUCCESS;
+    }
     let conclusion = libtest_mimic::run(&arguments, cases.into_iter().map(trial).collect());
     runner.report_times(if arguments.ignored {
         "external-test-times.txt"
     } else {
         "test-times.txt"
     });
+    if let Some(left_out) = runner.budget.report() {
+        println!("{left_out}");
+    }
     conclusion.exit_code()
 }
 
 struct Runner {
     machine: Machine,
     schedule: Schedule,
+    budget: Budget,
     shows_output: bool,
     times: Mutex<Vec<Time>>,
 }
@@ -99,6 +148,9 @@ impl Runner {
         let (mut reader, writer) = std::io::pipe()?;
         command.stdout(writer.try_clone()?).stderr(writer);
         let _admitted = self.schedule.admit(case.load());
+        if !self.budget.admits(case) {
+            return Ok(Completion::ignored_with("the time budget is used up"));
+        }
         let start = Instant::now();
         let child = command.spawn()?;
         drop(command);

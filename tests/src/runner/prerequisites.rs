@@ -7,7 +7,7 @@ use std::process::Command;
 use libtest_mimic::Arguments;
 
 use super::test::Case;
-use crate::{scale, trees};
+use crate::trees;
 
 /// Command prefix that runs the tests as root with the caller's Rust toolchain.
 const AS_ROOT: &str = r#"sudo env "PATH=$PATH" "HOME=$HOME""#;
@@ -48,7 +48,7 @@ impl Machine {
             let programs = programs.join(", ");
             format!("needs {programs}; run: {AS_ROOT} tests/external.sh")
         };
-        if case.needs_full_scale() && !scale::is_full() {
+        if case.is_beyond_scale() {
             let command = format!("{AS_ROOT} MORTAR_TEST_SCALE=full {}", case.command_line());
             return Verdict::Ignore(format!("runs only at full scale; run: {command}"));
         }

@@ -2,6 +2,7 @@
 
 use super::schedule::Load;
 use super::variant::Variant;
+use crate::scale;
 
 /// A test function with the options of its attribute, such as
 /// `#[test(busy, requires("git"), also(Rebalance))]`.
@@ -16,7 +17,7 @@ pub struct Test {
     length: Length,
     network: Network,
     scale: Scale,
-    subject: Subject,
+    role: Role,
 }
 
 inventory::collect!(Test);
@@ -40,7 +41,7 @@ enum Scale {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Subject {
+enum Role {
     Guarantee,
     Detail,
 }
@@ -58,15 +59,15 @@ impl Test {
             length: Length::Short,
             network: Network::Private,
             scale: Scale::Any,
-            subject: Subject::Detail,
+            role: Role::Detail,
         }
     }
 
     /// Declares the one test on real processes that `cargo test --workspace` runs for a guarantee or a feature.
     /// `tests/external.sh` runs its variants, and all other tests.
     pub const fn guarantee(self) -> Self {
-        let subject = Subject::Guarantee;
-        Test { subject, ..self }
+        let role = Role::Guarantee;
+        Test { role, ..self }
     }
 
     /// Declares the third-party programs that the test runs, as names in `PATH` or absolute paths.
@@ -119,6 +120,7 @@ impl Test {
 }
 
 /// One run of a test, in the default configuration or in a variant.
+#[derive(Clone)]
 pub(super) struct Case {
     pub name: String,
     test: Test,
@@ -128,23 +130,33 @@ pub(super) struct Case {
 /// Returns the cases of all registered tests.
 pub(super) fn cases() -> Vec<Case> {
     let of_test = |test: &'static Test| {
-        let (_program, name) = test.path.split_once("::").expect("test path has no module");
         let variants = test.variants.iter().copied().map(Some);
         std::iter::once(None)
             .chain(variants)
-            .map(move |variant| Case {
-                name: match variant {
-                    Some(variant) => format!("{name}::{}", variant.name()),
-                    None => name.to_owned(),
-                },
-                test: *test,
-                variant,
-            })
+            .map(move |variant| Case::new(*test, variant))
     };
     inventory::iter::<Test>().flat_map(of_test).collect()
 }
 
 impl Case {
+    pub fn new(test: Test, variant: Option<Variant>) -> Self {
+        let (_program, name) = test.path.split_once("::").expect("test path has no module");
+        Case {
+            name: match variant {
+                Some(variant) => format!("{name}::{}", variant.name()),
+                None => name.to_owned(),
+            },
+            test,
+            variant,
+        }
+    }
+
+    /// Returns the name of the test's top-level module.
+    pub fn subject(&self) -> &'static str {
+        let mut modules = self.test.path.split("::");
+        modules.nth(1).expect("test path has no module")
+    }
+
     pub fn run(&self) {
         (self.test.body)();
     }
@@ -161,7 +173,7 @@ impl Case {
 
     /// Returns whether `cargo test --workspace` runs the case, instead of `tests/external.sh`.
     pub fn is_default(&self) -> bool {
-        self.test.subject == Subject::Guarantee && self.variant.is_none() && !self.is_external()
+        self.test.role == Role::Guarantee && self.variant.is_none() && !self.is_external()
     }
 
     pub fn devices(&self) -> &'static [&'static str] {
@@ -172,8 +184,9 @@ impl Case {
         self.variant.map_or(&[], Variant::environment)
     }
 
-    pub fn needs_full_scale(&self) -> bool {
-        self.test.scale == Scale::Full
+    /// Returns whether the case needs the full scale, and this run has not asked for it.
+    pub fn is_beyond_scale(&self) -> bool {
+        self.test.scale == Scale::Full && !scale::is_full()
     }
 
     pub fn needs_host_network(&self) -> bool {

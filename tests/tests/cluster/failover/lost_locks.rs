@@ -67,7 +67,7 @@ fd = os.open(\"lock\", os.O_RDWR | os.O_CREAT)
 fcntl.fcntl(fd, fcntl.F_OFD_SETLK, struct.pack(\"hhqqi4x\", fcntl.F_WRLCK, 0, 0, 0, 0))
 subprocess.run(sys.argv[1:], pass_fds=[fd])'";
 
-#[test]
+#[test(requires("python3"))]
 fn a_command_that_has_inherited_a_lost_lock_is_fenced() {
     let cluster = Cluster::one_host();
     let mount = cluster.mount("client", "gfs01:/v01", "");

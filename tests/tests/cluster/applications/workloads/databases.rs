@@ -202,7 +202,7 @@ fn postgresql_survives_the_loss_of_its_site() {
 }
 
 /// The tables are in one replica set, and the small WAL segments in another. Checkpoints are frequent.
-#[test(requires("pg_ctlcluster"), long, full_scale)]
+#[test(requires("pg_ctlcluster", "setfattr"), long, full_scale)]
 fn postgresql_recovers_from_each_snapshot() {
     let peers = ["gfs01", "gfs02", "gfs03"];
     let cluster = Cluster::new(&[&peers[..], &["client"]].concat());

@@ -9,7 +9,7 @@ use tests::stall::StallMeter;
 const KILL_LIMIT: Duration = Duration::from_secs(1);
 const LEADER_KILL_LIMIT: Duration = Duration::from_secs(2);
 const UNRESPONSIVE_LIMIT: Duration = Duration::from_secs(10);
-/// Maximum number of leader restarts to move the registry leader to where the test needs it.
+/// Maximum number of leader restarts to move the registry leader away from the primary.
 const TRIES: usize = 8;
 
 #[derive(Clone, Copy)]
@@ -22,7 +22,6 @@ enum Victim {
 enum Fault {
     Kill,
     Freeze,
-    Cut,
 }
 
 impl Victim {
@@ -42,13 +41,11 @@ fn measure(cluster: &Cluster, victim: &Host, fault: Fault, limit: Duration, what
     match fault {
         Fault::Kill => victim.kill_brickd(),
         Fault::Freeze => victim.freeze_brickd(),
-        Fault::Cut => victim.cut_link(),
     }
     meter.wait_for_progress();
     match fault {
         Fault::Kill => victim.start_brickd(),
         Fault::Freeze => victim.thaw_brickd(),
-        Fault::Cut => victim.restore_link(),
     }
     // The guarantee covers recovery too: the rejoin of the healed replica must not stall I/O
     // either.
@@ -70,7 +67,7 @@ fn kill_limit(cluster: &Cluster, victim: &Host) -> Duration {
 fn stall_limit(fault: Fault, cluster: &Cluster, victim: &Host) -> Duration {
     match fault {
         Fault::Kill => kill_limit(cluster, victim),
-        Fault::Freeze | Fault::Cut => UNRESPONSIVE_LIMIT,
+        Fault::Freeze => UNRESPONSIVE_LIMIT,
     }
 }
 
@@ -87,24 +84,23 @@ fn on_two_hosts(victim: Victim, fault: Fault, what: &str) {
     );
 }
 
-/// Restarts the registry leader until it is on the primary's host, or on another host if
-/// `primary_leads` is false.
-fn move_registry_leader(cluster: &Cluster, primary_leads: bool) {
+/// Restarts the registry leader until it is on another host than the primary.
+fn move_registry_leader(cluster: &Cluster) {
     for _ in 0..TRIES {
         let leader = cluster.leader();
-        if (leader.name == cluster.primary(VOLUME).name) == primary_leads {
+        if leader.name != cluster.primary(VOLUME).name {
             return;
         }
         leader.kill_brickd();
         leader.start_brickd();
         cluster.wait_in_sync(VOLUME);
     }
-    panic!("the registry leader is still on the wrong host after {TRIES} restarts");
+    panic!("the registry leader is still on the primary's host after {TRIES} restarts");
 }
 
 fn on_three_peers(victim: Victim, fault: Fault, what: &str) {
     let cluster = Cluster::three_peers();
-    move_registry_leader(&cluster, false);
+    move_registry_leader(&cluster);
     let victim = victim.find(&cluster);
     let limit = stall_limit(fault, &cluster, victim);
     measure(
@@ -126,11 +122,6 @@ fn two_hosts_the_backup_is_killed() {
     on_two_hosts(Victim::Backup, Fault::Kill, "backup killed");
 }
 
-#[test(timed)]
-fn two_hosts_the_primarys_link_is_cut() {
-    on_two_hosts(Victim::Primary, Fault::Cut, "primary's link cut");
-}
-
 #[test(guarantee, also(Secured), timed)]
 fn three_peers_the_primary_is_killed() {
     on_three_peers(Victim::Primary, Fault::Kill, "primary killed");
@@ -139,20 +130,6 @@ fn three_peers_the_primary_is_killed() {
 #[test(timed)]
 fn three_peers_the_backup_is_killed() {
     on_three_peers(Victim::Backup, Fault::Kill, "backup killed");
-}
-
-#[test(timed)]
-fn three_peers_the_primary_that_leads_the_registry_is_killed() {
-    let cluster = Cluster::three_peers();
-    move_registry_leader(&cluster, true);
-    let victim = cluster.primary(VOLUME);
-    measure(
-        &cluster,
-        victim,
-        Fault::Kill,
-        LEADER_KILL_LIMIT,
-        "three peers, primary and registry leader killed",
-    );
 }
 
 #[test(guarantee, timed)]

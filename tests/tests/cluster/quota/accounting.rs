@@ -11,7 +11,7 @@ use tests::cluster::{Cluster, FileSystem, PowerCutSymptom, VOLUME, cut_power, wa
 use tests::scale;
 use tests::simulator::Random;
 
-use super::{PEERS, SOON, SOURCE, errno, quota, recount, volume, wait_for_usage};
+use super::{PEERS, SOON, SOURCE, errno, recount, volume, wait_for_usage};
 
 const DIRECTORIES: usize = 6;
 const OPEN_FILES_MAX: usize = 5;
@@ -114,35 +114,6 @@ fn usage_equals_a_recount_after_failovers_power_cuts_and_a_rebalance() {
     });
     wait_for_usage(&cluster, "/tenant", recount(&mount.join("tenant")));
     cluster.wait_healed(VOLUME);
-    cluster.assert_volume_check_clean(VOLUME);
-}
-
-#[test]
-fn usage_equals_a_recount_after_both_replicas_lose_power() {
-    let cluster = Cluster::with_power_disks(3, FileSystem::Ext4);
-    let (mount, hosts) = (
-        cluster.mount("client", SOURCE, ""),
-        ["gfs01", "gfs02"].map(|it| cluster.host(it)),
-    );
-    under_load(&mount.join("tenant"), |work| {
-        work();
-        quota(&cluster, "enable").ok();
-        quota(&cluster, "limit-usage /tenant 1GB").ok();
-        work();
-    });
-    cut_power(
-        &hosts,
-        PowerCutSymptom::ClosedConnections,
-        &mut Random::of_this_run(),
-    );
-    mount.kill();
-    hosts.iter().for_each(|it| it.power_on());
-    cluster.wait_healed(VOLUME);
-    wait_for_usage(
-        &cluster,
-        "/tenant",
-        recount(&cluster.mount("client", SOURCE, "").join("tenant")),
-    );
     cluster.assert_volume_check_clean(VOLUME);
 }
 

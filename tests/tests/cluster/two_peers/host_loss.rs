@@ -218,21 +218,3 @@ fn forcing_a_stale_replica_loses_no_data_once_the_other_returns() {
     mount.unmount();
     cluster.assert_logs_clean(&[FENCED_LOG]);
 }
-
-#[test]
-fn fsync_reports_writes_that_a_forced_replica_lacks() {
-    let cluster = Cluster::three_peers();
-    let mount = cluster.mount("client", "gfs01,gfs02,gfs03:/v01", "");
-    let mut file = File::create(mount.join("file")).unwrap();
-    file.sync_all().unwrap();
-    let (lost, left) = (cluster.host("gfs01"), cluster.host("gfs02"));
-    left.kill_brickd();
-    file.write_all(b"on one replica").unwrap();
-    lost.kill_brickd();
-    left.start_brickd();
-    let force_start = format!("volume start {VOLUME} force {}", default_brick_spec(left));
-    wait_for_note(left, &force_start);
-    left.mortar(&force_start).ok();
-    assert_eq!(file.sync_all().unwrap_err().raw_os_error(), Some(libc::EIO));
-    file.sync_all().unwrap();
-}

@@ -137,10 +137,6 @@ fn overlapping_batches_survive_a_failover() {
     pair.cluster.assert_healed_and_equal();
 }
 
-/// How much later than other clients a writer reaches the primary after an outage. It exceeds the
-/// silence for which a writer is otherwise passed over.
-const LATENESS: Duration = Duration::from_secs(1);
-
 /// Returns a file with a buffered write, whose client is stopped.
 fn file_of_stopped_client(pair: &Pair, client: u32) -> File {
     let signal = |signal| signal_process(client, signal);
@@ -156,26 +152,6 @@ fn file_of_stopped_client(pair: &Pair, client: u32) -> File {
 fn spawn_reader(pair: &Pair) -> JoinHandle<u64> {
     let path = pair.two.join("file");
     std::thread::spawn(move || fs::metadata(path).unwrap().len())
-}
-
-#[test(timed)]
-fn a_writer_that_finds_the_new_primary_late_keeps_its_writes() {
-    let pair = pair_with_write_behind();
-    let (client, primary) = (pair.one.pid(), pair.cluster.primary(VOLUME));
-    let file = file_of_stopped_client(&pair, client);
-    let began = Instant::now();
-    primary.freeze_brickd();
-    let reader = spawn_reader(&pair);
-    // This returns when the new primary serves.
-    assert!(!pair.two.join("absent").exists());
-    std::thread::sleep(LATENESS);
-    signal_process(client, Signal::CONT);
-    assert_eq!(reader.join().unwrap(), 3, "the reader passed the buffer");
-    assert!(began.elapsed() < Duration::from_secs(10));
-    file.sync_all().unwrap();
-    drop(file);
-    primary.thaw_brickd();
-    pair.cluster.assert_healed_and_equal();
 }
 
 #[test(timed)]

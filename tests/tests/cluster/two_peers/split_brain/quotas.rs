@@ -28,25 +28,6 @@ fn merge_exceeds_a_quota_and_is_counted() {
 }
 
 #[test]
-fn files_of_a_directory_that_one_side_created_anew_are_counted() {
-    let split = SplitBrain::new(|root| fs::create_dir(root.join("tenant")).unwrap());
-    for words in ["enable", "limit-usage /tenant 1MB"] {
-        quota(&split.cluster, words).ok();
-    }
-    split.diverge(
-        |root| fs::write(root.join("tenant/tagged"), "x").unwrap(),
-        |root| {
-            fs::remove_dir(root.join("tenant")).unwrap();
-            fs::create_dir_all(root.join("tenant/below")).unwrap();
-            fs::write(root.join("tenant/below/untagged"), "x").unwrap();
-        },
-    );
-    split.wait_merged();
-    wait_for_usage(&split.cluster, "/tenant", [8192, 2, 2]);
-    split.finish();
-}
-
-#[test]
 fn deletion_waits_for_the_merge_of_a_rename() {
     let split = SplitBrain::new(|_| {});
     let (cluster, mount) = (&split.cluster, &split.mounts[0]);

@@ -13,7 +13,7 @@ use mortar_proto::data::{
 use mortar_proto::frame::{self, Frame, FrameError, Kind};
 use mortar_proto::registry::Volume;
 
-use crate::cluster::{Cluster, Host, VOLUME};
+use crate::cluster::Host;
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -202,18 +202,6 @@ impl RawClient {
         self.request(op::Op::Keepalive(KeepAlive::default()))
             .is_ok()
     }
-}
-
-/// Runs `command` while a client of release 0.2.0 has a session with the first replica set of the test
-/// volume.
-#[track_caller]
-pub fn with_old_client<T>(cluster: &Cluster, command: impl FnOnce() -> T) -> T {
-    let (host, volume) = (cluster.primary(VOLUME), cluster.volume(VOLUME));
-    let mut client = RawClient::open_at_level(host, &volume, mortar_proto::wire::LEVEL_SERVICES);
-    let result = command();
-    // The brick may refuse this client by now.
-    let _ = client.request(op::Op::SessionClose(Default::default()));
-    result
 }
 
 /// Returns the `Hello` that a client of this release sends to `brick` for `session`.

@@ -1,5 +1,5 @@
-//! Keeps the decision logic free of clocks, threads and I/O, and the code for older releases in
-//! `compat` modules. Cargo enforces the other layering rules.
+//! Keeps the decision logic free of clocks, threads and I/O, and the migrations of old data in
+//! `upgrade` modules. Cargo enforces the other layering rules.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -62,7 +62,7 @@ fn decision_logic_reads_no_clock_and_does_no_io() {
 }
 
 #[test]
-fn only_compat_modules_and_format_descriptions_name_a_release() {
+fn only_upgrade_modules_and_format_descriptions_name_a_release() {
     let root = repository();
     for file in FORMAT_DESCRIPTIONS {
         assert!(root.join(file).is_file(), "{file} no longer exists");
@@ -81,16 +81,16 @@ fn only_compat_modules_and_format_descriptions_name_a_release() {
     }
     assert!(
         found.is_empty(),
-        "move the code for an older release into a `compat` module, or name the feature level \
-         instead of the release:\n{}",
+        "move the migration of an older release's data into an `upgrade` module, or name the \
+         format instead of the release:\n{}",
         found.join("\n")
     );
 }
 
 /// Returns whether the file at `path`, relative to the repository, may name a release.
 fn may_name_a_release(path: &Path) -> bool {
-    let is_compat = path.with_extension("").iter().any(|it| it == "compat");
-    is_compat || FORMAT_DESCRIPTIONS.iter().any(|it| path == Path::new(it))
+    let is_upgrade = path.with_extension("").iter().any(|it| it == "upgrade");
+    is_upgrade || FORMAT_DESCRIPTIONS.iter().any(|it| path == Path::new(it))
 }
 
 /// Returns the comments in the source `text` that precede its tests. Adjacent lines are joined,

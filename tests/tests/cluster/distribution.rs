@@ -5,7 +5,6 @@ mod clock_skew;
 mod conflicts;
 mod cross_set;
 mod fixture;
-mod forwarding;
 mod hidden_directories;
 mod interrupted_migrations;
 mod interrupted_renames;

@@ -6,6 +6,5 @@ mod corrupt_source;
 mod heal_cost;
 mod lost_brick;
 mod restored_brick;
-mod reused_gfids;
 mod verified_reads;
 mod xattr_room;

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tests::cluster::{Cluster, Host, VOLUME, wait_until};
-use tests::raw_client::with_old_client;
 
 const WITHIN: Duration = Duration::from_secs(60);
 const SOURCE: &str = "gfs01,gfs02:/v01";
@@ -260,9 +259,9 @@ fn suggested_fixes_for_rejected_brick_commands_work() {
         let found = commands.find(|it| it.starts_with(command));
         found.unwrap_or_else(|| panic!("'{command}' is not suggested: {output}"))
     };
-    let shrink = |dir: &str| format!("volume remove-brick v01 {} start", set(dir));
 
-    let replace = suggested(shrink("a"), "volume replace-brick");
+    let shrink = format!("volume remove-brick v01 {} start", set("a"));
+    let replace = suggested(shrink, "volume replace-brick");
     let [old, new] = ["a", "moved"].map(|dir| hosts[1].brick_spec(dir));
     mortar(format!("{replace} v01 {old} {new} commit force")).ok();
     cluster.wait_healed(VOLUME);
@@ -270,17 +269,11 @@ fn suggested_fixes_for_rejected_brick_commands_work() {
     mortar(format!("volume add-brick v01 {} force", set("b"))).ok();
     cluster.wait_in_sync(VOLUME);
     cluster.host("gfs03").start_brickd();
-    let probe = with_old_client(&cluster, || suggested(shrink("b"), "peer probe"));
-    mortar(probe.replace("HOST", "gfs03")).ok();
-    with_old_client(&cluster, || mortar(shrink("b")).ok());
+    mortar("peer probe gfs03".to_owned()).ok();
     let third = ["c", "d"]
         .map(|dir| cluster.host("gfs03").brick_spec(dir))
         .join(" ");
-    let grow = format!("volume add-brick v01 replica 3 {third} force");
-    let commit = suggested(grow.clone(), "volume remove-brick").replace("HOST:/PATH...", &set("b"));
-    cluster.wait_healed(VOLUME);
-    mortar(commit).ok();
-    mortar(grow).ok();
+    mortar(format!("volume add-brick v01 replica 3 {third} force")).ok();
     cluster.wait_healed(VOLUME);
 
     let fewer = suggested(

@@ -10,9 +10,6 @@ use std::process::Command;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use mortar_common::Gfid;
-use mortar_proto::data::op::Op;
-use mortar_proto::data::{self, KeepAlive, ReplyStatus, Request, SessionOpen, SetLock};
 use rustix::fs::{
     CWD, FallocateFlags, FileType, FlockOperation, Mode, OFlags, XattrFlags, fallocate, fcntl_lock,
     flock, mknodat, setxattr,
@@ -20,10 +17,9 @@ use rustix::fs::{
 use rustix::io::Errno;
 use rustix::process::Signal;
 use tests::cluster::{
-    AllowedLogLine, Cluster, Mount, VOLUME, shorten_sessions, signal_process, wait_until,
+    AllowedLogLine, Cluster, Mount, shorten_sessions, signal_process, wait_until,
 };
 use tests::counted::CountedVolume;
-use tests::raw_client::{RawClient, client_hello, primary_of};
 
 const WITHIN: Duration = Duration::from_secs(60);
 const NO_SILENCE: &str = "volume set v01 client.silence-timeout 0";
@@ -161,55 +157,6 @@ fn a_create_whose_file_is_freed_during_an_eviction_is_not_repeated() {
         });
     });
     assert_eq!(names(counted.mount.path()), [""; 0]);
-}
-
-/// Its resume does not say which broken locks it knows of.
-#[test]
-fn a_client_that_cannot_lose_a_single_lock_is_evicted_when_it_returns() {
-    shorten_sessions();
-    let cluster = Cluster::one_host();
-    let (host, volume) = (cluster.host("gfs01"), cluster.volume(VOLUME));
-    let hello = client_hello(&volume, primary_of(&volume), 1);
-    let mut old = RawClient::connect(host, &host.dialer(), &hello);
-    let open = SessionOpen {
-        mount: 1,
-        ..SessionOpen::default()
-    };
-    old.request(Op::SessionOpen(open)).unwrap();
-    let take_lock = |client: &mut RawClient| {
-        let lock = data::Lock {
-            r#type: data::LockType::LockWrite.into(),
-            handle: 1,
-            ..data::Lock::default()
-        };
-        let reply = client.request(Op::Setlock(SetLock {
-            gfid: Some(Gfid::ROOT),
-            lock: Some(lock),
-            wait_ms: 100,
-            will_wait: false,
-        }));
-        reply.unwrap().results.first().map(|it| it.errno) == Some(0)
-    };
-    assert!(take_lock(&mut old));
-    let mut rival = RawClient::open(host, &volume);
-    wait_until(WITHIN, "the lock is free", || take_lock(&mut rival));
-
-    let mut keep_alive = |resume, silences| {
-        let alive = KeepAlive {
-            resume,
-            ..KeepAlive::default()
-        };
-        let request = Request {
-            silences,
-            ops: vec![Op::Keepalive(alive).into()],
-            ..Request::default()
-        };
-        old.exchange(request, &[]).unwrap()
-    };
-    let silent = keep_alive(false, 0);
-    assert_eq!(silent.status(), ReplyStatus::ReplySilent);
-    let resumed = keep_alive(true, silent.silences);
-    assert_eq!(resumed.status(), ReplyStatus::ReplySessionEnded);
 }
 
 #[derive(Clone, Copy)]

@@ -28,9 +28,6 @@ exec chroot root sh -euc '
         zcat /usr/share/man/$page.gz | grep -q mortar
     done
     ls -d $(sed -n "s,^| .\(/[a-z/.]*\).*,\1,p" /usr/share/doc/mortar/docs/start/installation.md)
-    cd /usr/share/doc/mortar/docs
-    ls $(sed -n "s/^See .*(\(.*\))\.$/\1/p" failures.md kubernetes.md ../packaging/README.md)
-    cd /
     brickd >/tmp/log 2>&1 &
     until mortar peer status >/dev/null 2>&1; do kill -0 $!; sleep 0.1; done
     mortar volume create v01 replica 2 gfs01:/srv/b1 gfs01:/srv/b2 force

@@ -4,7 +4,6 @@
 use std::fs;
 
 use tests::cluster::{CLI_TIMEOUT, Cluster, Host, VOLUME, run, wait_until};
-use tests::raw_client::with_old_client;
 
 use super::{SOURCE, WITHIN, assert_serves, quoted_commands, with_a_file};
 
@@ -265,56 +264,5 @@ fn a_pool_of_an_older_generation_joins_the_newer_one() {
         probe(newer, host);
     }
     cluster.wait_healed(VOLUME);
-    assert_serves(&cluster, SOURCE);
-}
-
-#[test]
-fn suggested_fixes_for_a_set_without_a_target_disk_work() {
-    let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client"]);
-    let host = cluster.host("gfs01");
-    let first = host.disk_of_set(0, 900);
-    cluster.bootstrap_with_bricks(
-        &["gfs01", "gfs02", "gfs03"],
-        std::slice::from_ref(&first),
-        1,
-    );
-    let cluster = with_a_file(cluster);
-    let host = cluster.host("gfs01");
-    let mortar = |words: String| host.mortar(&format!("volume {words}"));
-    let remove = |brick: &str, step: &str| {
-        with_old_client(&cluster, || {
-            mortar(format!("remove-brick v01 {brick} {step}"))
-        })
-    };
-    let add = |brick: &str| {
-        mortar(format!("add-brick v01 {brick} force")).ok();
-        cluster.wait_in_sync(VOLUME);
-    };
-    let second = host.brick_spec("disk-0/second");
-    add(&second);
-    assert!(
-        remove(&first, "start")
-            .ok()
-            .contains("will not free a disk")
-    );
-    cluster.wait_in_sync(VOLUME);
-    remove(&first, "stop").ok();
-
-    // This brick is the root of the largest disk, so no sibling brick can be created next to it.
-    let disk = host.disk_of_set(1, 1_500);
-    fs::remove_dir(host.brick("disk-1/lost+found")).unwrap();
-    add(disk.strip_suffix("/brick").unwrap());
-    let refused = remove(&first, "start").refused();
-    assert_eq!(
-        quoted_commands(&refused)[0],
-        "volume add-brick",
-        "{refused}"
-    );
-    add(&host.disk_of_set(2, 2_500));
-    assert!(
-        !remove(&first, "start")
-            .ok()
-            .contains("will not free a disk")
-    );
     assert_serves(&cluster, SOURCE);
 }

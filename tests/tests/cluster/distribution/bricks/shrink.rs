@@ -7,7 +7,6 @@ use std::path::Path;
 
 use rustix::fs::{FlockOperation, flock};
 use tests::cluster::{Cluster, VOLUME, wait_until};
-use tests::raw_client::with_old_client;
 
 use super::writer::{TIMEOUT, Writer, brick_dir, create_dir_per_set, populate};
 
@@ -144,53 +143,4 @@ fn the_set_with_the_root_is_removed_under_load() {
         .chain([late])
         .for_each(|mount| mount.unmount());
     cluster.assert_logs_clean(&[]);
-}
-
-#[test]
-fn a_whole_set_moves_to_other_disks_while_an_old_client_is_mounted() {
-    let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "gfs04", "client"]);
-    let bricks = PEERS.map(|host| cluster.host(host).small_disk(DISK_MIB, "noatime"));
-    cluster.bootstrap_with_bricks(&PEERS, &bricks, 2);
-    let mount = cluster.mount("client", "gfs03,gfs04:/v01", "");
-    let [dir, _] = create_dir_per_set(mount.path(), &brick_dir(&bricks[0]));
-    let mut held = OpenFiles::open(&mount.join(&dir).join("held"));
-    let mortar = |words: &str| cluster.mortar("gfs04", &format!("volume {words}"));
-    let remove = |what: &str| {
-        mortar(&format!(
-            "remove-brick {VOLUME} {} {what}",
-            bricks[..2].join(" ")
-        ))
-    };
-    let started = with_old_client(&cluster, || remove("start").ok());
-    assert!(started.contains("is being moved to gfs0"), "{started}");
-    assert!(remove("start").refused().contains("is already being moved"));
-    wait_until(TIMEOUT, "all files have been copied", || {
-        remove("status").ok().contains("run 'commit' to")
-    });
-    // An interrupted commit leaves an old brick stopped. 'stop' must not drop the new replicas in
-    // favor of it.
-    cluster
-        .mortar("gfs04", &format!("brick stop {}", bricks[0]))
-        .ok();
-    held.assert_still_valid(&mount.join(&dir).join("held"), "while it moves\n");
-    assert!(remove("status").ok().contains("run 'commit' again"));
-    assert!(
-        remove("stop")
-            .refused()
-            .contains("is out of sync and being healed")
-    );
-    assert!(remove("commit").ok().contains("are no longer in use"));
-    held.assert_still_valid(&mount.join(&dir).join("held"), "after it moved\n");
-    let info = mortar(&format!("info {VOLUME}")).ok();
-    assert!(
-        bricks[2..]
-            .iter()
-            .all(|it| info.contains(&format!("{it}.set0-"))),
-        "{info}"
-    );
-    // Two sets now share a disk, whose capacity must be counted only once.
-    wait_until(TIMEOUT, "the disk is counted once", || {
-        let sizes = rustix::fs::statvfs(mount.path()).unwrap();
-        (sizes.f_blocks * sizes.f_frsize) >> 20 <= u64::from(DISK_MIB)
-    });
 }

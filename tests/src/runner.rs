@@ -68,8 +68,8 @@ pub fn main() -> ExitCode {
                 return ExitCode::FAILURE;
             }
         };
-        cases.retain(|case| !case.is_default());
         let selection = Selection::new(&changes, &cases);
+        cases.retain(|case| !case.is_default());
         eprintln!("{}", selection.describe(&cases));
         selection.apply(&mut cases);
     }

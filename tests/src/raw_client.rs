@@ -34,26 +34,14 @@ impl RawClient {
     /// If the brick rejects the connection or the session.
     #[track_caller]
     pub fn open(host: &Host, volume: &Volume) -> Self {
-        RawClient::open_at_level(host, volume, mortar_proto::wire::LEVEL)
-    }
-
-    /// Like [`RawClient::open`], but as a client of the release with the pool level `level`.
-    #[track_caller]
-    pub fn open_at_level(host: &Host, volume: &Volume, level: u32) -> Self {
-        RawClient::open_with(host, volume, &host.dialer(), level)
+        RawClient::open_as(host, volume, &host.dialer())
     }
 
     /// Like [`RawClient::open`], but with the credentials of `dialer`.
     #[track_caller]
     pub fn open_as(host: &Host, volume: &Volume, dialer: &Dialer) -> Self {
-        RawClient::open_with(host, volume, dialer, mortar_proto::wire::LEVEL)
-    }
-
-    #[track_caller]
-    fn open_with(host: &Host, volume: &Volume, dialer: &Dialer, level: u32) -> Self {
         let session = rand::random::<u64>().max(1);
-        let mut greeting = client_hello(volume, primary_of(volume), session);
-        greeting.program.as_mut().expect("a program").level = level;
+        let greeting = client_hello(volume, primary_of(volume), session);
         let mut client = RawClient::connect(host, dialer, &greeting);
         let open = SessionOpen {
             mount: 0,

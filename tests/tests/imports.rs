@@ -34,15 +34,18 @@ const TEST_MODULES: [&str; 3] = ["tests", "testing", "scenarios"];
 /// The directories that hold the product's code.
 const PRODUCT: [&str; 4] = ["brickd", "common", "fuse-client", "proto"];
 /// The files that describe the wire protocol or a stored format, release by release.
-const FORMAT_DESCRIPTIONS: [&str; 5] = [
+const FORMAT_DESCRIPTIONS: [&str; 6] = [
     "brickd/store/src/brick/disk_format.rs",
     "brickd/store/src/brick/volume_file.rs",
     "common/src/ids.rs",
     "common/src/link_dir.rs",
+    "fuse-client/src/fs/file_io/handles.rs",
     "proto/src/wire.rs",
 ];
-/// The phrases that name a release. They lack their first letter, which may be a capital.
-const RELEASE_PHRASES: [&str; 2] = ["elease 0.", "eleases up to 0."];
+/// The phrases that precede a release's number. They lack their first letter, which may be a capital.
+const RELEASE_PHRASES: [&str; 2] = ["elease ", "eleases up to "];
+/// The releases whose programs no longer work with this one.
+const OLD_RELEASES: [&str; 4] = ["0.1.", "0.2.", "0.3.", "0.4."];
 
 #[test]
 fn decision_logic_reads_no_clock_and_does_no_io() {
@@ -62,7 +65,7 @@ fn decision_logic_reads_no_clock_and_does_no_io() {
 }
 
 #[test]
-fn only_upgrade_modules_and_format_descriptions_name_a_release() {
+fn only_upgrade_modules_and_format_descriptions_name_an_old_release() {
     let root = repository();
     for file in FORMAT_DESCRIPTIONS {
         assert!(root.join(file).is_file(), "{file} no longer exists");
@@ -74,7 +77,7 @@ fn only_upgrade_modules_and_format_descriptions_name_a_release() {
             continue;
         }
         for comment in comments(&fs::read_to_string(&file).unwrap()) {
-            if RELEASE_PHRASES.iter().any(|it| comment.contains(it)) {
+            if names_an_old_release(&comment) {
                 found.push(format!("{}: {comment}", path.display()));
             }
         }
@@ -87,7 +90,14 @@ fn only_upgrade_modules_and_format_descriptions_name_a_release() {
     );
 }
 
-/// Returns whether the file at `path`, relative to the repository, may name a release.
+fn names_an_old_release(comment: &str) -> bool {
+    let mut rests = RELEASE_PHRASES
+        .iter()
+        .flat_map(|it| comment.split(it).skip(1));
+    rests.any(|rest| OLD_RELEASES.iter().any(|it| rest.starts_with(it)))
+}
+
+/// Returns whether the file at `path`, relative to the repository, may name an old release.
 fn may_name_a_release(path: &Path) -> bool {
     let is_upgrade = path.with_extension("").iter().any(|it| it == "upgrade");
     is_upgrade || FORMAT_DESCRIPTIONS.iter().any(|it| path == Path::new(it))

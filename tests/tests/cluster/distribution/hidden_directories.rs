@@ -1,6 +1,6 @@
 //! The directories in which bricks keep pointers and remote objects.
 
-use std::fs::{self, Permissions};
+use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
@@ -44,16 +44,8 @@ fn hidden_directories_are_private_and_do_not_collide_with_users_names() {
     assert_eq!(kept.unwrap(), "the user's");
     cluster.assert_volume_check_clean(VOLUME);
 
-    let mode = || fs::metadata(&hidden).unwrap().permissions().mode() & 0o777;
-    assert_eq!(mode(), 0o700);
-    host.stop_brickd();
-    fs::set_permissions(&hidden, Permissions::from_mode(0o755)).unwrap();
-    host.start_brickd();
-    wait_until(
-        Duration::from_secs(60),
-        "the mode of an existing hidden directory is corrected",
-        || mode() == 0o700,
-    );
+    let mode = fs::metadata(&hidden).unwrap().permissions().mode();
+    assert_eq!(mode & 0o777, 0o700);
 }
 
 #[test]

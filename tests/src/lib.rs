@@ -24,7 +24,6 @@ pub mod releases;
 pub mod report;
 pub mod runner;
 pub mod scale;
-pub mod simulator;
 pub mod snapshots;
 pub mod sqlite;
 pub mod stall;

@@ -15,8 +15,8 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crate::cluster::wait_until;
+use crate::random::Random;
 use crate::runner::Variant;
-use crate::simulator::Random;
 
 pub use unsynced::surviving_unsynced_files;
 

@@ -19,7 +19,7 @@ use fuser::{
     SessionUnmounter, WriteFlags,
 };
 
-use crate::simulator::Random;
+use crate::random::Random;
 
 /// The disk's atomic write unit.
 const BLOCK_BYTES: usize = 4096;

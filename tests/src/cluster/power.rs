@@ -12,8 +12,8 @@ use rustix::process::Signal;
 use super::disk::{DiskStore, Image};
 use super::host::{CLI_TIMEOUT, Host};
 use super::process::{run, wait_until};
+use crate::random::Random;
 use crate::scale;
-use crate::simulator::Random;
 
 /// Disk size. Only written blocks use memory.
 const DISK_MIB: u32 = 1024;

@@ -11,8 +11,8 @@ use super::Counts;
 use super::history::{ClientId, EntryId, History, Op, OpResult, Outcome};
 use super::holds::Holds;
 use crate::cluster::{Cluster, Mount};
+use crate::random::Random;
 use crate::runner::Variant;
-use crate::simulator::Random;
 
 /// Timeout for mounting once all faults are cleared.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(120);

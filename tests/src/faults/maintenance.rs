@@ -17,7 +17,7 @@ use super::Counts;
 use super::history::History;
 use super::nemesis::Report;
 use crate::cluster::{Cluster, Host, VOLUME, program, run};
-use crate::simulator::Random;
+use crate::random::Random;
 
 const PEERS: usize = 3;
 const SETS_MAX: usize = 3;

@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use crate::simulator::Random;
+use crate::random::Random;
 
 /// The role by which a fault selects its target peer.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]

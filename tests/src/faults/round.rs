@@ -20,8 +20,8 @@ use super::summary::Summary;
 use super::workload::{self, Workers};
 use super::{Counts, quota};
 use crate::cluster::{AllowedLogLine, Cluster, VOLUME, brick_differences};
+use crate::random::Random;
 use crate::runner::Variant;
-use crate::simulator::Random;
 use crate::snapshots::SnapshotWatch;
 
 const CLIENTS: usize = 2;

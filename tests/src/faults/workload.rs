@@ -25,8 +25,8 @@ use rustix::thread::UnshareFlags;
 use super::Features;
 use super::clients::{Client, MountRoot, Pacing, WorkerContext};
 use super::history::{ClientId, History, Op, OpResult, Token};
+use crate::random::Random;
 use crate::runner::Variant;
-use crate::simulator::Random;
 
 /// One kind of workload.
 trait Workload: Send {

@@ -8,7 +8,7 @@ use std::path::Path;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Expect, Workload};
-use crate::simulator::Random;
+use crate::random::Random;
 
 const BLOCKS: usize = 64;
 const BLOCK_BYTES: usize = 4096;

@@ -7,7 +7,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use super::{Expect, Workload};
-use crate::simulator::Random;
+use crate::random::Random;
 
 const DIRS: usize = 3;
 const NAMES: usize = 12;

@@ -13,8 +13,8 @@ use rustix::fs::{
 use rustix::io::Errno;
 use tests::acl::{ACL_UNDEFINED_ID, acl};
 use tests::cluster::{CLI_TIMEOUT, Cluster, VOLUME, run};
+use tests::random::Random;
 use tests::scale;
-use tests::simulator::Random;
 
 /// Each host's disk, and the longest symlink target on it.
 const DISKS: [(&str, &str, u32); 4] = [

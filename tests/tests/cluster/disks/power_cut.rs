@@ -15,9 +15,9 @@ use tests::cluster::{
     cut_power, wait_until,
 };
 use tests::power::{Expect, Workloads, surviving_unsynced_files};
+use tests::random::Random;
 use tests::runner::Variant;
 use tests::scale;
-use tests::simulator::Random;
 
 /// Number of power cuts after which the cluster is recreated.
 const CUTS_PER_CLUSTER: usize = 10;

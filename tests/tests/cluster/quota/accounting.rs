@@ -8,8 +8,8 @@ use std::sync::mpsc::{TryRecvError, channel};
 
 use libc::{EEXIST, EISDIR, ENOENT, ENOTDIR, ENOTEMPTY, EPERM, EXDEV};
 use tests::cluster::{Cluster, FileSystem, PowerCutSymptom, VOLUME, cut_power, wait_until};
+use tests::random::Random;
 use tests::scale;
-use tests::simulator::Random;
 
 use super::{PEERS, SOON, SOURCE, errno, recount, volume, wait_for_usage};
 

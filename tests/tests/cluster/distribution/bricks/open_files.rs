@@ -12,9 +12,9 @@ use tests::locks::range;
 use tests::mapping::{Access, Mapping};
 use tests::outage::StopWhenDropped;
 use tests::pattern;
+use tests::random::Random;
 use tests::runner::Variant;
 use tests::scale;
-use tests::simulator::Random;
 use tests::sqlite::Sqlite;
 
 use super::writer::{TIMEOUT, brick_dir};

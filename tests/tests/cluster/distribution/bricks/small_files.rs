@@ -12,8 +12,8 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use tests::cluster::{Cluster, FileSystem, PowerCutSymptom, VOLUME, cut_power, wait_until};
 use tests::outage::StopWhenDropped;
+use tests::random::Random;
 use tests::report;
-use tests::simulator::Random;
 
 use super::verifying_workload::{ExpectedFile, WorkerStats, run_worker};
 use super::writer::brick_dir;

@@ -8,8 +8,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
+use tests::random::Random;
 use tests::scale;
-use tests::simulator::Random;
 
 const BLOCK_BYTES: usize = 4096;
 

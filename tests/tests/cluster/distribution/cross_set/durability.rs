@@ -4,8 +4,8 @@ use std::os::unix::fs::FileTypeExt;
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use tests::cluster::{FileSystem, Mount, PowerCutSymptom, cut_power};
+use tests::random::Random;
 use tests::runner::Variant;
-use tests::simulator::Random;
 
 use super::*;
 use crate::distribution::fixture::{HOSTS, SOURCE};

@@ -1,3 +1,0 @@
-//! The former path of [`Random`].
-
-pub use crate::random::Random;

@@ -2,7 +2,7 @@
 //! on a simulated operating system (`os`) and below a model of the kernel's FUSE driver (`kernel`).
 //!
 //! A seed draws the schedule of all threads, and either many short `episodes` or one long `plan` of features,
-//! workloads and faults. `scenarios` follow a script instead. Each history runs in a child process. `development/testing.md` lists the variables that select and replay histories.
+//! workloads and faults. `scenarios` follow a script instead. Each history runs in a child process. `development/pool-simulator.md` lists the variables that select and replay histories.
 
 mod checker;
 mod cures;
@@ -23,6 +23,7 @@ mod random;
 mod raw_session;
 mod scenarios;
 mod search;
+mod slowest;
 mod snapshot_restores;
 mod snapshots;
 mod split_brain;
@@ -79,7 +80,9 @@ fn main() {
         let run = move || search::run_seeds(Script::Scenario(it), it.seeds);
         Trial::test(it.name, run).with_ignored_flag(it.disks == Disks::Real)
     }));
-    libtest_mimic::run(&arguments, trials).exit();
+    let conclusion = libtest_mimic::run(&arguments, trials);
+    slowest::print();
+    conclusion.exit();
 }
 
 /// Runs one history. Prints its plan, and then its verdict as the last line.

@@ -255,6 +255,9 @@ pub fn run_seeds(script: Script, seeds: u64) -> Result<(), Failed> {
     for seed in wanted_seeds(seeds) {
         let history = History::whole(script, seed);
         let outcome = history.run();
+        if let Script::Scenario(scenario) = script {
+            crate::slowest::add(scenario.name, outcome.cpu_time);
+        }
         if !outcome.has_passed {
             return Err(history.failure(&outcome));
         }

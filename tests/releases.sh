@@ -42,8 +42,8 @@ elif [ ! -x "$programs/mount-mortar" ]; then
     source=$(mktemp -d)
     trap 'rm -rf "$source"' EXIT
     git archive "$commit" | tar -x -C "$source"
-    (cd "$source" && cargo build --locked --bins --target-dir target)
+    (cd "$source" && cargo build --profile test --locked --bins --target-dir target)
     mkdir -p "$programs"
     (cd "$source/target/debug" && cp brickd mortar mount-mortar "$programs")
 fi
-cargo run --quiet -p tests --bin releases -- "$action" "$version" "$programs"
+cargo run --quiet --profile test -p tests --bin releases -- "$action" "$version" "$programs"

@@ -205,11 +205,6 @@ impl CountedVolume {
         let name = names
             .find(is_in_other_set)
             .expect("the name sequence is infinite");
-        // Creating its alias is a change that must not be counted later.
-        let host = self.cluster.host("gfs01");
-        wait_until(IDLE_TIMEOUT, "a brick shows the directory", || {
-            (0..self.sets).any(|set| host.brick(&brick(set)).join(&name).exists())
-        });
         self.mount.join(name)
     }
 

@@ -100,14 +100,9 @@ fn assert_root_create_cost(counted: &CountedVolume, sets: usize) {
         "{remote} of {IN_ROOT} files are stored in other sets"
     );
     // Each file costs a create, and a release on close. The one-time changes create two directories
-    // for pointers, and a directory for remote objects in each other set. A remote file soon gets an
-    // alias too.
+    // for pointers, and a directory for remote objects in each other set.
     let once = (changes as usize).checked_sub(2 * IN_ROOT + remote + sessions);
-    let dirs = if sets == 1 {
-        0..=0
-    } else {
-        3..=sets + 1 + remote
-    };
+    let dirs = if sets == 1 { 0..=0 } else { 3..=sets + 1 };
     assert!(
         once.is_some_and(|once| dirs.contains(&once)),
         "{sets} sets: {once:?}"

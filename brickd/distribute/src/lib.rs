@@ -180,9 +180,6 @@ impl Distributor {
         })
     }
 
-    /// Ignores a listing of the volume's root.
-    pub fn offer_root_listing(&self, _: Arc<mortar_proto::control::RootNames>) {}
-
     fn start_timer(&self) {
         let (this, mut due_ms) = (Weak::clone(&self.this), 0);
         self.replica.every(TICK, move |replica| {

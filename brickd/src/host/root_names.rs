@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use mortar_common::FsError;
 use mortar_common::placement::Layout;
-use mortar_common::{BrickId, Gfid, VolumeId, private};
+use mortar_common::{Gfid, VolumeId, private};
 use mortar_proto::Client;
 use mortar_proto::control::RootNames;
 use mortar_proto::data::{DirEntry, Object, Presence, ReadDir};
@@ -149,10 +149,6 @@ impl BrickHost {
                     VolumeId::from_slice(&volume.id),
                 ) {
                     self.refresh_root_listing(volume, id, &layout);
-                    for brick in &volume.bricks {
-                        let running = self.lock_running().get(&BrickId(brick.id)).cloned();
-                        running.inspect(|it| it.offer_root_listing(self.roots.listing(id)));
-                    }
                 }
             }
         }

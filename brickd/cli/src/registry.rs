@@ -5,6 +5,7 @@ use std::io::{Read as _, Write as _};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use brickd_registry::view_json;
 use mortar_common::PeerId;
 use mortar_proto::control::{
     AuthorityKey, Empty, RegistryMember, RegistryRecoverRequest, RegistryStatusReply,
@@ -31,9 +32,9 @@ pub(super) struct Secrets {
 }
 
 #[derive(serde::Serialize)]
-struct Backup<'a> {
+struct Backup {
     #[serde(flatten)]
-    view: &'a View,
+    view: Value,
     #[serde(flatten)]
     secrets: Secrets,
 }
@@ -95,8 +96,11 @@ async fn backup(file: &Path, session: &Session<'_>) -> Result<Report, Failure> {
         }
         (mode, warning) = (0o600, ", but the key of the pool's CA: keep it secret");
     }
+    let fields = view_json::encode(&view)
+        .and_then(|it| serde_json::from_slice(&it))
+        .map_err(|error| failed(error.to_string()))?;
     let backup = Backup {
-        view: &view,
+        view: fields,
         secrets,
     };
     let text = serde_json::to_string_pretty(&backup).map_err(|error| failed(error.to_string()))?;
@@ -162,7 +166,7 @@ pub(super) fn read_backup(file: &Path) -> Result<(View, Secrets), String> {
         return Err("the file is in UTF-16: convert it with 'iconv -f utf-16 -t utf-8'".to_owned());
     }
     let text = text.strip_prefix(BOM).unwrap_or(&text);
-    let (view, secrets) = serde_json::from_slice::<View>(text)
+    let (view, secrets) = view_json::decode(text)
         .and_then(|view| Ok((view, serde_json::from_slice(text)?)))
         .map_err(|error| invalid(&error.to_string()))?;
     // The keys are strings, so they survive a tool that stores numbers as doubles.

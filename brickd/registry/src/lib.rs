@@ -48,6 +48,7 @@ mod stored_members;
 mod transport;
 mod types;
 pub mod upgrade;
+pub mod view_json;
 mod view_stream;
 
 use std::collections::BTreeSet;

@@ -8,7 +8,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use brickd_registry::{definition, revisions};
+use brickd_registry::{definition, revisions, view_json};
 use brickd_store::brick::Brick;
 use mortar_common::BrickId;
 use mortar_proto::registry::command::What;
@@ -166,7 +166,7 @@ impl BrickHost {
             return match old.is_some_and(|it| definition::has_other_settings(&it, &view, volume)) {
                 true => Brick::store_definition_at(
                     Path::new(&brick.path),
-                    &serde_json::to_vec(&current)?,
+                    &view_json::encode(&current)?,
                 ),
                 false => Ok(()),
             };
@@ -176,7 +176,7 @@ impl BrickHost {
         let open = open.and_then(|open| open.brick.upgrade());
         drop(bricks);
         let open = open.ok_or(io::ErrorKind::NotFound)?;
-        open.store_definition(&serde_json::to_vec(&current)?)
+        open.store_definition(&view_json::encode(&current)?)
     }
 
     /// Updates the registry from the volume definition stored in `brick`, if the brick's copy
@@ -278,5 +278,5 @@ fn stored(brick: &reg::Brick) -> io::Result<View> {
 
 fn stored_at(brick: &Path) -> io::Result<View> {
     let bytes = Brick::stored_definition(brick)?;
-    Ok(serde_json::from_slice(&bytes)?)
+    Ok(view_json::decode(&bytes)?)
 }

@@ -7,7 +7,7 @@ use brickd_store::brick::Brick;
 use mortar_proto::registry::{Peer, Policy, View};
 
 use brickd_registry::auth::policy_of;
-use brickd_registry::has_host_name;
+use brickd_registry::{has_host_name, view_json};
 
 /// A hung disk must not block a recovery. Its brick passes on its revocations when it starts.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
@@ -37,5 +37,5 @@ pub(super) async fn policies_in_bricks(view: &View, me: &Peer) -> Vec<Policy> {
 }
 
 fn stored_policy(brick: &Path) -> Option<Policy> {
-    policy_of(&serde_json::from_slice(&Brick::stored_definition(brick).ok()?).ok()?)
+    policy_of(&view_json::decode(&Brick::stored_definition(brick).ok()?).ok()?)
 }

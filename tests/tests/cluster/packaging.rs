@@ -5,5 +5,6 @@ mod demo;
 mod docker_failover;
 mod images;
 mod package;
+mod refusal;
 mod releases;
 mod static_client;

@@ -20,7 +20,6 @@ use mortar_proto::registry::{
     AddClient, Authority, ChangeSecurity, ChangeSnapshots, Client, Command, Policy,
     RotateAuthority, Security, SetRights, change_snapshots, command,
 };
-use mortar_proto::wire::LEVEL_HOLDS;
 use tonic::{Request, Response, Status};
 
 use crate::commands::Refusal;
@@ -111,9 +110,9 @@ impl SecurityService {
             .flatten()
             .filter_map(|it| it.0.split_once('/'));
         let mut volumes = confined.filter_map(|it| view.volumes.get(it.0));
-        let Some(secondary) =
-            volumes.find(|it| it.as_secondary().is_some() && view.level < LEVEL_HOLDS)
-        else {
+        let Some(secondary) = volumes.find(|it| {
+            it.as_secondary().is_some() && view.level < brickd_registry::command_levels::HOLDS
+        }) else {
             return Ok(());
         };
         let nothing = ChangeSnapshots {

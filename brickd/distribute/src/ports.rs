@@ -21,8 +21,6 @@ pub trait VolumePorts: Send + Sync {
     /// Records in the registry that this set's bricks store a generation number of at least
     /// `generation`, so that a lower number reveals a restore from a backup.
     fn raise_generation(&self, generation: u64) -> Result<(), String>;
-    /// Records in the registry that the volume admits clients that cannot follow a directory.
-    fn admit_old_clients(&self) -> Result<(), String>;
     /// Executes `ops` on replica set `set`, with `payload` as the data of their writes. Returns one
     /// result per operation up to the first failure, or `None` if the set does not reply within
     /// `timeout`.

@@ -10,7 +10,7 @@ use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::OpClass;
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{self, Hello, Request};
+use mortar_proto::data::{self, Request};
 use mortar_proto::service_locks::ServiceLockStanding;
 
 use super::Distributor;
@@ -20,10 +20,6 @@ use super::core::{generation, invalidation, location, migration, operation, othe
 const PATHINFO_ENTRIES_MAX: usize = 20_000;
 
 impl RequestHandler for Distributor {
-    fn refusal(&self, _: &Hello) -> Option<&'static str> {
-        None
-    }
-
     fn layout_version(&self) -> u64 {
         self.layout.version()
     }

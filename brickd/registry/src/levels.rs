@@ -87,16 +87,6 @@ impl Levels {
 }
 
 impl Registry {
-    /// Returns the lowest feature level (op-version) among the other pool members, counting an
-    /// unknown level as 0. Returns this release's level if there are no other members.
-    pub fn min_peer_level(&self) -> u32 {
-        let others = self.inner.node().map(|node| {
-            let others = self.inner.other_members(&node).into_iter();
-            others.map(|peer| node.levels.of(&peer).unwrap_or(0)).min()
-        });
-        others.flatten().unwrap_or(wire::LEVEL)
-    }
-
     /// Checks that every pool member, including offline ones, supports at least feature level
     /// (op-version) `level`. Succeeds at once if the pool already uses that level, or this peer is
     /// in no pool. Otherwise queries the members; an offline one counts with its last known level.

@@ -89,7 +89,7 @@ pub use service_locks::ServiceLockApi;
 pub use state::geo::check_primary;
 pub use state::{
     ANCESTRY_MAX, BRICKS_MAX, NOT_SECURED, PEERS_MAX, VOLUMES_MAX, apply, check_client_name,
-    definition, revisions,
+    command_levels, definition, revisions,
 };
 pub use state::{check_no_snapshots, obstacle_to_maintenance, quotas_disabled};
 pub use stored_members::StoredMembers;

@@ -2,7 +2,7 @@
 //! the same state: no clock, randomness or I/O. A rejected command returns a message and changes
 //! nothing.
 
-mod command_levels;
+pub mod command_levels;
 pub mod definition;
 mod drain;
 pub mod geo;

@@ -348,12 +348,6 @@ impl Replica {
         *self.limits.lock() = limits;
     }
 
-    /// Returns the lowest pool level (feature level, like GlusterFS's op-version) among the other
-    /// peers. See `LEVEL` in `proto/src/wire.rs`.
-    pub fn min_peer_level(&self) -> u32 {
-        self.ports.min_peer_level()
-    }
-
     /// Returns whether every brick of the set is in sync in this replica's epoch, which may be
     /// newer than the registry's.
     pub fn is_fully_replicated(&self) -> bool {

@@ -47,9 +47,6 @@ pub trait Ports: Send + Sync {
     }
     /// Returns the display name (`HOST:/path`) of `brick`.
     fn name_of(&self, brick: BrickId) -> String;
-    /// Returns the lowest pool level (like GlusterFS's op-version) among the other peers, counting
-    /// an unknown level as 0. See `LEVEL` in `proto/src/wire.rs`.
-    fn min_peer_level(&self) -> u32;
     /// Returns the status of `service_lock`, a cluster-wide lock kept in the registry: whether it
     /// is still held.
     fn standing_of(&self, service_lock: ServiceLockRef) -> ServiceLockStanding;

@@ -28,7 +28,6 @@ use crate::indexed::IndexedBrick;
 use crate::sources::Sources;
 use crate::walk::{create_dir, is_fatal};
 use crate::{SalvageError, Summary, open_destination, open_sources};
-use brickd_store::brick::{BrickError, Objects};
 
 /// Copies the files of the snapshot `name` from the stopped `bricks` to `destination`, as
 /// [`super::salvage`] does for the live files. Each problem is passed to `report`.

@@ -257,7 +257,7 @@ fn bind_to(
     let confined_to = principal.confinement(&brick.replica().setting().volume_name);
     let served = brick
         .replica()
-        .accept(connection, hello, (privilege, confined_to), &*brick)?;
+        .accept(connection, hello, (privilege, confined_to))?;
     Ok(served.map(|served| Box::new(BrickConnection { served, brick })))
 }
 

@@ -18,7 +18,7 @@ use mortar_proto::frame::FrameError;
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{
     AddMisplaced, AllowDirectoryMoves, ChangeEpoch, Command, Epoch, Misplaced, MoveRoot, Peer,
-    RaiseGeneration, ReplicaSet, SetOldClients, View, Volume,
+    RaiseGeneration, ReplicaSet, View, Volume,
 };
 use mortar_proto::service_locks::ServiceLockStanding;
 use tracing::{debug, info};
@@ -161,11 +161,6 @@ impl Ports for SetPorts {
         }
     }
 
-    fn min_peer_level(&self) -> u32 {
-        let host = self.host.upgrade();
-        host.map_or(0, |host| host.registry.min_peer_level())
-    }
-
     fn standing_of(&self, service_lock: data::ServiceLockRef) -> ServiceLockStanding {
         match self.host.upgrade() {
             Some(host) => host.registry.standing_of(service_lock),
@@ -294,13 +289,6 @@ impl VolumePorts for SetPorts {
             volume: self.volume.clone(),
             expect_layout_version: layout_version,
             objects: gfids.iter().map(object).collect(),
-        }))
-    }
-
-    fn admit_old_clients(&self) -> Result<(), String> {
-        self.commit(What::SetOldClients(SetOldClients {
-            volume: self.volume.clone(),
-            are_admitted: true,
         }))
     }
 

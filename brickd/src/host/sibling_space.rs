@@ -7,7 +7,7 @@ use brickd_replica::{NotServed, RequestHandler};
 use bytes::Bytes;
 use mortar_common::Gfid;
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{self, Hello, Op, Request, SetSpace, SiblingSpace};
+use mortar_proto::data::{self, Op, Request, SetSpace, SiblingSpace};
 use prost::Message;
 
 use super::BrickHost;
@@ -41,10 +41,6 @@ impl WithSiblings<'_> {
 }
 
 impl RequestHandler for WithSiblings<'_> {
-    fn refusal(&self, hello: &Hello) -> Option<&'static str> {
-        self.brick.refusal(hello)
-    }
-
     fn layout_version(&self) -> u64 {
         self.brick.layout_version()
     }

@@ -11,7 +11,6 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use mortar_proto::registry::{View, Volume};
-use mortar_proto::wire::LEVEL_DISKS;
 use tokio::sync::watch;
 
 use super::AdminService;
@@ -129,7 +128,7 @@ fn due_jobs(view: &View, me: u64) -> HashSet<Job> {
             task,
         })
     });
-    let planner = (view.level >= LEVEL_DISKS).then(|| Job {
+    let planner = (view.level >= brickd_registry::command_levels::DISKS).then(|| Job {
         volume: String::new(),
         task: Task::Planner,
     });

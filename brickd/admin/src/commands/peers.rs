@@ -6,7 +6,7 @@ use mortar_admin_common::health::too_old_state;
 use mortar_proto::control::{PeerDetachRequest, PeerState, PeerStatusReply};
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{Peer, SetAdminAllow};
-use mortar_proto::wire::LEVEL_LOGGED_LINKS;
+use mortar_proto::wire::OLDEST_LEVEL;
 
 use super::generations::other_generation_message;
 use super::{AdminService, ProbeOutcome, REGISTRY_TIMEOUT, Refusal};
@@ -146,7 +146,7 @@ impl AdminService {
                         .unzip()
                 }
             };
-            let state = match support.filter(|it| it.level < LEVEL_LOGGED_LINKS) {
+            let state = match support.filter(|it| it.level < OLDEST_LEVEL) {
                 Some(old) => too_old_state(&peer.host, &old.release),
                 None if other_generation.contains(&peer.id) => other_generation_message(&peer.host),
                 None => "Peer in Cluster".to_owned(),

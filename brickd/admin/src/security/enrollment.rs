@@ -1,6 +1,6 @@
 //! Issues enrollment tokens, and registers the hosts that present one.
 
-use mortar_net::{EnrollmentToken, Secret, fingerprint_of};
+use mortar_net::{EnrollmentToken, Fingerprint, Secret, fingerprint_of};
 use mortar_proto::control::{IssueTokenRequest, RedeemTokenRequest};
 use mortar_proto::registry::change_security::What;
 use mortar_proto::registry::{

@@ -30,8 +30,10 @@ const GEO: u32 = 26;
 const DIVIDED_FOLDERS: u32 = 28;
 const SPILL: u32 = 30;
 const DIGESTS: u32 = 32;
-pub(super) const HOLDS: u32 = 33;
-pub(super) const DISKS: u32 = 34;
+/// From this pool level on, a client of a secondary may be confined to a directory.
+pub const HOLDS: u32 = 33;
+/// From this pool level on, the registry tracks disks and the members of replica sets.
+pub const DISKS: u32 = 34;
 
 /// Returns the feature level (like GlusterFS's op-version) that every peer must support before
 /// `command` may be proposed.

@@ -25,7 +25,7 @@ use mortar_common::{Gfid, ProjectId, SessionId};
 use mortar_proto::SLOTS_PER_SESSION;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{self, Hello, KeepAlive, Op, ReplyStatus, Request, SettledStep};
+use mortar_proto::data::{self, KeepAlive, Op, ReplyStatus, Request, SettledStep};
 use mortar_proto::delegation::BATCH_ENTRIES_MAX;
 use mortar_proto::registry::Limits;
 use mortar_sys::now_ms;
@@ -73,9 +73,6 @@ fn opens_session(request: &Request) -> bool {
 /// The layer above a replica. It receives the requests of clients, and runs them with
 /// [`Replica::run_request`].
 pub trait RequestHandler {
-    /// Returns the reason to refuse a connection whose handshake is `hello`, or `None` to accept
-    /// it.
-    fn refusal(&self, hello: &Hello) -> Option<&'static str>;
     /// Returns the version of the volume's layout, which every reply reports.
     fn layout_version(&self) -> u64;
 

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::os::fd::AsFd;
 
 use mortar_common::Gfid;
-use mortar_proto::data::{Extent, FileSums, HealObjectStep, StoreSums, Xattr};
+use mortar_proto::data::{Extent, FileSums, HealObjectStep, StoreSums};
 use rustix::io::Errno;
 
 use super::{Brick, BrickError, HealSource, SpaceClass, Store, lost_ranges, preallocation};
@@ -14,13 +14,6 @@ impl HealSource for Brick {
         self.inner
             .heal_source(gfid)
             .map_err(|error| self.object_error(error, "reading", gfid))
-    }
-
-    fn host_labels(&self, gfid: Gfid) -> Result<Vec<Xattr>, BrickError> {
-        let labels = self.inner.host_labels(gfid);
-        labels.map_err(|error| {
-            self.object_error(error, "reading the security labels of object", gfid)
-        })
     }
 
     fn next_extent(&self, gfid: Gfid, offset: u64) -> Result<Option<(u64, u64, bool)>, BrickError> {

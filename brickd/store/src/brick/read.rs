@@ -347,11 +347,6 @@ impl OpenBrick {
         })
     }
 
-    pub fn host_labels(&self, gfid: Gfid) -> Result<Vec<Xattr>, Errno> {
-        let target = self.target(&*self.cached_inode(gfid)?)?;
-        self.with_xattr_target(&target, xattr::host_labels)
-    }
-
     pub fn next_extent(&self, gfid: Gfid, offset: u64) -> Result<Option<(u64, u64, bool)>, Errno> {
         let (inode, fd) = self.file(gfid)?;
         let size = rustix::fs::fstat(&fd)?.st_size.max(0).cast_unsigned();

@@ -11,7 +11,7 @@ use mortar_common::{BrickId, FsError, Gfid, Incarnation};
 use mortar_proto::control::CheckOrder;
 use mortar_proto::data::{
     Change, CopySynced, DiskSpace, EpochRef, Extent, FileSums, FoundEntry, HealObjectStep, Object,
-    ReadDir, ReadDirPage, StatFs, StoreSums, Usage, UsageTable, Xattr,
+    ReadDir, ReadDirPage, StatFs, StoreSums, Usage, UsageTable,
 };
 use mortar_proto::registry::Epoch;
 
@@ -441,9 +441,6 @@ pub trait HealSource: Store {
     /// Reads the attributes, xattrs and symlink target of `gfid`, and returns them as the step to
     /// send to the replica being healed.
     fn heal_object(&self, gfid: Gfid) -> Result<HealObjectStep, BrickError>;
-    /// Returns the object's security labels (such as SELinux), which are local to this host and
-    /// hidden from all other xattr calls; see [`mortar_common::labels`].
-    fn host_labels(&self, gfid: Gfid) -> Result<Vec<Xattr>, BrickError>;
     /// Returns the data extent or hole at `offset` as (offset, length, is_hole), or `None` at the
     /// end of the file.
     fn next_extent(&self, gfid: Gfid, offset: u64) -> Result<Option<(u64, u64, bool)>, BrickError>;

@@ -8,7 +8,7 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 use std::sync::OnceLock;
 
 use mortar_common::labels::is_host_label;
-use mortar_proto::data::{Presence, Xattr};
+use mortar_proto::data::Presence;
 use rustix::io::Errno;
 
 use super::disk_format;
@@ -134,34 +134,13 @@ pub(super) fn remove(target: XattrTarget<'_>, name: &CStr) -> Result<(), Errno> 
 /// Returns the NUL-terminated xattr names, omitting the brick's internal xattrs and host-local
 /// security labels.
 pub(super) fn list(target: XattrTarget<'_>) -> Result<Vec<u8>, Errno> {
-    list_excluding(target, is_hidden)
-}
-
-/// Returns the names and values of the xattrs that the host's security modules maintain, such as
-/// SELinux labels.
-pub(super) fn host_labels(target: XattrTarget<'_>) -> Result<Vec<Xattr>, Errno> {
-    let mut labels = Vec::new();
-    for name in names(&list_excluding(target, |name| !is_host_label(name))?) {
-        let name_of_call = CString::new(name).map_err(|_| Errno::INVAL)?;
-        labels.push(Xattr {
-            name: name.to_vec().into(),
-            value: get_all(target, &name_of_call)?.into(),
-        });
-    }
-    Ok(labels)
-}
-
-fn list_excluding(
-    target: XattrTarget<'_>,
-    left_out: impl Fn(&[u8]) -> bool,
-) -> Result<Vec<u8>, Errno> {
     let mut small = [0; 512];
     match list_into(target, &mut small) {
-        Ok(len) => Ok(without(&small[..len], left_out)),
+        Ok(len) => Ok(without(&small[..len], is_hidden)),
         Err(Errno::RANGE) => {
             let mut large = vec![0; XATTR_SIZE_MAX];
             let len = list_into(target, &mut large)?;
-            Ok(without(&large[..len], left_out))
+            Ok(without(&large[..len], is_hidden))
         }
         Err(error) => Err(error),
     }

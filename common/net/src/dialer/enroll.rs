@@ -12,7 +12,7 @@ use mortar_proto::registry::{Authority, Security};
 use tonic::transport::{Channel, Endpoint};
 
 use super::{Credentials, Dialer, Mode};
-use crate::{EnrollmentToken, Fingerprint, Key, KeyDir, KeyError, Secret, Trust, fingerprint_of};
+use crate::{EnrollmentToken, Key, KeyDir, KeyError, Secret, Trust, fingerprint_of};
 
 impl Dialer {
     /// Creates a client's dialer. It uses plaintext if `dir` holds no CA, enrollment token or `require-tls`,

@@ -453,7 +453,6 @@ impl Context<'_> {
         let create = MakeAway {
             step: Some(step),
             session,
-            relocated: false,
             named_durably: false,
             home: op.home,
         };

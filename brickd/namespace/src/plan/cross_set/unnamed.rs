@@ -50,7 +50,6 @@ impl Context<'_> {
                 ..step
             }),
             session: op.session_there,
-            relocated: false,
             named_durably: false,
             home: op.home,
         };

@@ -94,9 +94,6 @@ impl Ports for FakePorts {
     fn wall_clocks_of_peers(&self) -> Option<Vec<std::time::SystemTime>> {
         None
     }
-    fn min_peer_level(&self) -> u32 {
-        mortar_proto::wire::LEVEL
-    }
     fn standing_of(&self, _: mortar_proto::data::ServiceLockRef) -> ServiceLockStanding {
         ServiceLockStanding::Foreign
     }
@@ -110,9 +107,6 @@ impl Ports for FakePorts {
 pub struct NoClients;
 
 impl RequestHandler for NoClients {
-    fn refusal(&self, _: &Hello) -> Option<&'static str> {
-        None
-    }
     fn owns(&self, _: Gfid, _: &mortar_proto::data::Object) -> bool {
         true
     }
@@ -304,7 +298,7 @@ pub fn wait_until(what: &str, mut done: impl FnMut() -> bool) {
 /// Serves `socket` on this thread until it closes.
 pub fn serve_to_end(replica: &Replica, socket: std::net::TcpStream, hello: Hello) {
     let rights = (Privilege::Peer, Default::default());
-    let Ok(Some(mut connection)) = replica.accept(socket.into(), hello, rights, &NoClients) else {
+    let Ok(Some(mut connection)) = replica.accept(socket.into(), hello, rights) else {
         return;
     };
     let quiet = std::time::Duration::from_secs(1);

@@ -160,12 +160,11 @@ impl Replica {
         connection: Socket,
         hello: Hello,
         (privilege, confined_to): (Privilege, ProjectId),
-        handler: &dyn RequestHandler,
     ) -> Result<Option<ServedConnection>, FrameError> {
         let registered = self.connections.register(connection);
         let refusal = match self.connections.is_shutting_down() {
             true => SHUTTING_DOWN,
-            false => handler.refusal(&hello).unwrap_or_default(),
+            false => "",
         };
         let greeting = Hello {
             from_brick: self.setting().me.0,
@@ -236,10 +235,6 @@ impl Replica {
             }
             if frame.kind != Kind::Request {
                 return Err(FrameError::Kind(frame.kind as u8));
-            }
-            // The client learns the reason when it reconnects.
-            if handler.refusal(&connection.hello).is_some() {
-                return Ok(Pause::Ended);
             }
             // A poll is not parked while another request waits in the buffer.
             let poll_limit = match input.buffer().is_empty() {

@@ -5,7 +5,7 @@ use super::super::scrub::test_fixture::{ME, TestReplica, serve_to_end};
 use super::connection::send_shutdown_notice;
 use super::*;
 use brickd_store::brick::Reserve;
-use mortar_proto::data::{Reply, Role as HelloRole};
+use mortar_proto::data::{Hello, Reply, Role as HelloRole};
 use mortar_proto::frame::{self, Kind};
 
 /// Connects a client that sends a request before it reads the handshake. Returns the handshake

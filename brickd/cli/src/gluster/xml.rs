@@ -62,7 +62,7 @@ impl Element {
 
     /// Serializes this element as the root of an indented XML document.
     pub fn render(&self) -> String {
-        let mut writer = Writer::new_with_indent(Vec::new(), b' ', 2);
+        let mut writer = Writer::new_with_indent(Vec::new(), ' ', 2);
         let declaration = Event::Decl(BytesDecl::new("1.0", Some("UTF-8"), Some("yes")));
         // Writing to memory cannot fail.
         let _ = writer.write_event(declaration).and(self.write(&mut writer));

@@ -76,7 +76,6 @@ impl Distributor {
                     object.begins = Some(data::Begins {
                         files: code(NewKind::File),
                         folders: code(NewKind::Directory),
-                        top_folders: code(NewKind::Directory),
                         covers_unnamed: true,
                     });
                 }

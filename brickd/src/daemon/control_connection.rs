@@ -7,7 +7,6 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use brickd_registry::auth::{Authenticator, Registration, Transport};
-use mortar_net::Fingerprint;
 use mortar_sys::net::{AsyncStream, TcpStream};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::oneshot;

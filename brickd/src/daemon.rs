@@ -305,7 +305,7 @@ impl Server {
 
     fn serve_admin_socket(&self, socket: PathBuf) {
         let (services, mut stopped) = (self.local_services.clone(), self.stop.subscribe());
-        self.control.spawn(async move {
+        mortar_sys::task::spawn_on(self.control.handle(), async move {
             let until = async move {
                 let _ = stopped.wait_for(|stop| *stop).await;
             };
@@ -346,19 +346,25 @@ fn serve_control(
     let local: Arc<dyn LocalBricks> = Arc::clone(host) as Arc<dyn LocalBricks>;
     let (raft, pool) = brickd_registry::services(registry, Arc::clone(&local));
     let metrics = web::metrics_router(registry.clone(), Arc::clone(&local), config.metrics_clients);
-    control.spawn(upgrade::allow_directory_moves(
-        registry.clone(),
-        Arc::clone(&local),
-    ));
+    mortar_sys::task::spawn_on(
+        control.handle(),
+        upgrade::allow_directory_moves(registry.clone(), Arc::clone(&local)),
+    );
     let service = commands::AdminService::new(
         Arc::new(AdminRegistry(registry.clone(), security.clone())),
         Arc::new(AdminPeers(registry.clone())),
         local,
     );
-    control.spawn(service.clone().run_jobs(registry.subscribe()));
-    control.spawn(brickd_registry::samples::run(host.clone()));
+    mortar_sys::task::spawn_on(
+        control.handle(),
+        service.clone().run_jobs(registry.subscribe()),
+    );
+    mortar_sys::task::spawn_on(
+        control.handle(),
+        brickd_registry::samples::run(host.clone()),
+    );
     let admin = service.server();
-    control.spawn(service.clone().finish_replacements());
+    mortar_sys::task::spawn_on(control.handle(), service.clone().finish_replacements());
     let service_locks = ServiceLockApi::server(registry);
     let security = SecurityServer::new(security);
     let local_services = Routes::new(admin.clone())
@@ -380,9 +386,16 @@ fn serve_control(
     let clients = heartbeats::HeartbeatService::server(Arc::clone(host), limits);
     let geo = commands::geo::GeoService::server(service.clone());
     let guarded = Arc::clone(host);
-    control.spawn(async move {
-        let services = Routes::new(raft).add_service(pool).add_service(admin).add_service(security);
-        let services = services.add_service(service_locks).add_service(clients).add_service(geo).into_axum_router();
+    mortar_sys::task::spawn_on(control.handle(), async move {
+        let services = Routes::new(raft)
+            .add_service(pool)
+            .add_service(admin)
+            .add_service(security);
+        let services = services
+            .add_service(service_locks)
+            .add_service(clients)
+            .add_service(geo)
+            .into_axum_router();
         let guard = axum::middleware::from_fn_with_state(guarded, access_control::authorize_grpc);
         let services = services.layer(guard);
         let services = services.layer(axum::middleware::from_fn(web::only_http2));

@@ -190,7 +190,7 @@ impl BrickHost {
         });
         let links = Links::new(process, host.dialer(), link_events::LinkEvents::new(&host));
         let _ = host.links.set(links);
-        host.control.spawn(Arc::clone(&host).end_revoked_sessions());
+        mortar_sys::task::spawn_on(&host.control, Arc::clone(&host).end_revoked_sessions());
         let follower = Arc::clone(&host);
         let spawned = mortar_sys::spawn("host", move || follower.watch_registry());
         match spawned {

@@ -40,8 +40,8 @@ impl SecurityService {
     pub fn start(registry: Registry, runtime: &tokio::runtime::Handle) -> Self {
         let this = SecurityService { registry };
         runtime.block_on(this.enforce_view());
-        runtime.spawn(this.clone().follow_views());
-        runtime.spawn(this.clone().maintain_key_directory());
+        mortar_sys::task::spawn_on(runtime, this.clone().follow_views());
+        mortar_sys::task::spawn_on(runtime, this.clone().maintain_key_directory());
         this
     }
 
@@ -51,7 +51,7 @@ impl SecurityService {
         work: impl FnOnce(&Authenticator) -> Result<T, KeyError> + Send + 'static,
     ) -> Result<T, Refusal> {
         let authenticator = Arc::clone(self.registry.authenticator());
-        let done = tokio::task::spawn_blocking(move || work(&authenticator)).await;
+        let done = mortar_sys::task::run_blocking(move || work(&authenticator)).await;
         done.map_err(Refusal::new)?.map_err(Refusal::new)
     }
 

@@ -143,7 +143,7 @@ async fn serve_metrics(State(source): State<MetricsSource>) -> Response {
     let members = source.registry.status().await.unwrap_or_default().members;
     // Querying the disks for free space may block.
     let text =
-        tokio::task::spawn_blocking(move || metrics::encode_metrics(&source.collect(&members)))
+        mortar_sys::task::run_blocking(move || metrics::encode_metrics(&source.collect(&members)))
             .await;
     match text {
         Ok(Ok(text)) => ([(header::CONTENT_TYPE, OPEN_METRICS)], text).into_response(),

@@ -36,8 +36,8 @@ impl Registry {
             let handle = self.handle().ok()?;
             for peer in own.peers.values() {
                 let (inner, peer) = (Arc::clone(&self.inner), peer.clone());
-                handle.spawn(async move {
-                    tokio::time::timeout(FETCH_INTERVAL, inner.fetch_view(&peer)).await
+                mortar_sys::task::spawn_on(&handle, async move {
+                    let _ = tokio::time::timeout(FETCH_INTERVAL, inner.fetch_view(&peer)).await;
                 });
             }
         }

@@ -3,10 +3,11 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, UNIX_EPOCH};
 
-use futures::future::join_all;
+use futures::future::BoxFuture;
 use mortar_proto::control::pool_client::PoolClient;
 use mortar_proto::control::{Empty, Examined, WayToPeer};
 use mortar_proto::registry::Peer;
+use mortar_sys::task::join_all;
 
 use super::{LocalPeer, Registry};
 
@@ -21,8 +22,8 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(1);
 impl Registry {
     /// Checks connectivity for `mortar doctor`: resolves and contacts every other peer and verifies
     /// its identity. Returns the results, along with this host's current time and Mortar version.
-    pub async fn examine(&self) -> Examined {
-        self.inner.examine().await
+    pub fn examine(&self) -> BoxFuture<'_, Examined> {
+        Box::pin(async move { self.inner.examine().await })
     }
 }
 

@@ -173,7 +173,7 @@ impl LocalPeer {
         let queries = others
             .iter()
             .map(|(_, host, address)| self.query_generation(host, address));
-        let reports = futures::future::join_all(queries).await;
+        let reports = mortar_sys::task::join_all(queries).await;
         let reports: Vec<GenerationReport> = reports.into_iter().flatten().collect();
         node.generation_tracker.record_reports(&node.pool, &reports);
         let next = next_status(&now, &node.pool, &reports);

@@ -18,6 +18,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use mortar_proto::control::pool_client::PoolClient;
 use mortar_proto::control::{Empty, Identity};
 use mortar_proto::registry::Peer;
@@ -93,9 +94,8 @@ impl Registry {
     ///
     /// # Errors
     /// [`RegistryError::Refused`], naming the hosts whose level is too low or unknown.
-    pub async fn require_level(&self, level: u32) -> Result<(), RegistryError> {
-        self.run(move |inner| async move { inner.require_level(level).await })
-            .await
+    pub fn require_level(&self, level: u32) -> BoxFuture<'_, Result<(), RegistryError>> {
+        Box::pin(self.run(move |inner| async move { inner.require_level(level).await }))
     }
 }
 
@@ -201,7 +201,7 @@ impl LocalPeer {
                     .record(peer.id, greeting.version_support().level)
             })
         });
-        futures::future::join_all(queries).await;
+        mortar_sys::task::join_all(queries).await;
     }
 }
 

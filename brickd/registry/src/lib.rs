@@ -61,6 +61,7 @@ use mortar_common::cancellation::always;
 use mortar_common::{PeerId, StillWanted};
 use mortar_proto::registry::{Command, Outcome, Peer, View};
 use mortar_proto::wire;
+use mortar_sys::task::{run_on, spawn_on};
 use mortar_sys::{Mutex, RwLock};
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::watch;
@@ -192,13 +193,18 @@ impl Registry {
         let runtime = mortar_sys::runtime("registry", THREADS).map_err(RegistryError::stopped)?;
         let handle = runtime.handle().clone();
         let threads = Arc::new(OwnedRuntime(Some(runtime)));
-        let inner = run_on(&handle, LocalPeer::open(config, identity, handle.clone())).await??;
-        handle.spawn(membership::run(Arc::downgrade(&inner)));
-        handle.spawn(leader_placement::run(Arc::downgrade(&inner)));
-        handle.spawn(levels::run(Arc::downgrade(&inner)));
-        handle.spawn(generations::run(Arc::downgrade(&inner)));
-        handle.spawn(service_locks::run(Arc::downgrade(&inner)));
-        handle.spawn(view_stream::detect_isolation(Arc::downgrade(&inner)));
+        let inner = run_on(&handle, LocalPeer::open(config, identity, handle.clone()))
+            .await
+            .map_err(RegistryError::stopped)??;
+        spawn_on(&handle, membership::run(Arc::downgrade(&inner)));
+        spawn_on(&handle, leader_placement::run(Arc::downgrade(&inner)));
+        spawn_on(&handle, levels::run(Arc::downgrade(&inner)));
+        spawn_on(&handle, generations::run(Arc::downgrade(&inner)));
+        spawn_on(&handle, service_locks::run(Arc::downgrade(&inner)));
+        spawn_on(
+            &handle,
+            view_stream::detect_isolation(Arc::downgrade(&inner)),
+        );
         Ok(Registry { inner, threads })
     }
 
@@ -318,13 +324,15 @@ impl Registry {
 
     /// Stops the Raft node and closes the database. The in-memory copy of the registry stays
     /// readable.
-    pub async fn shutdown(&self) {
-        let stopped = self.run(|inner| async move {
-            inner.stop().await;
-            Ok(())
-        });
-        // Fails only if the runtime has already stopped.
-        drop(stopped.await);
+    pub fn shutdown(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let stopped = self.run(|inner| async move {
+                inner.stop().await;
+                Ok(())
+            });
+            // Fails only if the runtime has already stopped.
+            drop(stopped.await);
+        })
     }
 
     /// Runs `work` on the registry's dedicated tokio runtime and returns its result. `work` runs to
@@ -335,9 +343,8 @@ impl Registry {
         F: Future<Output = Result<T, RegistryError>> + Send + 'static,
         W: FnOnce(Arc<LocalPeer>) -> F,
     {
-        // Boxed, so that the callers' futures do not embed it.
-        let work = Box::pin(work(Arc::clone(&self.inner)));
-        run_on(&self.handle()?, work).await?
+        let done = run_on(&self.handle()?, work(Arc::clone(&self.inner)));
+        done.await.map_err(RegistryError::stopped)?
     }
 
     fn run_blocking<T, F, W>(&self, work: W) -> Result<T, RegistryError>
@@ -348,7 +355,7 @@ impl Registry {
     {
         let (done, result) = std::sync::mpsc::sync_channel(1);
         let work = work(Arc::clone(&self.inner));
-        self.handle()?.spawn(async move {
+        spawn_on(&self.handle()?, async move {
             // The caller is blocked in `recv` below.
             drop(done.send(work.await));
         });
@@ -359,13 +366,6 @@ impl Registry {
         let runtime = self.threads.0.as_ref().map(Runtime::handle).cloned();
         runtime.ok_or_else(|| RegistryError::stopped("the registry's tokio runtime has shut down"))
     }
-}
-
-async fn run_on<T: Send + 'static>(
-    handle: &Handle,
-    work: impl Future<Output = T> + Send + 'static,
-) -> Result<T, RegistryError> {
-    handle.spawn(work).await.map_err(RegistryError::stopped)
 }
 
 impl LocalPeer {
@@ -548,7 +548,7 @@ impl LocalPeer {
             node: None,
             ..instance.clone()
         });
-        if tokio::task::spawn_blocking(move || instance.disk.close())
+        if mortar_sys::task::run_blocking(move || instance.disk.close())
             .await
             .is_err()
         {

@@ -2,10 +2,10 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use futures::future::join_all;
 use mortar_proto::control::Empty;
 use mortar_proto::control::pool_client::PoolClient;
 use mortar_proto::registry::Peer;
+use mortar_sys::task::join_all;
 
 use super::{LocalPeer, Registry};
 

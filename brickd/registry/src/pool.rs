@@ -13,6 +13,7 @@ pub use invite::ProbeOutcome;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use mortar_common::ids::random_id;
 use mortar_proto::control::{Done, JoinReply, JoinRequest, LeaveRequest};
 use mortar_proto::registry::command::What;
@@ -71,9 +72,12 @@ impl Registry {
     /// # Errors
     /// [`RegistryError::Refused`] if `force` is false, this peer is in no pool, the registry has
     /// quorum, or another peer has already recovered the pool and is reachable.
-    pub async fn recover(&self, force: bool, stored: Vec<Policy>) -> Result<(), RegistryError> {
-        self.run(move |inner| async move { inner.recover(force, &stored).await })
-            .await
+    pub fn recover(
+        &self,
+        force: bool,
+        stored: Vec<Policy>,
+    ) -> BoxFuture<'_, Result<(), RegistryError>> {
+        Box::pin(self.run(move |inner| async move { inner.recover(force, &stored).await }))
     }
 }
 
@@ -190,7 +194,7 @@ impl LocalPeer {
     /// completes. The registry accepts no other commands until the bootstrap is complete.
     pub(super) fn spawn_finish_bootstrap(self: &Arc<Self>) {
         let inner = Arc::downgrade(self);
-        tokio::spawn(async move {
+        mortar_sys::task::spawn(async move {
             while let Some(inner) = inner.upgrade() {
                 match inner.finish_bootstrap().await {
                     Ok(()) => return,
@@ -440,7 +444,7 @@ impl LocalPeer {
             index: at,
         };
         let inner = Arc::clone(self);
-        tokio::spawn(async move {
+        mortar_sys::task::spawn(async move {
             if let Err(error) = inner.leave(&request).await {
                 tracing::info!(
                     "this peer was detached from the pool but failed to reset its identity and \

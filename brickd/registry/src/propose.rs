@@ -324,7 +324,7 @@ impl LocalPeer {
         let answers = voters.iter().map(|voter| async {
             *voter == node.pool.peer || self.query_status(*voter).await.is_some()
         });
-        let answers = futures::future::join_all(answers).await;
+        let answers = mortar_sys::task::join_all(answers).await;
         (
             answers.iter().filter(|answers| **answers).count(),
             voters.len(),

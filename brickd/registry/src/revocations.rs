@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
 use mortar_common::cancellation::always;
 use mortar_proto::control::Empty;
 use mortar_proto::control::security_client::SecurityClient;
 use mortar_proto::registry::{
     ChangeSecurity, Command, Peer, Policy, View, change_security, command,
 };
+use mortar_sys::task::join_all;
 use tonic::Code;
 use tonic::transport::Channel;
 

@@ -146,7 +146,7 @@ impl LocalPeer {
     pub(super) fn spawn_rollback_check(self: &Arc<Self>, node: &Arc<Node>) {
         if node.rollback_gate.begin_polling() {
             let (inner, node) = (Arc::clone(self), Arc::clone(node));
-            tokio::spawn(async move { inner.run_rollback_check(&node).await });
+            mortar_sys::task::spawn(async move { inner.run_rollback_check(&node).await });
         }
     }
 
@@ -177,7 +177,7 @@ impl LocalPeer {
                 };
                 self.query_acknowledged_position(node, &known).await
             });
-            futures::future::join_all(queries).await;
+            mortar_sys::task::join_all(queries).await;
             node.rollback_gate.end_round();
             if node.rollback_gate.end_polling() {
                 return;

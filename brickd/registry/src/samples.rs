@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use mortar_common::events;
 use mortar_proto::control::{Activity, BrickState, Event, Sample};
 use mortar_sys::{Mutex, ProcessLocal};
@@ -22,19 +23,21 @@ type Counters = BTreeMap<(u64, u64), [u64; 4]>;
 
 /// Periodically samples the counters of this host's bricks, and keeps the latest samples in memory
 /// for the status page's charts. Runs until its runtime stops.
-pub async fn run(local: Arc<dyn LocalBricks>) {
-    let (mut ticks, mut last) = (tokio::time::interval(INTERVAL), Counters::new());
-    ticks.tick().await;
-    loop {
+pub fn run(local: Arc<dyn LocalBricks>) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let (mut ticks, mut last) = (tokio::time::interval(INTERVAL), Counters::new());
         ticks.tick().await;
-        // A disk may hang, and a shutdown does not wait for this thread.
-        let (local, (send, states)) = (Arc::clone(&local), tokio::sync::oneshot::channel());
-        mortar_sys::workers::spawn(move || drop(send.send(local.states(""))));
-        let sample = sample_of(&states.await.unwrap_or_default(), &mut last);
-        let mut samples = SAMPLES.lock();
-        samples.push_front(sample);
-        samples.truncate(SAMPLES_MAX);
-    }
+        loop {
+            ticks.tick().await;
+            // A disk may hang, and a shutdown does not wait for this thread.
+            let (local, (send, states)) = (Arc::clone(&local), tokio::sync::oneshot::channel());
+            mortar_sys::workers::spawn(move || drop(send.send(local.states(""))));
+            let sample = sample_of(&states.await.unwrap_or_default(), &mut last);
+            let mut samples = SAMPLES.lock();
+            samples.push_front(sample);
+            samples.truncate(SAMPLES_MAX);
+        }
+    })
 }
 
 fn sample_of(bricks: &[BrickState], last: &mut Counters) -> Sample {

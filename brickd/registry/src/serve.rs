@@ -197,7 +197,7 @@ impl RegistryService {
         operation: impl FnOnce(&dyn LocalBricks) -> T + Send + 'static,
     ) -> Result<Response<T>, Status> {
         let bricks = Arc::clone(&self.bricks);
-        let result = tokio::task::spawn_blocking(move || operation(&*bricks)).await;
+        let result = mortar_sys::task::run_blocking(move || operation(&*bricks)).await;
         result
             .map(Response::new)
             .map_err(|error| Status::internal(error.to_string()))

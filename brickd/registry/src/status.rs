@@ -1,5 +1,6 @@
 //! `mortar registry status`: collects the Raft status of every member.
 
+use futures::future::BoxFuture;
 use mortar_proto::control::{RegistryMember, RegistryStatusReply};
 use openraft::ServerState;
 
@@ -30,16 +31,17 @@ impl Registry {
     ///
     /// # Errors
     /// [`RegistryError::Stopped`] if the registry's runtime has shut down.
-    pub async fn status(&self) -> Result<RegistryStatusReply, RegistryError> {
-        self.run(|inner| async move { Ok(inner.status().await) })
-            .await
+    pub fn status(&self) -> BoxFuture<'_, Result<RegistryStatusReply, RegistryError>> {
+        Box::pin(self.run(|inner| async move { Ok(inner.status().await) }))
     }
 
     /// Returns the host name and the error of each reachable peer whose Raft node has stopped after
     /// a fatal error, such as a full disk.
-    pub async fn failed_peers(&self) -> Vec<(String, String)> {
-        let failed = self.run(|inner| async move { Ok(inner.failed_peers().await) });
-        failed.await.unwrap_or_default()
+    pub fn failed_peers(&self) -> BoxFuture<'_, Vec<(String, String)>> {
+        Box::pin(async move {
+            let failed = self.run(|inner| async move { Ok(inner.failed_peers().await) });
+            failed.await.unwrap_or_default()
+        })
     }
 }
 
@@ -54,7 +56,7 @@ impl LocalPeer {
             };
             Some((member.host.clone(), state.strip_prefix(FAILED)?.to_owned()))
         });
-        let failures = futures::future::join_all(failures).await;
+        let failures = mortar_sys::task::join_all(failures).await;
         failures.into_iter().flatten().collect()
     }
 
@@ -63,7 +65,7 @@ impl LocalPeer {
         let local = status.local;
         let others = status.members.iter().filter(|member| member.id != local);
         let replies =
-            futures::future::join_all(others.map(|member| self.query_status(member.id))).await;
+            mortar_sys::task::join_all(others.map(|member| self.query_status(member.id))).await;
         let replies: Vec<_> = replies.into_iter().flatten().collect();
         let newest = replies
             .iter()

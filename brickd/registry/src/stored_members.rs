@@ -6,11 +6,12 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use futures::future::{BoxFuture, join_all};
+use futures::future::BoxFuture;
 use mortar_proto::control::pool_client::PoolClient;
 use mortar_proto::control::{ClientState, VolumeName};
 use mortar_proto::registry::Peer;
 use mortar_proto::{INTER_SET_MOUNT_POINT, wire};
+use mortar_sys::task::join_all;
 use openraft::EntryPayload;
 use tokio::runtime::Handle;
 

@@ -151,7 +151,7 @@ async fn admit(
     }
     let endpoints =
         endpoints.ok_or("access denied: cannot determine the source address of the request")?;
-    let admitted = tokio::task::spawn_blocking(move || host.admit_command(access, endpoints));
+    let admitted = mortar_sys::task::run_blocking(move || host.admit_command(access, endpoints));
     match admitted.await {
         Ok(admitted) => admitted.map_err(|refusal| refusal.to_string()),
         Err(error) => Err(error.to_string()),

@@ -156,7 +156,7 @@ impl Client {
                 self.endpoints,
             );
             let admit = move || host.admit_command(Access::Data(Role::Client, &volume), endpoints);
-            let admitted = tokio::task::spawn_blocking(admit).await;
+            let admitted = mortar_sys::task::run_blocking(admit).await;
             let admitted = admitted.map_err(|error| Status::internal(error.to_string()))?;
             admitted.map_err(|refusal| Status::permission_denied(refusal.to_string()))?;
             self.admitted_under = restriction;

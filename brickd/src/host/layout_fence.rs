@@ -87,8 +87,9 @@ impl BrickHost {
                 }));
                 let registry = self.registry.clone();
                 // Retried on every reconciliation until some host succeeds.
-                self.control
-                    .spawn(async move { registry.propose(Command { what }).await });
+                mortar_sys::task::spawn_on(&self.control, async move {
+                    drop(registry.propose(Command { what }).await)
+                });
             }
         }
     }

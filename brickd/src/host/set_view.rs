@@ -79,8 +79,9 @@ impl BrickHost {
             sync,
         }));
         let registry = self.registry.clone();
-        self.control
-            .spawn(async move { registry.propose(Command { what }).await });
+        mortar_sys::task::spawn_on(&self.control, async move {
+            drop(registry.propose(Command { what }).await)
+        });
     }
 
     /// Returns which quorum rules apply to failover in this pool. `Two` means exactly two peers or

@@ -16,6 +16,7 @@ mod process_local;
 mod random;
 mod signal;
 pub mod simulation;
+pub mod task;
 mod thread;
 pub mod workers;
 

@@ -13,7 +13,7 @@ pub fn spawn<T: Send + 'static>(
     name: &str,
     body: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<JoinHandle<T>> {
-    Builder::new().name(name.to_owned()).spawn(body)
+    start(Builder::new().name(name.to_owned()), Box::new(body))
 }
 
 /// Starts a thread with a stack of `stack_bytes`, for threads that exist in large numbers. Fails if
@@ -24,7 +24,15 @@ pub fn spawn_with_stack<T: Send + 'static>(
     body: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<JoinHandle<T>> {
     let thread = Builder::new().name(name.to_owned());
-    thread.stack_size(stack_bytes).spawn(body)
+    start(thread.stack_size(stack_bytes), Box::new(body))
+}
+
+/// The body is boxed, so that the code that starts a thread is not compiled again for each caller.
+fn start<T: Send + 'static>(
+    thread: Builder,
+    body: Box<dyn FnOnce() -> T + Send>,
+) -> io::Result<JoinHandle<T>> {
+    thread.spawn(body)
 }
 
 /// Starts a thread that is joined by the end of `scope`. Fails if the host is out of threads or

@@ -52,8 +52,12 @@ struct State {
 
 /// Runs `job` at once. If the host is out of threads, it runs as soon as one is available.
 pub fn spawn(job: impl FnOnce() + Send + 'static) {
+    enqueue(Box::new(job));
+}
+
+fn enqueue(job: Job) {
     let mut state = POOL.lock();
-    state.queue.push_front(Box::new(job));
+    state.queue.push_front(job);
     if POOL.wake_worker(state).is_err() {
         // The timer thread retries.
         spawn_at(crate::now(), || ());
@@ -73,10 +77,14 @@ pub fn every(interval: Duration, mut work: impl FnMut() -> ControlFlow<()> + Sen
 }
 
 fn spawn_at(due: Instant, job: impl FnOnce() + Send + 'static) {
+    set_timer(due, Box::new(job));
+}
+
+fn set_timer(due: Instant, job: Job) {
     let mut state = POOL.lock();
     state.timers_set += 1;
     let key = (due, state.timers_set);
-    state.timers.insert(key, Box::new(job));
+    state.timers.insert(key, job);
     let is_first = state.timers.keys().next() == Some(&key);
     let is_running = std::mem::replace(&mut state.has_timer_thread, true);
     drop(state);

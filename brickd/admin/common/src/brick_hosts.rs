@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use futures::future::{BoxFuture, join_all};
+use futures::future::BoxFuture;
 use mortar_proto::registry::Peer;
+use mortar_sys::task::join_all;
 
 use crate::Refusal;
 use crate::bricks::BrickSpec;

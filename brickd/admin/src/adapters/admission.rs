@@ -23,7 +23,7 @@ pub(super) async fn policies_in_bricks(view: &View, me: &Peer) -> Vec<Policy> {
             .filter(|it| view.security.is_some() && view.peers.get(&it.peer).is_some_and(is_me))
             .map(|it| it.path.clone()),
     );
-    let read = tokio::task::spawn_blocking(move || {
+    let read = mortar_sys::task::run_blocking(move || {
         let mut policies = Vec::<Policy>::new();
         for policy in paths.iter().filter_map(|it| stored_policy(Path::new(it))) {
             if policies.iter().all(|it| it.security != policy.security) {

@@ -53,7 +53,7 @@ impl AdminService {
     pub(super) fn check_volume(&self, name: String) -> CheckReplyStream {
         let (sender, incoming) = channel(1);
         let admin = self.clone();
-        tokio::spawn(async move {
+        mortar_sys::task::spawn(async move {
             let listener = sender.clone();
             let checked = async {
                 let outcome = admin.run_volume_check(&name, &sender).await;

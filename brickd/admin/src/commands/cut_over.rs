@@ -6,11 +6,11 @@
 
 use std::time::Duration;
 
-use futures::future::join_all;
 use mortar_common::ids::{GfidGenerator, is_before, later};
 use mortar_proto::control::{PrepareBrickReply, PrepareBrickRequest, PrepareStep};
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{Brick, FenceLayout, Volume, VolumeStatus};
+use mortar_sys::task::join_all;
 
 use super::{AdminService, Refusal};
 

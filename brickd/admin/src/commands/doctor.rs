@@ -6,12 +6,12 @@ mod network;
 use std::time::Duration;
 
 use brickd_options::MountAccess;
-use futures::future::join_all;
 use mortar_admin_common::health::{self, brick_name};
 use mortar_admin_common::overview::VolumeOverview;
 use mortar_admin_common::snapshots::timetable;
 use mortar_proto::control::{BrickState, CopyRole, DoctorReply, Examined, Finding, PeerState};
 use mortar_proto::registry::View;
+use mortar_sys::task::join_all;
 
 use super::overview::PoolOverview;
 use super::{AdminService, access_summary, lost_set};

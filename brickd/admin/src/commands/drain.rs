@@ -3,13 +3,13 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use futures::future::join_all;
 use mortar_admin_common::health::bytes_usable;
 use mortar_common::ids::random_id;
 use mortar_proto::control::BrickState;
 use mortar_proto::data::DiskSpace;
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{AllowDirectoryMoves, DrainSet, ReplicaSet, Volume, VolumeStatus};
+use mortar_sys::task::join_all;
 
 use super::replace::OutgoingBrick;
 use super::{AdminService, Refusal};

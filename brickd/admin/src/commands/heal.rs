@@ -5,12 +5,12 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use brickd_options::{Options, SELF_HEAL_KEY, SelfHeal, merges_split_brain};
-use futures::future::join_all;
 use mortar_proto::control::{
     BrickHeal, BrickState, CopyReason, CopyRole, Done, HealAction, HealEntry, VolumeHealReply,
     VolumeHealRequest, VolumeSetRequest,
 };
 use mortar_proto::registry::{Peer, View, Volume, VolumeStatus};
+use mortar_sys::task::join_all;
 use tokio::time::{Instant, sleep};
 
 use super::peer_rpc::brick_hosts;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use mortar_proto::registry::{View, Volume};
 use tokio::sync::watch;
@@ -137,27 +138,29 @@ fn due_jobs(view: &View, me: u64) -> HashSet<Job> {
 
 impl AdminService {
     /// Runs this host's background jobs until the registry stops.
-    pub async fn run_jobs(self, mut views: watch::Receiver<Arc<View>>) {
-        let mut jobs = Jobs::default();
-        let mut running = FuturesUnordered::new();
-        loop {
-            let view = Arc::clone(&views.borrow_and_update());
-            let me = self.registry.local().id;
-            // The random order of a new set keeps failing jobs from starving the others.
-            let due = due_jobs(&view, me);
-            jobs.0
-                .retain(|job, status| matches!(status, Status::Running) || due.contains(job));
-            for job in due {
-                if let Some(retries) = jobs.start(&job) {
-                    let replicas = jobs.replicas_of(&job.volume, view.generation);
-                    running.push(self.run_job(job, me, retries, replicas));
+    pub fn run_jobs(self, mut views: watch::Receiver<Arc<View>>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let mut jobs = Jobs::default();
+            let mut running = FuturesUnordered::new();
+            loop {
+                let view = Arc::clone(&views.borrow_and_update());
+                let me = self.registry.local().id;
+                // The random order of a new set keeps failing jobs from starving the others.
+                let due = due_jobs(&view, me);
+                jobs.0
+                    .retain(|job, status| matches!(status, Status::Running) || due.contains(job));
+                for job in due {
+                    if let Some(retries) = jobs.start(&job) {
+                        let replicas = jobs.replicas_of(&job.volume, view.generation);
+                        running.push(self.run_job(job, me, retries, replicas));
+                    }
+                }
+                tokio::select! {
+                    Some((job, status)) = running.next() => { jobs.0.insert(job, status); }
+                    changed = views.changed() => if changed.is_err() { return },
                 }
             }
-            tokio::select! {
-                Some((job, status)) = running.next() => { jobs.0.insert(job, status); }
-                changed = views.changed() => if changed.is_err() { return },
-            }
-        }
+        })
     }
 
     /// Runs the background `job` on this peer, whose id is `me`, and returns the job with its next

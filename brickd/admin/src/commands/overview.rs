@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use futures::future::join_all;
 use mortar_admin_common::health;
 use mortar_admin_common::overview::VolumeOverview;
 use mortar_proto::control::{
     BrickHeal, HealAction, PeerState, RegistryStatusReply, VolumeHealRequest, VolumeStatusReply,
 };
 use mortar_proto::registry::{View, VolumeStatus};
+use mortar_sys::task::join_all;
 
 use super::AdminService;
 

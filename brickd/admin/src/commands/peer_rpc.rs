@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use futures::future::join_all;
 use mortar_proto::control::admin_client::AdminClient;
 use mortar_proto::control::pool_client::PoolClient;
 use mortar_proto::control::{
@@ -14,6 +13,7 @@ use mortar_proto::control::{
 };
 use mortar_proto::registry::{Peer, View};
 use mortar_sys::Mutex;
+use mortar_sys::task::join_all;
 use tonic::transport::{Channel, Endpoint};
 
 use super::{AdminService, MESSAGE_BYTES_MAX, PEER_TIMEOUT, Peers, Refusal};
@@ -346,7 +346,7 @@ impl AdminService {
         let calls = self.local_calls.clone();
         let result = async move {
             let permit = calls.acquire_owned().await.ok()?;
-            let job = tokio::task::spawn_blocking(move || {
+            let job = mortar_sys::task::run_blocking(move || {
                 let result = call(local.as_ref());
                 drop(permit);
                 result

@@ -1,12 +1,12 @@
 //! Peer commands: probe, detach, status and `pool admin-allow`.
 
 use brickd_options::HostList;
-use futures::future::join_all;
 use mortar_admin_common::health::too_old_state;
 use mortar_proto::control::{PeerDetachRequest, PeerState, PeerStatusReply};
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{Peer, SetAdminAllow};
 use mortar_proto::wire::OLDEST_LEVEL;
+use mortar_sys::task::join_all;
 
 use super::generations::other_generation_message;
 use super::{AdminService, ProbeOutcome, REGISTRY_TIMEOUT, Refusal};

@@ -2,7 +2,6 @@
 //! removal.
 
 use brickd_store::brick::BRICKS_DIR;
-use futures::future::join_all;
 use mortar_admin_common::bricks::BrickSpec;
 use mortar_admin_common::wall_clock::now_secs;
 use mortar_common::placement::Layout;
@@ -13,6 +12,7 @@ use mortar_proto::registry::command::What;
 use mortar_proto::registry::{
     Brick, BrickStatus, Epoch, Limits, Peer, ReplicaSet, View, Volume, VolumeStatus,
 };
+use mortar_sys::task::join_all;
 
 use super::{AdminService, ProposeError, Refusal};
 

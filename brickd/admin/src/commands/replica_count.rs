@@ -4,7 +4,6 @@
 //! A new replica is filled by self-heal, like any replica that was never in sync. A replica that is
 //! removed is stopped first, and its set continues without it, as in [`super::replace`].
 
-use futures::future::join_all;
 use mortar_admin_common::brick_hosts::resolve_brick_hosts;
 use mortar_admin_common::bricks::{self, REPLICA_MAX};
 use mortar_common::BrickId;
@@ -13,6 +12,7 @@ use mortar_proto::control::{
 };
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{ChangeCopies, NewCopy, ReplicaSet, Volume};
+use mortar_sys::task::join_all;
 
 use super::provisioning::{PlannedBrick, Provisioning};
 use super::replace::OutgoingBrick;

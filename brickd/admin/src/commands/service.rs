@@ -29,7 +29,8 @@ impl Admin for AdminService {
     async fn disks(&self, request: Request<DiskRequest>) -> RpcResult<DiskReply> {
         let (admin, request) = (self.clone(), request.into_inner());
         // An interrupted CLI cancels its RPC, but the command must still complete or roll back.
-        let reply = tokio::spawn(async move { admin.run_disk_command(request).await }).await;
+        let reply =
+            mortar_sys::task::run(async move { admin.run_disk_command(request).await }).await;
         reply.map(Response::new).map_err(|error| {
             Status::internal(format!(
                 "the admin command terminated unexpectedly: {error}"
@@ -467,7 +468,7 @@ impl AdminService {
     where
         F: Future<Output = Result<String, Refusal>> + Send + 'static,
     {
-        match tokio::spawn(change(self.clone())).await {
+        match mortar_sys::task::run(change(self.clone())).await {
             Ok(Ok(message)) => Ok(Response::new(Done {
                 failed: false,
                 message,

@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
-use futures::future::join_all;
 use mortar_proto::control::{SessionsReply, SessionsRequest, SessionsStep};
 use mortar_proto::registry::Volume;
+use mortar_sys::task::join_all;
 
 use super::peer_rpc::brick_hosts;
 use super::{AdminService, PEER_TIMEOUT, Refusal};

@@ -12,7 +12,6 @@ mod space;
 mod space_limit;
 pub(super) mod upkeep;
 
-use futures::future::join_all;
 use mortar_admin_common::snapshots::check_name;
 use mortar_common::FsError;
 use mortar_common::events::{self, Kind};
@@ -25,6 +24,7 @@ use mortar_proto::registry::change_snapshots::What;
 use mortar_proto::registry::{
     ChangeSnapshots, Snapshot, SnapshotIds, SnapshotSettings, SwapSchedule, Volume, command,
 };
+use mortar_sys::task::join_all;
 use prost::Message;
 
 pub(super) use self::restore_job::explain;

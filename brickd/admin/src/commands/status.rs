@@ -62,7 +62,7 @@ impl AdminService {
     /// Returns whether every peer in `view` replies as a member of this generation of the pool.
     async fn do_all_peers_answer(&self, view: &View) -> bool {
         let replies =
-            futures::future::join_all(view.peers.values().map(|it| self.is_connected(it)));
+            mortar_sys::task::join_all(view.peers.values().map(|it| self.is_connected(it)));
         self.registry.peers_in_other_generation().is_empty() && !replies.await.contains(&false)
     }
 

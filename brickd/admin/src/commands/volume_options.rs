@@ -107,7 +107,7 @@ impl AdminService {
         let hosts = self.registry.view().peers.values().map(host).collect();
         let (name, dialer) = (volume.to_owned(), self.peers.dialer());
         let changed =
-            tokio::task::spawn_blocking(move || chown_root(&name, hosts, dialer, owner)).await;
+            mortar_sys::task::run_blocking(move || chown_root(&name, hosts, dialer, owner)).await;
         let why = changed.map_err(|error| error.to_string()).flatten().err()?;
         Some(format!(
             "cannot change the owner of the root directory: {why}; set the option again, or \

@@ -207,7 +207,7 @@ impl AdminService {
                 .sets
                 .iter()
                 .map(|it| drain(mortar_common::placement::SetIndex(it.index)));
-            let _ = tokio::time::timeout(DRAIN_TIMEOUT, futures::future::join_all(drains)).await;
+            let _ = tokio::time::timeout(DRAIN_TIMEOUT, mortar_sys::task::join_all(drains)).await;
         }
         self.set_volume_status(name, VolumeStatus::VolumeStopped)
             .await?;

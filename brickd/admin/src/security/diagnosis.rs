@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use futures::future::join_all;
 use mortar_net::Dialer;
 use mortar_proto::control::pool_client::PoolClient;
 use mortar_proto::control::{Empty, Finding};
 use mortar_proto::registry::{Peer, Security};
+use mortar_sys::task::join_all;
 
 use super::SecurityService;
 

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use futures::future::join_all;
 use mortar_proto::control::security_client::SecurityClient;
 use mortar_proto::control::{Empty, SecurityReport};
 use mortar_proto::registry::Peer;
+use mortar_sys::task::join_all;
 use tonic::transport::Channel;
 
 use super::{RpcResult, SecurityService};

@@ -134,7 +134,7 @@ impl LocalPeer {
     /// Raft node was replaced, as when it joins or leaves a pool.
     pub(super) async fn replace_policy(&self, policy: Option<Policy>) -> Result<(), RegistryError> {
         let authenticator = Arc::clone(&self.authenticator);
-        let replaced = tokio::task::spawn_blocking(move || authenticator.replace(policy));
+        let replaced = mortar_sys::task::run_blocking(move || authenticator.replace(policy));
         Ok(replaced.await.map_err(RegistryError::stopped)??)
     }
 

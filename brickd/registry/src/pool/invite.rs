@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use mortar_common::PeerId;
 use mortar_common::ids::random_id;
 use mortar_net::Token;
@@ -81,15 +82,14 @@ impl Registry {
     /// # Errors
     /// [`RegistryError::Refused`] with the message to print if nothing was changed; otherwise as
     /// [`Registry::propose`].
-    pub async fn invite(
+    pub fn invite(
         &self,
         host: &str,
         port: u16,
         token: Option<Token>,
-    ) -> Result<ProbeOutcome, RegistryError> {
+    ) -> BoxFuture<'_, Result<ProbeOutcome, RegistryError>> {
         let host = host.to_owned();
-        self.run(move |inner| async move { inner.invite(&host, port, token).await })
-            .await
+        Box::pin(self.run(move |inner| async move { inner.invite(&host, port, token).await }))
     }
 
     /// Implements `peer detach`: removes `peer` from the Raft membership and the pool, then
@@ -98,9 +98,8 @@ impl Registry {
     /// # Errors
     /// [`RegistryError::Refused`] with the message to print if nothing was changed; otherwise as
     /// [`Registry::propose`], within about 10 s.
-    pub async fn remove(&self, peer: PeerId, force: bool) -> Result<(), RegistryError> {
-        self.run(move |inner| async move { inner.remove(peer.0, force).await })
-            .await
+    pub fn remove(&self, peer: PeerId, force: bool) -> BoxFuture<'_, Result<(), RegistryError>> {
+        Box::pin(self.run(move |inner| async move { inner.remove(peer.0, force).await }))
     }
 }
 
@@ -284,7 +283,7 @@ impl LocalPeer {
                 let greeted = self.identify_host(name, port).await.ok();
                 (name, greeted.map(|(_, greeting)| greeting.peer))
             });
-        let replies = futures::future::join_all(queries).await;
+        let replies = mortar_sys::task::join_all(queries).await;
         if let Some((name, _)) = replies.iter().find(|(_, peer)| *peer == Some(old.id)) {
             return refused(format!(
                 "{host} is a registered name of the peer {}, which still responds at {name}, but \

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use mortar_common::ids::random_id;
 use mortar_proto::registry::{Peer, Policy, View};
 
@@ -19,9 +20,12 @@ impl Registry {
     /// # Errors
     /// [`RegistryError::Refused`] if this peer is already in a pool, or the backup does not list
     /// this host.
-    pub async fn restore(&self, view: View, stored: Vec<Policy>) -> Result<(), RegistryError> {
-        self.run(move |inner| async move { inner.restore(view, &stored).await })
-            .await
+    pub fn restore(
+        &self,
+        view: View,
+        stored: Vec<Policy>,
+    ) -> BoxFuture<'_, Result<(), RegistryError>> {
+        Box::pin(self.run(move |inner| async move { inner.restore(view, &stored).await }))
     }
 }
 

@@ -70,7 +70,8 @@ impl Registry {
             && let Ok(runtime) = self.handle()
         {
             // After a failure, the confirmation expires.
-            runtime.spawn(Arc::clone(&self.inner).confirm_service_lock(id));
+            let confirmed = Arc::clone(&self.inner).confirm_service_lock(id);
+            mortar_sys::task::spawn_on(&runtime, async move { drop(confirmed.await) });
         }
         Some(admitted.pass)
     }
@@ -129,7 +130,11 @@ impl LocalPeer {
             pool: view.pool,
             ..FormerHoldersReply::default()
         };
-        for reply in futures::future::join_all(calls).await.into_iter().flatten() {
+        for reply in mortar_sys::task::join_all(calls)
+            .await
+            .into_iter()
+            .flatten()
+        {
             all.busy_hosts.extend(reply.busy_hosts);
         }
         all

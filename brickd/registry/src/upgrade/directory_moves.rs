@@ -11,11 +11,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{BoxFuture, join_all};
+use futures::future::BoxFuture;
 use mortar_proto::control::pool_client::PoolClient;
 use mortar_proto::control::{BrickState, VolumeName};
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{AllowDirectoryMoves, Command, Volume, VolumeStatus};
+use mortar_sys::task::join_all;
 use tracing::{debug, info};
 
 use crate::{LocalBricks, Registry};
@@ -106,7 +107,7 @@ async fn brick_states(
     if peer == registry.id().0 {
         // Without a timeout, so that a hung disk blocks only one thread.
         let local = Arc::clone(local);
-        return tokio::task::spawn_blocking(move || local.states(&volume))
+        return mortar_sys::task::run_blocking(move || local.states(&volume))
             .await
             .ok();
     }

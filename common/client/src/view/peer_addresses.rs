@@ -25,7 +25,7 @@ pub(super) async fn discover_overrides(shared: &Shared, bootstrap: &[Host]) {
     while !shared.has_view() {
         tokio::time::sleep(VIEW_POLL_INTERVAL).await;
     }
-    futures::future::join_all(
+    mortar_sys::task::join_all(
         bootstrap
             .iter()
             .map(|host| probe_bootstrap_host(shared, host)),

@@ -30,7 +30,7 @@ impl ViewWatch {
         let queries = hosts
             .iter()
             .map(|host| query_host(&self.shared, host, volume.clone()));
-        let replies = runtime.block_on(async { futures::future::join_all(queries).await });
+        let replies = runtime.block_on(async { mortar_sys::task::join_all(queries).await });
         newest(replies.into_iter().flatten())
     }
 }

@@ -1,6 +1,5 @@
 //! `disk add`: checks file systems, marks them, and enters them in the registry.
 
-use futures::future::join_all;
 use mortar_admin_common::brick_hosts::resolve_brick_hosts;
 use mortar_admin_common::bricks;
 use mortar_admin_common::bricks::BrickSpec;
@@ -8,6 +7,7 @@ use mortar_common::ids::random_id;
 use mortar_proto::control::local_disk_request::What;
 use mortar_proto::control::{DiskNames, DiskState, LocalDiskRequest};
 use mortar_proto::registry::{AddDisks, Disk, Peer, View, change_inventory};
+use mortar_sys::task::join_all;
 
 use crate::commands::{AdminService, ProposeError, Refusal};
 

@@ -1,13 +1,13 @@
 //! `disk list` and `disk plan`, and what `doctor` and the status page show of them.
 
 use brickd_planner::Survey;
-use futures::future::join_all;
 use mortar_admin_common::health::{self, listed};
 use mortar_proto::control::disk_request::What;
 use mortar_proto::control::{
     DiskReport, DiskRequest, DiskState, Finding, HealAction, Outlook, PlanLine, VolumeHealRequest,
 };
 use mortar_proto::registry::{Brick, Disk, Remains, View};
+use mortar_sys::task::join_all;
 
 use super::purge::doubt_about;
 use crate::commands::AdminService;

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use brickd_planner::{Change, SetId, Step, Successor, Survey};
 use brickd_store::brick::Decider;
-use futures::future::join_all;
 use mortar_common::events::{self, Kind};
 use mortar_proto::control::{
     DeleteBrick, Deletion, HealAction, PrepareStep, VolumeHealRequest, local_disk_request,
@@ -16,6 +15,7 @@ use mortar_proto::registry::command::What;
 use mortar_proto::registry::{
     Brick, EndMaintenance, ForgetBrick, SetMovable, View, Volume, change_inventory,
 };
+use mortar_sys::task::join_all;
 use tokio::task::JoinHandle;
 
 use super::PlannerMemory;
@@ -107,7 +107,7 @@ impl AdminService {
                     Arc::clone(&survey),
                     step.clone(),
                 );
-                let task = tokio::spawn(async move {
+                let task = mortar_sys::task::spawn(async move {
                     if !admin.try_step(&view, &survey, &own).await {
                         tokio::time::sleep(LONG_STEP_PAUSE).await;
                     }

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
 use brickd_planner::{SetId, Size, Survey, Timers};
-use futures::future::join_all;
 use mortar_admin_common::geo_status;
 use mortar_proto::control::DiskState;
 use mortar_proto::control::local_disk_request::What;
 use mortar_proto::data::DiskSpace;
 use mortar_proto::registry::{GeoSession, View};
+use mortar_sys::task::join_all;
 
 use super::add::request_of;
 use crate::commands::AdminService;

@@ -221,7 +221,7 @@ impl Link {
             let link = link.clone();
             let progress = progress.clone();
             let (send, reply) = std::sync::mpsc::sync_channel(1);
-            runtime.spawn(async move {
+            mortar_sys::task::spawn_on(&runtime, async move {
                 let read = pin!(link.read(&request, &progress));
                 let cancelled = pin!(cancellation(&progress));
                 if let Either::Left((answers, _)) = select(read, cancelled).await {

@@ -247,7 +247,7 @@ impl Geo for GeoService {
             .map_err(|it| Status::failed_precondition(it.0))?;
         let permit = self.calls.clone().acquire_owned().await;
         // A snapshot must complete or abort, even if the link fails.
-        let offer = tokio::spawn(async move {
+        let offer = mortar_sys::task::run(async move {
             let _permit = permit;
             admin.offer(&volume.name, session.id, &request).await
         });

@@ -46,7 +46,7 @@ impl AdminService {
         let runtime = tokio::runtime::Handle::current();
         let update_view = move || {
             let (admin, name) = (admin.clone(), name.clone());
-            let update = runtime.spawn(async move {
+            let update = mortar_sys::task::run_on(&runtime, async move {
                 admin.registry_barrier().await?;
                 match can_split(&admin.registry.view()) {
                     true => admin.check_bricks_agree(&name, replicas).await,

@@ -8,6 +8,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 use brickd_options::{Options, SelfHeal};
+use futures::future::BoxFuture;
 use mortar_common::events::{self, Kind};
 use mortar_proto::control::BrickState;
 use mortar_proto::registry::command::What;
@@ -211,50 +212,52 @@ impl AdminService {
 
     /// Periodically completes each `replace-brick` whose new brick is on this host and in sync, by
     /// removing the replica set's surplus brick. Never returns.
-    pub async fn finish_replacements(self) {
-        let mut seen = HashSet::new();
-        // When this host first found each brick absent, in an unbroken series of polls.
-        let mut absences: HashMap<u64, Instant> = HashMap::new();
-        loop {
-            tokio::time::sleep(FINISH_INTERVAL).await;
-            let (view, seen_before) = (self.registry.view(), std::mem::take(&mut seen));
-            let me = self.registry.local().id;
-            let earlier_absences = std::mem::take(&mut absences);
-            let volumes = view.volumes.values();
-            for volume in volumes.filter(|it| it.status() == VolumeStatus::VolumeStarted) {
-                let is_local =
-                    |id: &u64| volume.bricks.iter().any(|it| it.id == *id && it.peer == me);
-                for set in &volume.sets {
-                    let Some(new) = filled_brick(set).filter(is_local) else {
-                        continue;
-                    };
-                    seen.insert(new);
-                    // The command itself may be about to finish it.
-                    if !seen_before.contains(&new) {
-                        continue;
-                    }
-                    let states = self.brick_states(&view, &volume.name).await;
-                    let finished = match absent_brick(volume, set, &states) {
-                        None => self.finish_replacement(volume, set).await,
-                        Some(absent) => {
-                            let since = earlier_absences.get(&absent).copied();
-                            let since = since.unwrap_or_else(mortar_sys::now);
-                            absences.insert(absent, since);
-                            if since.elapsed() < ABSENCE_MAX {
-                                continue;
-                            }
-                            self.remove_absent_brick(volume, set, absent).await
+    pub fn finish_replacements(self) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let mut seen = HashSet::new();
+            // When this host first found each brick absent, in an unbroken series of polls.
+            let mut absences: HashMap<u64, Instant> = HashMap::new();
+            loop {
+                tokio::time::sleep(FINISH_INTERVAL).await;
+                let (view, seen_before) = (self.registry.view(), std::mem::take(&mut seen));
+                let me = self.registry.local().id;
+                let earlier_absences = std::mem::take(&mut absences);
+                let volumes = view.volumes.values();
+                for volume in volumes.filter(|it| it.status() == VolumeStatus::VolumeStarted) {
+                    let is_local =
+                        |id: &u64| volume.bricks.iter().any(|it| it.id == *id && it.peer == me);
+                    for set in &volume.sets {
+                        let Some(new) = filled_brick(set).filter(is_local) else {
+                            continue;
+                        };
+                        seen.insert(new);
+                        // The command itself may be about to finish it.
+                        if !seen_before.contains(&new) {
+                            continue;
                         }
-                    };
-                    if let Err(refusal) = finished {
-                        tracing::debug!(
-                            volume = volume.name, %refusal,
-                            "replace-brick: cannot remove a replaced brick from its replica set; \
-                             will retry"
-                        );
+                        let states = self.brick_states(&view, &volume.name).await;
+                        let finished = match absent_brick(volume, set, &states) {
+                            None => self.finish_replacement(volume, set).await,
+                            Some(absent) => {
+                                let since = earlier_absences.get(&absent).copied();
+                                let since = since.unwrap_or_else(mortar_sys::now);
+                                absences.insert(absent, since);
+                                if since.elapsed() < ABSENCE_MAX {
+                                    continue;
+                                }
+                                self.remove_absent_brick(volume, set, absent).await
+                            }
+                        };
+                        if let Err(refusal) = finished {
+                            tracing::debug!(
+                                volume = volume.name, %refusal,
+                                "replace-brick: cannot remove a replaced brick from its replica set; \
+                                 will retry"
+                            );
+                        }
                     }
                 }
             }
-        }
+        })
     }
 }

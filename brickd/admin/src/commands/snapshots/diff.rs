@@ -35,7 +35,7 @@ impl AdminService {
     ) -> DiffReplyStream {
         let (sender, replies) = channel(1);
         let admin = self.clone();
-        tokio::spawn(async move { admin.stream_diff(&request, &sender).await });
+        mortar_sys::task::spawn(async move { admin.stream_diff(&request, &sender).await });
         ReceiverStream::new(replies)
     }
 

@@ -3,7 +3,6 @@
 //! The folder of a completed snapshot is deleted only on the registry's explicit order. One that
 //! the registry lacks is listed again, because the registry may have been restored from a backup.
 
-use futures::future::join_all;
 use mortar_common::FsError;
 use mortar_proto::data::FolderState::{
     FolderCut, FolderDamaged, FolderDead, FolderPending, FolderReady,
@@ -15,6 +14,7 @@ use mortar_proto::data::{Folder, FolderList, SnapshotOrder};
 use mortar_proto::registry::SnapshotState::{SnapshotDeleting, SnapshotPending, SnapshotReady};
 use mortar_proto::registry::change_snapshots::What;
 use mortar_proto::registry::{Snapshot, Snapshots, View, Volume};
+use mortar_sys::task::join_all;
 
 use super::{Replies, order};
 use crate::commands::{AdminService, Refusal};

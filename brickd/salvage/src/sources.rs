@@ -5,12 +5,13 @@ use std::ffi::{CStr, CString};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use brickd_registry::view_json;
 use mortar_common::link_dir::LinkDir;
 use mortar_common::migration::{MIGRATIONS_DIR, Phase, Record};
 use mortar_common::name::{PRIVATE_DIR, STOP_SEAL};
 use mortar_common::placement::SetIndex;
 use mortar_common::{Gfid, Pointer, pointer};
-use mortar_proto::registry::{View, Volume};
+use mortar_proto::registry::Volume;
 
 use crate::SalvageError;
 use brickd_store::brick::Brick;
@@ -139,7 +140,7 @@ impl Sources {
         let stored = paths
             .iter()
             .map(|path| Brick::stored_definition(path).unwrap_or_default());
-        let views = stored.filter_map(|json| serde_json::from_slice::<View>(&json).ok());
+        let views = stored.filter_map(|json| view_json::decode(&json).ok());
         Ok(Sources {
             by_set,
             remote_links,

@@ -171,7 +171,7 @@ fn brick_of_release_0_1_0_is_read_and_upgraded() {
         rustix::fs::setxattr(root.join(name), XATTR, &short, flags).unwrap();
     }
     let mut state = std::fs::read(&volume).unwrap();
-    assert_eq!(state[8], 2);
+    assert_eq!(state[8], 6);
     state[8] = 1;
     std::fs::write(&volume, state).unwrap();
 
@@ -182,7 +182,7 @@ fn brick_of_release_0_1_0_is_read_and_upgraded() {
     assert_eq!(fix.object(changed).data_counter, change.number);
     assert_eq!(counters(&fix, left), before[1]);
     assert_eq!((xattr_of("changed")[0], xattr_of("left")[0]), (2, 1));
-    assert_eq!(std::fs::read(&volume).unwrap()[8], 2);
+    assert_eq!(std::fs::read(&volume).unwrap()[8], 6);
 }
 
 type BTreeCounters = std::collections::BTreeSet<u64>;

@@ -22,6 +22,7 @@ mod quotas;
 mod random;
 mod raw_session;
 mod scenarios;
+mod scope;
 mod search;
 mod slowest;
 mod snapshot_restores;
@@ -36,6 +37,7 @@ use episodes::Theme;
 use os::disk::Disks;
 use plan::Plan;
 use random::Random;
+use scope::Scope;
 use search::{History, Script};
 use world::World;
 
@@ -54,12 +56,13 @@ fn main() {
     if let Some(wanted) = wanted_bugs {
         planted_bugs::hunt::find_all(wanted);
     }
+    let scope = Scope::of(&arguments);
     let mut trials = vec![
-        Trial::test("simulator_seeds_keep_the_promises", || {
-            search::search(Script::Plan)
+        Trial::test("simulator_seeds_keep_the_promises", move || {
+            search::search(Script::Plan, scope.plans())
         }),
-        Trial::test("simulator_episodes_keep_the_promises", || {
-            search::search(Script::Episodes)
+        Trial::test("simulator_episodes_keep_the_promises", move || {
+            search::search(Script::Episodes, scope.episodes())
         }),
         Trial::test("simulator_replays_a_seed_exactly", search::replay),
         Trial::test(
@@ -76,12 +79,15 @@ fn main() {
         search::run_seeds(Script::DiskComparison, 1)
     });
     trials.push(comparison.with_ignored_flag(true));
-    trials.extend(scenarios::all().map(|it| {
+    trials.extend(scope.scenarios().into_iter().map(|it| {
         let run = move || search::run_seeds(Script::Scenario(it), it.seeds);
         Trial::test(it.name, run).with_ignored_flag(it.disks == Disks::Real)
     }));
     let conclusion = libtest_mimic::run(&arguments, trials);
     slowest::print();
+    if !arguments.list {
+        scope.print_omissions();
+    }
     conclusion.exit();
 }
 

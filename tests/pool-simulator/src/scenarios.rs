@@ -143,6 +143,15 @@ macro_rules! scenarios {
 use scenarios;
 
 pub fn all() -> impl Iterator<Item = &'static Scenario> {
+    by_subject().flatten()
+}
+
+/// Returns the first scenario of each subject.
+pub fn sample() -> impl Iterator<Item = &'static Scenario> {
+    by_subject().filter_map(<[Scenario]>::first)
+}
+
+fn by_subject() -> impl Iterator<Item = &'static [Scenario]> {
     [
         administration::ALL,
         appends::ALL,
@@ -203,7 +212,6 @@ pub fn all() -> impl Iterator<Item = &'static Scenario> {
         write_behind::ALL,
     ]
     .into_iter()
-    .flatten()
 }
 
 impl Scenario {

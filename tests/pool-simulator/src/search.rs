@@ -7,17 +7,15 @@ use std::time::{Duration, Instant};
 
 use libtest_mimic::Failed;
 
-use crate::episodes::Theme;
 use crate::plan::{ANY_SIMULATED, DISKS, Part};
 use crate::scenarios::Scenario;
+use crate::scope::Scope;
 
 /// Makes this program run one history: `SEED`, `episodes@SEED` or `SCENARIO@SEED`. The suffix
 /// `-PART-PART...` leaves out parts of its plan.
 const HISTORY: &str = "MORTAR_SIM_HISTORY";
 const EPISODES: &str = "episodes";
 const DISK_COMPARISON: &str = "disks";
-/// The test of replays runs the next plan.
-const DEFAULT_PLANS: u64 = 3;
 /// Begins the line in which a history counts its faults.
 pub const FAULTS_LABEL: &str = "faults: ";
 /// A history that needs this much real time is blocked outside the simulation.
@@ -202,12 +200,8 @@ fn wanted_seeds(count: u64) -> impl Iterator<Item = u64> {
     (first..).take_while(move |seed| limit.map_or(*seed < first + count, |it| began.elapsed() < it))
 }
 
-/// Runs random histories of `script` on all CPUs.
-pub fn search(script: Script) -> Result<(), Failed> {
-    let count = match script {
-        Script::Episodes => Theme::ALL.len() as u64,
-        Script::Plan | Script::DiskComparison | Script::Scenario(_) => DEFAULT_PLANS,
-    };
+/// Runs `count` random histories of `script` on all CPUs.
+pub fn search(script: Script, count: u64) -> Result<(), Failed> {
     let (seeds, began) = (Mutex::new(wanted_seeds(count)), Instant::now());
     let next_seed = || seeds.lock().unwrap().next();
     let (passed, failure) = (Mutex::new(Vec::new()), OnceLock::new());
@@ -268,7 +262,7 @@ pub fn run_seeds(script: Script, seeds: u64) -> Result<(), Failed> {
 /// Checks that two runs of a long seed on simulated disks pass, and have the same schedule.
 pub fn replay() -> Result<(), Failed> {
     let (mut seeds, mut with_secondary) = (0, 0);
-    for seed in wanted_seeds(1).map(|it| it + DEFAULT_PLANS) {
+    for seed in wanted_seeds(1).map(|it| it + Scope::All.plans()) {
         let history = History::whole(Script::Plan, seed);
         let [first, second] = std::thread::scope(|scope| {
             let runs =

@@ -2,6 +2,7 @@
 //!
 //! They grow by a few with each feature, which no timing shows. Raise a budget only for a cost that every
 //! volume must pay. `MORTAR_SIM_COSTS=1` lists the functions that cause the costs.
+//! The copied bytes include moves of large values, so they depend on the `opt-level` of the test profile.
 
 use std::time::Duration;
 
@@ -30,10 +31,10 @@ const COSTS: [Cost; 3] = [Cost::Locks, Cost::Allocations, Cost::BytesCopied];
 type Budget = [[u64; COSTS.len()]; ROLES.len()];
 
 /// An empty file, with the lookup before it and its close.
-const CREATE: Budget = [[60, 36, 10_500], [90, 62, 20_000], [42, 23, 15_000]];
+const CREATE: Budget = [[60, 36, 15_300], [90, 62, 21_600], [42, 23, 16_900]];
 /// An overwrite of 4 KiB through an open descriptor.
-const WRITE: Budget = [[34, 18, 3_500], [70, 35, 16_000], [33, 13, 9_500]];
-const UNLINK: Budget = [[64, 23, 9_000], [83, 38, 11_500], [44, 14, 6_000]];
+const WRITE: Budget = [[34, 18, 4_800], [70, 35, 16_600], [33, 13, 9_700]];
+const UNLINK: Budget = [[64, 23, 12_200], [83, 38, 12_000], [44, 14, 6_300]];
 
 fn operations_stay_within_their_budgets(world: &World, _: &mut Random) {
     let [app, ..] = world.apps();

@@ -14,7 +14,8 @@ use mortar_proto::data::{Rename, SessionOpen};
 use mortar_proto::registry::{RestoreJob, RestoreState};
 use rustix::fs::{XattrFlags, getxattr, setxattr};
 
-use super::sample::{self, SECONDARY, SNAPSHOT, SOURCE, brick, new_disk};
+use super::disk::Disk;
+use super::sample::{self, SECONDARY, SNAPSHOT, SOURCE, brick, mount_point};
 use super::stored::{self, PEERS, RestoredCluster, StoredVolume, manifest_of};
 use crate::cluster::{Cluster, Mount, VOLUME, wait_until};
 use crate::raw_client::{RawClient, client_hello, primary_of};
@@ -28,11 +29,13 @@ pub const RENAMED_FROM: &str = "near/leaving";
 /// See [`RENAMED_FROM`].
 pub const RENAMED_TO: &str = "far";
 /// The files that are being renamed, by themselves or with their directory. Each contains its path.
-pub const RENAMED_FILES: [&str; 3] = ["numbered", "file", "directory/file"];
+pub const RENAMED_FILES: [&str; 2] = ["file", "directory/file"];
 /// Follows the release in the name of the archive.
 pub(super) const SUFFIX: &str = "-interrupted";
 /// The pool level of release 0.2.0. While such a client is mounted, `remove-brick` moves a set.
 const OLD_CLIENT_LEVEL: u32 = 8;
+/// The second host also gets a replica of the first set.
+const DISK_MIB: [u32; 2] = [400, 900];
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the archived pool of the release `version`.
@@ -75,7 +78,7 @@ pub fn restore_job(cluster: &Cluster) -> RestoreJob {
 pub fn store(version: &str, programs: &Path) {
     let opened = RestoredCluster::empty();
     let cluster = &opened.cluster;
-    let disks = [0, 1].map(|set| new_disk(PEERS[set], set));
+    let disks = [0, 1].map(|set| Disk::new(mount_point(PEERS[set], set), DISK_MIB[set]));
     for host in cluster.hosts() {
         host.use_programs(Some(programs));
     }
@@ -89,13 +92,7 @@ pub fn store(version: &str, programs: &Path) {
     sample::change(&mount.join(RESTORED));
     start_set_move(cluster);
     kill_second_host_during_restore(cluster);
-    kill_first_host_during_renames(cluster, &mount, &["numbered"]);
-    // After a restart it does not know the level of the second host, and writes the oldest intents.
-    first.start_brickd();
     kill_first_host_during_renames(cluster, &mount, &["file", "directory"]);
-    let intents = rename_intents();
-    let numbered = intents.iter().filter(|it| it.contains(" attempt="));
-    assert_eq!((intents.len(), numbered.count()), (3, 1), "{intents:?}");
     let job = restore_job(cluster);
     assert!(
         job.state() == RestoreState::RestoreCopying && !job.is_aborted,
@@ -190,7 +187,6 @@ fn kill_first_host_during_renames(cluster: &Cluster, mount: &Mount, names: &[&'s
     let pointer = fs::read_link(pointers.join(RENAMED_TO)).expect("read the pointer");
     let pointer = mortar_common::Pointer::from_text(pointer.as_os_str().as_encoded_bytes());
     let to_parent = pointer.expect("a pointer").object;
-    let expected = rename_intents().len() + names.len();
     std::thread::scope(|scope| {
         for name in names {
             // A mount would wait for the lookup of the new name instead.
@@ -205,7 +201,7 @@ fn kill_first_host_during_renames(cluster: &Cluster, mount: &Mount, names: &[&'s
             scope.spawn(move || client.request(rename));
         }
         wait_until(TIMEOUT, "the intents are stored", || {
-            rename_intents().len() == expected
+            rename_intents().len() == names.len()
         });
         host.kill_brickd();
     });

@@ -56,11 +56,11 @@ impl Features {
     }
 }
 
-fn mount_point(peer: &str, set: usize) -> PathBuf {
+pub(super) fn mount_point(peer: &str, set: usize) -> PathBuf {
     RestoredCluster::directory(peer).join(format!("disk-{set}"))
 }
 
-pub(super) fn new_disk(peer: &str, set: usize) -> Disk {
+fn new_disk(peer: &str, set: usize) -> Disk {
     Disk::new(mount_point(peer, set), DISK_MIB[set])
 }
 
@@ -76,6 +76,10 @@ fn bricks_of(set: usize) -> [String; 2] {
 pub(super) fn create(cluster: &Cluster, features: Features, programs: &Path) -> (Mount, Vec<Disk>) {
     let disks = (0..DISK_MIB.len()).flat_map(|set| PEERS.map(|peer| new_disk(peer, set)));
     let mut disks = Vec::from_iter(disks);
+    // A running brickd does not see later mounts.
+    if features >= Features::Disks {
+        disks.extend(PEERS.map(|peer| Disk::new(managed_point(peer), MANAGED_DISK_MIB)));
+    }
     for host in cluster.hosts() {
         host.use_programs(Some(programs));
     }
@@ -129,16 +133,18 @@ pub(super) fn create(cluster: &Cluster, features: Features, programs: &Path) -> 
     if features >= Features::Disks {
         let hold = format!("snapshot hold {SNAPSHOT}");
         cluster.any_peer().mortar(&hold).ok();
-        disks.extend(add_managed_volume(cluster));
+        add_managed_volume(cluster);
     }
     (mount, disks)
 }
 
+fn managed_point(peer: &str) -> PathBuf {
+    RestoredCluster::directory(peer).join("managed")
+}
+
 /// Gives the pool one disk per peer, and fills [`MANAGED_VOLUME`] on them.
-fn add_managed_volume(cluster: &Cluster) -> [Disk; 2] {
-    let point = |peer| RestoredCluster::directory(peer).join("managed");
-    let disks = PEERS.map(|peer| Disk::new(point(peer), MANAGED_DISK_MIB));
-    let specs = PEERS.map(|peer| format!("{peer}:{}", point(peer).display()));
+fn add_managed_volume(cluster: &Cluster) {
+    let specs = PEERS.map(|peer| format!("{peer}:{}", managed_point(peer).display()));
     for command in [
         format!("disk add {}", specs.join(" ")),
         format!("volume create {MANAGED_VOLUME} replica 2"),
@@ -150,7 +156,6 @@ fn add_managed_volume(cluster: &Cluster) -> [Disk; 2] {
     let mount = cluster.mount("client", MANAGED_SOURCE, "");
     fill(mount.path());
     mount.unmount();
-    disks
 }
 
 /// Takes [`SNAPSHOT`], and adds a schedule that is rarely due.

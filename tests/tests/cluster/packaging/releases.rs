@@ -95,10 +95,22 @@ fn volumes_stored_by_every_release_open_intact() {
             let paths = Vec::from_iter(bricks.map(|it| Path::new(&it.path)));
             assert_bricks_equal(paths[0], paths[1]);
         }
-        cluster.assert_volume_check_clean(VOLUME);
+        match stored.name.as_str() {
+            "0.2.0-forwarded" => assert_keeps_unfinished_copy(cluster),
+            _ => cluster.assert_volume_check_clean(VOLUME),
+        }
         mount.unmount();
         cluster.assert_logs_clean(&[]);
     }
+}
+
+/// That sample was also killed while it migrated a second file. The unpacking gives the copy another
+/// ctime than the original, so it is kept for the quarantine. Asserts that the check finds nothing else.
+fn assert_keeps_unfinished_copy(cluster: &Cluster) {
+    wait_until(TIMEOUT, "the check reports only the copy", || {
+        let check = cluster.any_peer().mortar(&format!("volume check {VOLUME}"));
+        check.stdout.contains("/large-4~") && check.stdout.ends_with("failed: 1 finding\n")
+    });
 }
 
 /// Waits until every brick of `volume` has the mark of the upgrade, and asserts that no old state is
@@ -175,14 +187,14 @@ fn work_that_0_4_0_left_unfinished_is_completed() {
         assert_eq!(Vec::from_iter(kept), ["missed by one host\n"]);
     };
     assert_intact();
-    cluster.wait_healed(VOLUME);
+    cluster.wait_in_sync(VOLUME);
     assert_eq!(cluster.volume(VOLUME).sets[0].bricks.len(), 2);
     let commit = interrupted::move_command("commit");
     let committed = cluster.any_peer().mortar(&commit).ok();
     assert!(committed.contains("no longer in use"), "{committed}");
     assert_eq!(cluster.volume(VOLUME).sets[0].bricks.len(), 1);
     assert_intact();
-    cluster.wait_healed(VOLUME);
+    cluster.wait_in_sync(VOLUME);
     cluster.assert_volume_check_clean(VOLUME);
     mount.unmount();
     cluster.assert_logs_clean(&[]);

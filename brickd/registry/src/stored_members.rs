@@ -11,6 +11,7 @@ use mortar_proto::control::pool_client::PoolClient;
 use mortar_proto::control::{ClientState, VolumeName};
 use mortar_proto::registry::Peer;
 use mortar_proto::{INTER_SET_MOUNT_POINT, wire};
+use mortar_sys::net::connect_async;
 use mortar_sys::task::join_all;
 use openraft::EntryPayload;
 use tokio::runtime::Handle;
@@ -18,6 +19,7 @@ use tokio::runtime::Handle;
 use super::auth::Authenticator;
 use super::disk::{self, Stored, from_json};
 use super::levels::identify;
+use super::network::address;
 use super::state::State;
 use super::transport::MESSAGE_BYTES_MAX;
 use super::{Connections, FILE, RegistryError};
@@ -37,6 +39,22 @@ pub struct StoredMembers {
 struct Member {
     peer: Peer,
     timeout: Duration,
+    /// What was too old there at its last reply, or by its stored level.
+    too_old: Vec<String>,
+}
+
+impl Member {
+    fn new(peer: &Peer, stored_level: u32) -> Self {
+        let (timeout, too_old) = match stored_level {
+            wire::OLDEST_LEVEL.. => (SHORT_TIMEOUT, Vec::new()),
+            _ => (LONG_TIMEOUT, vec![describe_stalled(peer)]),
+        };
+        Member {
+            peer: peer.clone(),
+            timeout,
+            too_old,
+        }
+    }
 }
 
 impl StoredMembers {
@@ -54,13 +72,8 @@ impl StoredMembers {
         })?;
         let me = stored.pool.as_ref().map(|it| it.peer);
         let others = state.members.iter().filter(|id| Some(**id) != me);
-        let member = |peer: &Peer| Member {
-            peer: peer.clone(),
-            timeout: match *stored.levels.get(&peer.id).unwrap_or(&peer.level) {
-                wire::OLDEST_LEVEL.. => SHORT_TIMEOUT,
-                _ => LONG_TIMEOUT,
-            },
-        };
+        let member =
+            |peer: &Peer| Member::new(peer, *stored.levels.get(&peer.id).unwrap_or(&peer.level));
         let members = others.filter_map(|id| state.view.peers.get(id)).map(member);
         let dialer = Authenticator::open(data_dir)?.dialer().clone();
         Ok(StoredMembers {
@@ -70,26 +83,31 @@ impl StoredMembers {
     }
 
     /// Asks all members. Returns a sentence, with the cure, for each member that is too old, and for
-    /// each such client of the other members. A member that does not reply yields none.
+    /// each such client of the other members. A member that does not reply yields what it last did
+    /// if its port is still open, because a stalled brickd can resume. Otherwise it yields none.
     pub fn find_too_old(&mut self) -> BoxFuture<'_, BTreeSet<String>> {
         Box::pin(async move {
             let replies = join_all(self.members.iter().map(|it| self.ask(it))).await;
-            let mut found = BTreeSet::new();
-            for (member, reply) in self.members.iter_mut().zip(replies) {
-                if let Some(sentences) = reply {
-                    // One late reply must not end a wait.
-                    member.timeout = LONG_TIMEOUT;
-                    found.extend(sentences);
+            let members = self.members.iter_mut().zip(replies);
+            let found = join_all(members.map(|(member, reply)| async move {
+                match reply {
+                    Some(too_old) => (member.timeout, member.too_old) = (LONG_TIMEOUT, too_old),
+                    None if member.too_old.is_empty() || is_listening(&member.peer).await => {}
+                    None => return Vec::new(),
                 }
-            }
-            found
+                member.too_old.clone()
+            }));
+            found.await.into_iter().flatten().collect()
         })
     }
 
-    async fn ask(&self, Member { peer, timeout }: &Member) -> Option<Vec<String>> {
+    async fn ask(&self, Member { peer, timeout, .. }: &Member) -> Option<Vec<String>> {
         let channel = self.connections.open_uncached(peer).ok()?;
-        let identity = identify(channel.clone(), *timeout).await;
-        let support = identity.filter(|it| it.peer == peer.id)?.version_support();
+        let identity = identify(channel.clone(), *timeout).await?;
+        if identity.peer != peer.id {
+            return Some(Vec::new());
+        }
+        let support = identity.version_support();
         if support.is_too_old() {
             return Some(vec![format!(
                 "the peer {0} runs Mortar {1}: upgrade Mortar on {0}, or stop its brickd",
@@ -102,6 +120,23 @@ impl StoredMembers {
         let clients = bricks.iter().flat_map(|it| &it.clients);
         Some(clients.filter_map(describe_if_too_old).collect())
     }
+}
+
+/// Returns whether the port of `peer` accepts a connection.
+async fn is_listening(peer: &Peer) -> bool {
+    let Ok(uri) = format!("http://{}", address(peer)).parse() else {
+        return false;
+    };
+    let connected = tokio::time::timeout(SHORT_TIMEOUT, connect_async(uri, None)).await;
+    connected.is_ok_and(|it| it.is_ok())
+}
+
+fn describe_stalled(peer: &Peer) -> String {
+    format!(
+        "the peer {0} last ran an older release, and its brickd does not answer: upgrade Mortar \
+         on {0}, or stop its brickd",
+        peer.host
+    )
 }
 
 /// Returns the state after all entries of the log. Some may be committed without this peer's knowledge.

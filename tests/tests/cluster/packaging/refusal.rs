@@ -9,7 +9,7 @@ use mortar_proto::data::{Hello, Role};
 use mortar_proto::registry::{Command, Outcome, View};
 use mortar_proto::{Program, control, wire};
 use rustix::process::Signal;
-use tests::cluster::{AllowedLogLine, Cluster, Host, PORT, Process, VOLUME, wait_until};
+use tests::cluster::{AllowedLogLine, Cluster, PORT, Process, VOLUME, wait_until};
 use tests::raw_client::{client_hello, hello, primary_of};
 use tonic::codegen::tokio_stream;
 use tonic::transport::Server;
@@ -73,10 +73,9 @@ serve_only_identify! {
     recall(control::RecallRequest) -> control::RecallReply;
 }
 
-/// Runs `work` while `peer` answers on the port of `host`.
-fn with_old_peer<T>(host: &Host, peer: OldPeer, work: impl FnOnce() -> T) -> T {
-    let address = SocketAddr::from((host.address, PORT));
-    let listener = host.in_network(|| TcpListener::bind(address)).unwrap();
+/// Runs `work` while `peer` answers on `listener`.
+fn with_old_peer<T>(listener: &TcpListener, peer: OldPeer, work: impl FnOnce() -> T) -> T {
+    let listener = listener.try_clone().unwrap();
     listener.set_nonblocking(true).unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.spawn(async {
@@ -122,13 +121,28 @@ fn old_programs_are_refused_and_brickd_waits_for_an_old_peer() {
         assert!(database() == before, "the registry was written");
         brickd
     };
-    let _brickd = with_old_peer(old, OldPeer(id), || {
+    let address = SocketAddr::from((old.address, PORT));
+    let listener = old.in_network(|| TcpListener::bind(address)).unwrap();
+    let _brickd = with_old_peer(&listener, OldPeer(id), || {
         let mut stopped = start_and_see_it_wait();
         stopped.signal(Signal::TERM);
         assert!(stopped.wait(SOON).success());
         start_and_see_it_wait()
     });
     assert!(fs::read_to_string(new.log()).unwrap().contains(cure));
+
+    // The old peer is stalled: its port is open, but it does not answer. Each round of queries connects.
+    let mut unanswered = Vec::new();
+    wait_until(
+        SOON,
+        "brickd has asked the stalled peer several times",
+        || {
+            unanswered.extend(listener.accept());
+            assert!(new.connect(SOON).is_err(), "brickd has started");
+            unanswered.len() >= 4
+        },
+    );
+    drop((listener, unanswered));
 
     wait_until(SOON, "brickd starts without the old peer", || {
         new.connect(SOON).is_ok() && new.mortar("peer status").status.success()

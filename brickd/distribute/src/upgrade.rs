@@ -12,7 +12,8 @@
 //!
 //! A complete pass leaves a mark on the bricks, so a restored backup brings its own state. The mark is
 //! an xattr of an internal directory: every release replicates and heals it, and none shows it. A
-//! pass that has nothing to repair or to search costs a few lookups, and writes nothing.
+//! pass that has nothing to repair or to search costs a few lookups, and writes nothing. A volume
+//! with misplaced objects gets no mark, because a restored registry may have forgotten them.
 //!
 //! A primary of release 0.5.0 can leave two kinds of old state after the mark. So these do not
 //! depend on it: [`crate::core::recovery`] settles rename intents without an attempt number, and a
@@ -71,6 +72,8 @@ enum Outcome {
     Current,
     /// A repair or a search is complete.
     Completed,
+    /// The result is in the registry, where the restore of a backup can undo it. So no mark is left.
+    Registered,
     /// The rest needs the administrator, so a retry would not help.
     Stuck,
     /// The rest needs a retry.
@@ -119,10 +122,12 @@ impl Distributor {
                     due_ms: now_ms() + RETRY_MS,
                     ..Schedule::default()
                 },
-                Outcome::Current | Outcome::Completed | Outcome::Stuck => Schedule {
-                    served: Some(occasion),
-                    ..Schedule::default()
-                },
+                Outcome::Current | Outcome::Completed | Outcome::Registered | Outcome::Stuck => {
+                    Schedule {
+                        served: Some(occasion),
+                        ..Schedule::default()
+                    }
+                }
             };
         });
     }

@@ -9,7 +9,7 @@
 
 use brickd_namespace::plan::is_internal;
 use brickd_store::brick::BrickError;
-use mortar_common::placement::Layout;
+use mortar_common::placement::{Layout, MISPLACED_MAX};
 use mortar_common::{Gfid, Pointer};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::result::Ok as Answer;
@@ -77,6 +77,9 @@ pub(super) fn record(set: &Distributor) -> Result<Outcome, UpgradeError> {
                 outcome = Outcome::Postponed;
             }
         }
+    }
+    if !misplaced.is_empty() || layout.misplaced_capacity_left() < MISPLACED_MAX {
+        outcome = outcome.max(Outcome::Registered);
     }
     Ok(outcome)
 }

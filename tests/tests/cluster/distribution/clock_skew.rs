@@ -94,6 +94,12 @@ fn files_hidden_by_a_backdated_layout_become_reachable_again() {
         let mount = cluster.mount("client", SOURCE, "");
         assert!(!cluster.volume(VOLUME).misplaced.is_empty());
         cluster.assert_volume_check_clean(VOLUME);
+        // With the mark, a restored registry would not learn of these objects again.
+        for host in &HOSTS[usize::from(is_rebalanced)..] {
+            let pointers = cluster.host(host).brick("brick/.mortar-pointers");
+            let mark = rustix::fs::getxattr(pointers, "trusted.mortar-upgraded", &mut [0; 8][..]);
+            assert!(mark.is_err(), "{host} is marked as upgraded");
+        }
         let script = "touch dir1/new; mv dir1 dir2; mv file1 dir3; rm -r *";
         run(
             cluster

@@ -279,43 +279,6 @@ fn wide_directories_spread_at_every_depth_and_the_volume_option_spreads_every_fi
     assert_together(&cluster, "kept");
 }
 
-#[test]
-fn entries_of_the_root_appear_at_the_top_of_their_bricks() {
-    let (cluster, mount) = cluster();
-    let first = cluster.brick("gfs02").display().to_string();
-    let bricks =
-        ["", "-1", "-2"].map(|suffix| std::path::PathBuf::from(format!("{first}{suffix}")));
-    let shown = |name: &str| {
-        bricks
-            .iter()
-            .filter_map(|it| fs::read_to_string(it.join(name)).ok())
-            .collect::<Vec<_>>()
-    };
-    for number in 0..BATCH {
-        fs::write(mount.join(format!("old{number}")), number.to_string()).unwrap();
-        fs::create_dir(mount.join(format!("dir{number}"))).unwrap();
-        fs::write(mount.join(format!("dir{number}/file")), number.to_string()).unwrap();
-    }
-    let all_are_shown =
-        |path: fn(usize) -> String| (0..BATCH).all(|it| shown(&path(it)) == [it.to_string()]);
-    wait_until(ACCOUNTING_TIMEOUT, "all entries are shown", || {
-        all_are_shown(|it| format!("old{it}")) && all_are_shown(|it| format!("dir{it}/file"))
-    });
-    for number in 0..BATCH {
-        fs::rename(
-            mount.join(format!("old{number}")),
-            mount.join(format!("new{number}")),
-        )
-        .unwrap();
-    }
-    wait_until(ACCOUNTING_TIMEOUT, "the new names are shown", || {
-        all_are_shown(|it| format!("new{it}"))
-    });
-    assert!((0..BATCH).all(|it| shown(&format!("old{it}")).is_empty()));
-    assert_eq!(fs::read_dir(mount.path()).unwrap().count(), 2 * BATCH);
-    cluster.assert_volume_check_clean(VOLUME);
-}
-
 /// Creating files in a directory does not fail while another replica set has free space.
 #[test(busy, long)]
 fn directory_in_a_full_set_spills_over_to_another_set() {

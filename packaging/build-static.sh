@@ -4,7 +4,7 @@
 #
 #   packaging/build-static.sh [DIRECTORY]
 #
-# PROFILE=dev uses a debug build.
+# PROFILE=test uses the build of the tests.
 set -eu
 
 here=$(cd "$(dirname "$0")" && pwd)

@@ -21,7 +21,8 @@ fn create(name: &'static str) -> Op {
     Op::Create(Create {
         parent: Some(Gfid::ROOT),
         name: name.into(),
-        gfid: Some(Gfid::new(slot, 1, mortar_common::ids::random_id())),
+        // Random low bits could mark it as the gfid of a pointer.
+        gfid: Some(Gfid::new(slot, 1, 0)),
         mode: libc::S_IFREG | 0o644,
         exclusive: true,
         ..Create::default()
@@ -45,13 +46,13 @@ fn a_replica_that_has_joined_repeats_no_request(world: &World, _: &mut Random) {
     });
     pool.wait_healed();
     pool.while_killed(&[primary], || {
-        let statuses = [&cached, &obsolete].map(|it| session.send(it).status());
+        assert_eq!(session.errno_of(&cached), 0);
+        assert_eq!(
+            session.send(&obsolete).status(),
+            ReplyStatus::ReplyMalformed
+        );
         assert_fails(app.stat("/a"), FsError::NotFound);
         assert_fails(app.stat("/b"), FsError::NotFound);
-        assert_eq!(
-            statuses,
-            [ReplyStatus::ReplyOk, ReplyStatus::ReplyMalformed]
-        );
     });
 }
 
